@@ -214,9 +214,10 @@ class _Loading:
         if schema.HISTORY not in meta:
             return
         state = _parsed(HistoryState, schema.HISTORY, meta[schema.HISTORY])
-        is_in_range = all(0 <= revision <= compact for revision in (state.first_revision, *state.horizon.revisions))
-        if not is_in_range or len(state.horizon.keys) != len(state.horizon.revisions):
-            raise BboltError("the record of pruned history is invalid")
+        for horizon in (state.horizon, state.pruned):
+            is_in_range = all(0 <= revision <= compact for revision in (state.first_revision, *horizon.revisions))
+            if not is_in_range or len(horizon.keys) != len(horizon.revisions):
+                raise BboltError("the record of pruned history is invalid")
         if state.budget.prefixes or state.HasField("horizon"):
             self._raise_format(rows.FORMAT_PREFIX_RETENTION)
         elif state.first_revision or state.budget.ByteSize():

@@ -68,7 +68,7 @@ class Messages:
         return self._revisions.intervals() if is_indexed else [(0, self._end)]
 
     def holds(self, key: bytes, revision: int) -> bool:
-        return revision >= max(self._end - self._depth.at(key), self._view.horizon.at(key))
+        return revision >= max(self._end - self._depth.at(key), self._view.pruned.at(key))
 
     def _depth_of(self, low: bytes, high: bytes | None, first: int) -> Horizon:
         if high is not None and high <= low:

@@ -204,6 +204,7 @@ class EngineReader(Reader):
 
     first_revision: int  # the oldest revision whose state the history has; 0 if nothing is pruned
     horizon: Horizon  # the same by key; never below `first_revision`
+    pruned: Horizon  # what is deleted: all before `horizon`, and messages that topics have dropped
     indexed_revision: int  # from here on, every change has its row of `versions`
     hidden: Hidden
 
@@ -289,6 +290,7 @@ class ReadView(EngineReader):
         self.compact_revision = store.compact_revision
         self.first_revision = store.first_revision
         self.horizon = store.horizon
+        self.pruned = store.pruned
         self.indexed_revision = store.indexed_revision
         self.ended = store.ended
         self.hidden = store.hidden
@@ -439,6 +441,7 @@ class MvccStore(EngineReader):
         self.erasures = int.from_bytes(self.engine.get(schema.ERASURES) or b"", "big")  # how many are applied
         self.erased = int.from_bytes((self.engine.get(schema.META_ERASED) or b"")[:8], "big")  # and done in the rows
         self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
+        self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
         # If this is not 0, only the states since the compact revision can be read (history/pruning.py).
         self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)
         self.indexed_revision = max(self.first_revision, self.compacted_revision and self.compacted_revision + 1)

@@ -778,6 +778,7 @@ class HistoryCommand(_message.Message):
     FORGET_BY_KEY_FIELD_NUMBER: _builtins.int
     ERASE_FIELD_NUMBER: _builtins.int
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
+    PRUNE_DROPPED_FIELD_NUMBER: _builtins.int
     forget: _builtins.int
     """everything before this revision"""
     unread_bytes: _builtins.int
@@ -789,6 +790,10 @@ class HistoryCommand(_message.Message):
     def erase(self) -> _history_pb2.Erasure:
         """apply sets its number and user"""
 
+    @_builtins.property
+    def prune_dropped(self) -> Global___HistoryHorizon:
+        """raises HistoryState.pruned; from feature level 4 on"""
+
     def __init__(
         self,
         *,
@@ -797,12 +802,13 @@ class HistoryCommand(_message.Message):
         forget_by_key: Global___HistoryHorizon | None = ...,
         erase: _history_pb2.Erasure | None = ...,
         unread_bytes: _builtins.int = ...,
+        prune_dropped: Global___HistoryHorizon | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "prune_dropped", b"prune_dropped", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "prune_dropped", b"prune_dropped", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "erase", "unread_bytes"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "erase", "unread_bytes", "prune_dropped"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -819,6 +825,7 @@ class HistoryState(_message.Message):
     HORIZON_FIELD_NUMBER: _builtins.int
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
+    PRUNED_FIELD_NUMBER: _builtins.int
     first_revision: _builtins.int
     """the oldest state that is known; 0: nothing was forgotten"""
     unread_bytes: _builtins.int
@@ -835,6 +842,10 @@ class HistoryState(_message.Message):
     def topics(self) -> _containers.RepeatedCompositeFieldContainer[_quota_pb2.TopicLimits]:
         """in the order of their names"""
 
+    @_builtins.property
+    def pruned(self) -> Global___HistoryHorizon:
+        """the horizon, raised over messages that topics have dropped; missing: it is the same"""
+
     def __init__(
         self,
         *,
@@ -843,10 +854,11 @@ class HistoryState(_message.Message):
         horizon: Global___HistoryHorizon | None = ...,
         unread_bytes: _builtins.int | None = ...,
         topics: _abc.Iterable[_quota_pb2.TopicLimits] | None = ...,
+        pruned: Global___HistoryHorizon | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "horizon", b"horizon", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "horizon", b"horizon", "pruned", b"pruned", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "topics", b"topics", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "pruned", b"pruned", "topics", b"topics", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
     _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015

@@ -385,6 +385,7 @@ class KvServer:
         self._spawn(count_usage(self))
         self._spawn(self._backlogs.run_reports())
         self._spawn(self._backlogs.run_scans())
+        self._spawn(self._backlogs.run_tasks())
         self._spawn(TopicLimiter(self, self.history).run())
         self._spawn(self.eraser.run_rows(self.hub))
         self._spawn(self.eraser.run_files(self.compactor, self.shipper))

@@ -8,11 +8,12 @@ from typing import Final
 
 from kvstore.common.offsets import decode_offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.transactions import AnyPut, AnyTxn, all_ops
+from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, all_ops
 from kvstore.mvcc import schema
 from kvstore.mvcc.quotas import QuotaTable
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
+from kvstore.state.queues.selection import may_read
 from kvstore.state.quota import op_cost
 
 OFFSET_BYTES_MAX: Final = 32
@@ -33,6 +34,15 @@ def is_progress(table: QuotaTable, level: int, put: AnyPut) -> bool:
         suffix, fits = "", size <= OFFSET_BYTES_MAX and decode_offset(put.value) is not None
     source = table.subscriptions().get(SUBSCRIPTION_QUEUE + name.removesuffix(suffix))
     return fits and name.endswith(suffix) and source is not None and source.is_ordered
+
+
+def drains(group: WriteGroup, prefix: bytes, ops: list[AnyOp], queue: str) -> bool:
+    """Whether a txn acknowledges for a subscription that reads the prefix: in a group's `queue`, or with an offset."""
+    table = group.store.quotas
+    keys = [op.request_put.key for op in ops if is_progress(table, group.feature_level, op.request_put)]
+    queues = [SUBSCRIPTION_QUEUE + key.removeprefix(SUBSCRIPTION_KEYS).decode() for key in keys]
+    sources = table.subscriptions()
+    return any(one in sources and may_read(sources[one], prefix) for one in [queue, *queues])
 
 
 def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:

@@ -34,6 +34,11 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
         state.ClearField("horizon")
         if len(horizon.keys) > 1 or horizon.topics:
             state.horizon.CopyFrom(horizon.encode())
+        if group.feature_level >= schema.LEVEL_TRANSACTIONS:
+            pruned = Horizon.decode(state.pruned).raised(Horizon.decode(command.prune_dropped)).raised(horizon)
+            state.ClearField("pruned")
+            if pruned != horizon:
+                state.pruned.CopyFrom(pruned.capped(group.compact_revision).encode())
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")
 

@@ -12,7 +12,7 @@ from typing import Final, final
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import offset_key
-from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.common.reserved import QUEUE_KEYS, TOPIC_KEYS
 from kvstore.common.transactions import AnyOp
 from kvstore.mvcc import schema
 from kvstore.mvcc.meter import Allowance
@@ -22,7 +22,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.state.draining import OFFSET_BYTES_MAX, is_progress
+from kvstore.state.draining import OFFSET_BYTES_MAX, drains, is_progress
 
 _CHUNK: Final = 256
 
@@ -39,8 +39,6 @@ class _Growth:
     def exceeded(self) -> str:
         """Return the limit that this growth exceeds, such as "100 keys", or "" if there is none."""
         quota = self._quota
-        if is_backlog_full(quota):
-            return f"a backlog of {quota.max_bytes} bytes"
         if self.keys > 0 and 0 < quota.max_keys < quota.used_keys + self.keys:
             return f"{quota.max_keys} keys"
         if self.size > 0 and 0 < quota.max_bytes < quota.used_bytes + self.size:
@@ -62,7 +60,7 @@ def check_tasks(group: WriteGroup, tasks: Iterable[Task]) -> None:
     quotas = group.quotas
     if quotas is not None:
         for prefix in _queue_prefixes(quotas, tasks):
-            _check(quotas, prefix, _Growth(quotas, prefix))
+            _check_backlog(quotas, prefix)
 
 
 def check_new_offset(group: WriteGroup, name: str) -> None:
@@ -72,7 +70,7 @@ def check_new_offset(group: WriteGroup, name: str) -> None:
         for prefix in quotas.covering(key):
             growth = _Growth(quotas, prefix)
             growth.keys, growth.size = 1, len(key) + OFFSET_BYTES_MAX
-            _check(quotas, prefix, growth)
+            _check(quotas, prefix, growth.exceeded())
 
 
 def _queue_prefixes(quotas: QuotaChanges, tasks: Iterable[Task]) -> list[bytes]:
@@ -86,16 +84,21 @@ def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
 
 
 async def check_txn(
-    group: WriteGroup, ops: Iterable[AnyOp], counters: dict[bytes, bytes], allowance: Allowance
+    group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes], allowance: Allowance, queue: str
 ) -> None:
     """Check the operations that a txn will run. Deleted keys that have to be read are charged. Raises KvError.
 
     counters: the values that its increments will write, by key.
+    queue: that of the task or message which the txn completes, if any.
     """
     quotas = group.quotas
     if quotas is None:
         return
-    puts, deleted = _net_writes(group, list(ops), counters)
+    messages = [key for key in [*[op.request_put.key for op in ops], *counters] if key.startswith(TOPIC_KEYS)]
+    for prefix in sorted({prefix for key in messages for prefix in quotas.covering(key)}):
+        if is_backlog_full(quotas.quota(prefix)) and not drains(group, prefix, ops, queue):
+            _check_backlog(quotas, prefix)
+    puts, deleted = _net_writes(group, ops, counters)
     growths: dict[bytes, _Growth] = {}
     budget = group.budget()
     for key, value_bytes in puts.items():
@@ -104,7 +107,7 @@ async def check_txn(
     for prefix, growth in growths.items():
         if growth.exceeded():
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
-            _check(quotas, prefix, growth)
+            _check(quotas, prefix, growth.exceeded())
 
 
 def _net_writes(
@@ -174,8 +177,12 @@ async def _subtract_deleted(
             await budget.pause_if_spent()
 
 
-def _check(quotas: QuotaChanges, prefix: bytes, growth: _Growth) -> None:
-    limit = growth.exceeded()
+def _check_backlog(quotas: QuotaChanges, prefix: bytes) -> None:
+    if is_backlog_full(quota := quotas.quota(prefix)):
+        _check(quotas, prefix, f"a backlog of {quota.max_bytes} bytes")
+
+
+def _check(quotas: QuotaChanges, prefix: bytes, limit: str) -> None:
     if limit:
         quotas.count_refusal(prefix)
         raise errors.quota_exceeded(f'prefix "{prefix.decode(errors="backslashreplace")}" may hold {limit}')

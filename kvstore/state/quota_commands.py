@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.common.topics import check_name
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -38,6 +39,9 @@ STEP_BYTES: Final = 2 << 20
 NO_SUBJECT: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: a quota needs a prefix or a user")
 PREFIX_TOO_LONG: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: the prefix of a quota may have at most {PREFIX_BYTES_MAX} bytes"
+)
+TASKS_ARE_NO_KEYS: Final = KvError(
+    Code.INVALID_ARGUMENT, "kvstore: max_keys does not count tasks; limit the backlog of a queue with max_bytes"
 )
 TOO_MANY_QUOTAS: Final = KvError(
     Code.FAILED_PRECONDITION, f"kvstore: at most {QUOTAS_MAX} prefixes and {QUOTAS_MAX} users may have a quota"
@@ -77,6 +81,8 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
 async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, wanted: PrefixQuota) -> PrefixQuota:
     if len(wanted.prefix) > PREFIX_BYTES_MAX:
         raise PREFIX_TOO_LONG.fresh()
+    if wanted.max_keys and wanted.prefix.startswith(QUEUE_KEYS) and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+        raise TASKS_ARE_NO_KEYS.fresh()
     if wanted.prefix not in quotas.prefixes:
         if len(quotas.prefixes) >= QUOTAS_MAX:
             raise TOO_MANY_QUOTAS.fresh()

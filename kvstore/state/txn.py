@@ -205,12 +205,12 @@ async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list
     return path
 
 
-async def _check_writes(group: WriteGroup, ops: list[AnyOp], cost: EntryCost) -> None:
+async def _check_writes(group: WriteGroup, ops: list[AnyOp], cost: EntryCost, queue: str = "") -> None:
     """Raise KvError if the state does not allow one of the operations that will run."""
     _check_path(group, ops)
     counters = new_values(group, ops) if ops and isinstance(ops[0], KeysOp) else {}
     if group.quotas is not None:
-        await prefix_quotas.check_txn(group, ops, counters, cost.compares)
+        await prefix_quotas.check_txn(group, ops, counters, cost.compares, queue)
 
 
 def _delete_expired(group: WriteGroup, ops: list[AnyOp]) -> None:
@@ -234,13 +234,13 @@ async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | 
     return AppliedResult(group.latest_revision, body if answer else b"")
 
 
-async def txn(group: WriteGroup, request: AnyTxn, answer: bool) -> TxnOutcome:
-    """Carry out a txn. Raises KvError if it is refused, and then nothing is changed."""
+async def txn(group: WriteGroup, request: AnyTxn, answer: bool, queue: str = "") -> TxnOutcome:
+    """Carry out a txn, which may complete a task of `queue`. Raises KvError, and then nothing is changed."""
     check_txn(request, None)
     cost = group.begin_metered_request()
     path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_GUARDED else None)
     ops = list(_on_path(request, iter(path)))
-    await _check_writes(group, ops, cost)
+    await _check_writes(group, ops, cost, queue)
     group.txns += 1
     group.txn_succeeded = path[0]
     _delete_expired(group, ops)

@@ -84,7 +84,7 @@ class Replica:
     async def rebuild(self, client: "Client", revision: int) -> None:
         """Rebuild the keys as of `revision`. Raises Failure if a change does not follow from the previous ones."""
         try:
-            first = (await client.history_retention()).whole_revision
+            first = min((await client.history_retention()).whole_revision, revision)
         except Unimplemented:  # an older member, which never prunes history
             first = 1
         if first == 1:

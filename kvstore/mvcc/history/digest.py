@@ -23,14 +23,14 @@ async def digest(store: MvccStore, first: int, last: int) -> bytes:
     with await comparable_view(store) as view:
         check_known(store, first)
         budget = view.background_budget()
-        whole = schema.event_from(view.horizon.highest())  # retained events and all records sort after this row
+        whole = schema.event_from(view.pruned.highest())  # retained events and all records sort after this row
         # Pruning by prefix also deletes the records of entries whose changes are all pruned.
-        recorded = max(first, view.horizon.highest()) if store.feature_level >= schema.LEVEL_TRANSACTIONS else first
+        recorded = max(first, view.pruned.highest()) if store.feature_level >= schema.LEVEL_TRANSACTIONS else first
         for row_from, begin in ((schema.event_from, first), (schema.record_row, min(recorded, last + 1))):
             scan = view.scan(row_from(begin), row_from(last + 1))
             while rows := scan.rows(_CHUNK):
                 for row, value in rows:
-                    if row < whole and schema.split_event(row)[0] < view.horizon.at(event_key(value)):
+                    if row < whole and schema.split_event(row)[0] < view.pruned.at(event_key(value)):
                         continue  # pruned, though this member has not deleted it yet
                     found.update(b"%b%d " % (row, len(value)))
                     found.update(value)

@@ -8,7 +8,8 @@ Prefixes with their own maximum age cause the steps. What is pruned is stored as
 stays correct when the retention policy changes.
 
 A topic with limits may begin later than its step, and even after the compact revision. That concerns only the readers
-of that one topic: a reader of more keys would lose the changes of all the others too.
+of that one topic: a reader of more keys would lose the changes of all the others too. So the dropped messages
+never become a step of `MvccStore.horizon`. They are deleted up to `MvccStore.pruned`, and wider readers skip them.
 """
 
 from bisect import bisect_left, bisect_right

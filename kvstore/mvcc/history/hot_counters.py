@@ -1,22 +1,26 @@
 """Finds the counters that fill the history, so that its size limit can prune them and spare the other keys."""
 
-from collections import defaultdict
-from os.path import commonprefix
+import re
+from collections import Counter
+from hashlib import sha256
 from typing import Final
 
 from kvstore.common.reserved import is_internal
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_delete
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.retention import due_revision
+from kvstore.mvcc.history.retention import due_revision, first_with, written_at
+from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.pb.kv_pb2 import KeyValue
 
 SPARED_PARTS: Final = 16  # the other keys' older history may add this part of the limit
-SAMPLES: Final = 64
+SAMPLES: Final = 256
+HOT_SAMPLES: Final = 6  # make a key or a prefix hot
 STEPS_MAX: Final = 1024  # of the horizon, which every pruning writes
 PREFIX_BYTES_MAX: Final = 256
+_PART: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # of a key, with the separators that follow it
 
 
 def counter_horizon(store: MvccStore, limit: int) -> Horizon:
@@ -24,18 +28,30 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
     if not limit or store.feature_level < schema.LEVEL_TRANSACTIONS or len(store.horizon.keys) > STEPS_MAX:
         return Horizon()
     first = due_revision(store, HistoryBudget(bytes=limit), 0)
-    families: dict[bytes, list[bytes]] = defaultdict(list)  # by the first part of the keys
+    # A small limit leaves too few revisions after `first`, and even intervals would miss counters that take turns.
+    low = first_with(store, written_at(store, first) - MARK_BYTES, first)
+    keys: Counter[bytes] = Counter()
     for sample in range(SAMPLES if first else 0):
-        event = store.get(schema.event_row(first + (store.compact_revision - first) * sample // SAMPLES, 0))
-        kv = KeyValue() if event is None or is_delete(event) else KeyValue.FromString(event_kv(event))
-        if kv.value.removeprefix(b"-").isdigit() and not is_internal(kv.key):
-            families[kv.key.lstrip(b"/").partition(b"/")[0]].append(kv.key[:PREFIX_BYTES_MAX])
-    if 2 * sum(map(len, families.values())) <= SAMPLES:
+        spread = int.from_bytes(sha256(b"%d" % sample).digest(), "big")
+        event = store.get(schema.event_row(low + spread % (store.compact_revision - low + 1), 0))
+        if event is not None:
+            kv = KeyValue() if is_delete(event) else KeyValue.FromString(event_kv(event))
+            is_counter = kv.value.removeprefix(b"-").isdigit() and not is_internal(kv.key)
+            keys[kv.key[:PREFIX_BYTES_MAX] if is_counter else b""] += 1
+    if 2 * keys[b""] >= keys.total():
         return Horizon()
-    return Horizon.of_prefixes({b"": 0} | {_prefix_of(keys): first for keys in families.values()})
+    return Horizon.of_prefixes({b"": 0} | dict.fromkeys(_hot_prefixes(keys), first))
 
 
-def _prefix_of(keys: list[bytes]) -> bytes:
-    """Return the one key, or the folder that has all the keys and thus also those that the sample has missed."""
-    shared = commonprefix(keys) or b""  # noqa: RUF071 (keys are not paths)
-    return shared if shared in keys else shared[: shared.rfind(b"/") + 1]
+def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
+    """Return the longest prefixes with enough samples. None ends in a number, so that ids and times add no steps."""
+    hot: list[bytes] = []
+    while prefix := max(samples, key=len, default=b""):
+        count, stem = samples.pop(prefix), prefix.rstrip(b"0123456789")
+        if stem != prefix:
+            samples[stem] += count
+        elif count >= HOT_SAMPLES:
+            hot.append(prefix)
+        else:
+            samples[b"".join(_PART.findall(prefix)[:-2])] += count  # the last match is empty
+    return hot

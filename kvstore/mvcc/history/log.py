@@ -40,11 +40,11 @@ async def events_of(
     """Yield the events on the keys [low, high) whose rows are in [first, end), in non-empty lists of limited size.
 
     If `first` is `event_from(0)`, reading starts where all these keys have a history. Raises KvError if some of the
-    events are pruned.
+    events are pruned. Messages that a topic's limits have pruned are skipped.
     """
     first = _known(reader, low, high, first)
     middle = min(max(first, schema.event_from(reader.indexed_revision)), end)
-    places = await _indexed(reader, low, high, middle, end)
+    places = await indexed_rows(reader, low, high, middle, end)
     parts = [(first, middle, None), (middle, end, places)] if places is not None else [(first, end, None)]
     for part_first, part_end, rows in reversed(parts) if backwards else parts:
         found = (
@@ -54,10 +54,19 @@ async def events_of(
         )
         async with aclosing(found) as lists:
             async for events in lists:
-                yield events
+                if kept := _unpruned(reader, events):
+                    yield kept
 
 
-async def _indexed(
+def _unpruned(reader: EngineReader, events: list[StoredEvent]) -> list[StoredEvent]:
+    """Members must respond alike, whether or not they have deleted the pruned events yet."""
+    pruned = reader.pruned
+    if min(events[0][0], events[-1][0]) >= schema.event_from(max(pruned.revisions)):
+        return events
+    return [one for one in events if one[0] >= schema.event_from(pruned.at(event_key(one[1])))]
+
+
+async def indexed_rows(
     reader: EngineReader, low: bytes, high: bytes | None, first: bytes, end: bytes
 ) -> list[bytes] | None:
     """The rows of the events, in order; None if it is cheaper to read the log."""
@@ -96,7 +105,8 @@ async def _read(
         event = reader.get(row)
         if event is None:
             _known(reader, low, high, row)
-            raise AssertionError(f"there is a version without its event: {row!r}")
+            assert row < schema.event_from(reader.pruned.highest(low, high)), f"a version lacks its event: {row!r}"
+            continue
         found.append((row, event))
         size += len(event)
         if size >= LIST_BYTES or len(found) >= LIST_EVENTS:

@@ -80,7 +80,7 @@ class Compactor:
         if store.compacted_revision:
             return True
         # Rows that a large revoke has left behind may point to pruned events, so LeaseSweeper must delete them first.
-        return self._done != store.horizon and not any(store.ended.values())
+        return self._done != store.pruned and not any(store.ended.values())
 
     async def run(self) -> None:
         """Delete all pruned history, including what is pruned meanwhile. Returns early if LeaseSweeper must run."""
@@ -119,7 +119,7 @@ class Compactor:
     async def _advance(self) -> None:
         """Bring the keys that are furthest behind from `begin` to `target`: those with events in [begin, target]."""
         store, engine, budget = self._store, self._store.engine, self._store.background_budget()
-        steps = self._done.beside(store.horizon)
+        steps = self._done.beside(store.pruned)
         begin, target = min((done, due) for _, done, due in steps if done < due)
         goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
         if store.feature_level >= schema.LEVEL_TRANSACTIONS:
@@ -137,7 +137,7 @@ class Compactor:
 
     async def _remove_records(self, engine: Engine, first: int, end: int, budget: Budget) -> None:
         """Delete the records in [first, end) whose changes are all pruned, or a busy prefix would leave them behind."""
-        store, horizon = self._store, self._store.horizon
+        store, horizon = self._store, self._store.pruned
         while first < end and (rows := engine.scan(schema.record_row(first), schema.record_row(end)).rows(_EVENTS)):
             lasts = [schema.unpack_u64(row[1:]) for row, _ in rows]
             origins = EntryRecord.FromString(rows[0][1]).origins

@@ -73,7 +73,7 @@ def is_complete_after(reader: EngineReader, revision: int, keys: tuple[bytes, by
 
     That is not so if a restore has skipped the revision, since the client may then have seen changes that were lost.
     """
-    if revision + 1 < reader.horizon.highest(*keys):
+    if revision + 1 < reader.pruned.highest(*keys):
         return False
     return any(origin.member for origin in Records(reader).of(revision)[0].origins)
 

@@ -49,7 +49,11 @@ class HistorySize:
     @property
     def bytes(self) -> int:
         """The size of the compacted history, if it began at the horizon that was measured last."""
-        whole = self._store.live.base_written - written_at(self._store, self._horizon.highest())
+        # The rest counts from the next mark on, since the previous one would include changes that are pruned.
+        store = self._store
+        before = written_at(store, self._horizon.highest() - 1)
+        marked = written_at(store, first_with(store, before + 1, store.compact_revision))
+        whole = store.live.base_written - marked if marked > before else 0
         return sum([part.size for part in self._parts]) + max(whole, 0)
 
     async def measure(self, horizon: Horizon) -> None:

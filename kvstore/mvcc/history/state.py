@@ -57,8 +57,11 @@ async def _some_kvs(store: MvccStore, low: bytes, high: bytes | None, revision: 
     size = 0
     with await _known_view(store, low, high, revision) as view:
         source, budget = source_of(view, low, high, revision), view.budget()
+        is_partial = revision < view.pruned.highest(low, high)  # a topic in the range has dropped its messages
         while not source.ended and size < LIST_BYTES and len(found) < LIST_EVENTS:
             kvs = source.kvs(_STEP)
+            if is_partial:
+                kvs = [kv for kv in kvs if view.pruned.at(key_of(kv)) <= revision]
             found += kvs
             size += sum(map(len, kvs))
             await budget.pause_if_spent()
@@ -94,7 +97,7 @@ async def _take_differences(view: ReadView, keys: list[bytes], old: int, new: in
         budget = view.budget()
         for key in keys:
             before, after = kv_at(view, key, old), kv_at(view, key, new)
-            if _value(before) != _value(after):
+            if view.pruned.at(key) <= old and _value(before) != _value(after):
                 pairs.append((before, after))
                 size += len(before or b"") + len(after or b"")
             done += 1

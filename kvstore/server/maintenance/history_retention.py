@@ -109,7 +109,7 @@ class HistoryPruner:
                 await self.prune()
             else:
                 self.held_bytes = 0
-                await self._measure(self._replica.store.horizon)
+                await self._measure(self._replica.store.pruned)
             if self._replica.now() >= told + WARN_SECONDS:
                 told = self._replica.now()
                 self._warn_if_filling()
@@ -119,6 +119,13 @@ class HistoryPruner:
         store = self._replica.store
         if store.compacted_revision:
             return  # the history's size is not known yet (mvcc/history/pruning.py)
+        if starts := await self.subscriptions.prunable_topics():
+            command = HistoryCommand(prune_dropped=Horizon.of_prefixes({b"": 0} | starts).encode())
+            try:
+                await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
+            except KvError as error:
+                log.warning("could not prune the messages that topics have dropped", reason=error.message)
+                return  # their size would push out other history
         before, due = self.bytes, await self._due()
         if due.raised(store.horizon) == store.horizon:
             self.held_bytes, self._holder = 0, ""
@@ -153,15 +160,13 @@ class HistoryPruner:
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
     async def _due(self) -> Horizon:
-        """Return where the history would begin by the policy and the limits of topics alone."""
+        """Return where the history would begin by the policy alone."""
         store, budget, now = self._replica.store, HistoryBudget(), self.now()
         budget.CopyFrom(self.budget)
-        due = Horizon.of_prefixes({b"": 0} | store.horizon.topics).capped(store.compact_revision)
-        if budget.prefixes:
-            due = due.raised(due_horizon(store, budget, now))
+        due = due_horizon(store, budget, now) if budget.prefixes else Horizon()
         counters = counter_horizon(store, budget.bytes)
         due, limit = due.raised(counters), budget.bytes + (budget.bytes // SPARED_PARTS if counters.highest() else 0)
-        await self._measure(due.raised(store.horizon))
+        await self._measure(due.raised(store.pruned))
         if self.budget != budget:  # measuring can take long, and pruning cannot be undone
             return Horizon()
         if self._size is not None and budget.bytes:

@@ -4,13 +4,13 @@ Apply refuses new messages and tasks while the proposed backlog is above the lim
 charged in advance, so a topic whose consumers keep up is never refused, and a burst can exceed the limit by what is
 written until the next measurement.
 
-Unread messages are measured incrementally. Tasks and message ids have to be scanned, which a second loop does so that a
-long scan does not delay the first.
+Unread messages and tasks are measured incrementally, and message ids are scanned. Each has its own loop, so that a long
+scan does not delay the others.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Final, final
 
@@ -36,9 +36,9 @@ from kvstore.state.queues.gaps import resume_revision, row_after
 from kvstore.state.queues.groups import GROUPS
 from kvstore.state.queues.lifecycle import TASK_BYTES
 from kvstore.state.queues.offsets import offset_of
-from kvstore.state.queues.reads import DEAD, TASKS, queue_of, read_end
+from kvstore.state.queues.reads import DEAD, ENDS, TASKS, queue_of, read_end
 from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.selection import is_wanted, pattern_of
+from kvstore.state.queues.selection import may_read
 from kvstore.state.queues.subscriptions import is_subscription, message_offset
 
 REST: Final = 9  # a measurement is followed by a pause of so many times its length, within these bounds
@@ -53,16 +53,19 @@ class BacklogMeter:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._store = replica.store
-        self._report_due, self._scan_due = asyncio.Event(), asyncio.Event()
+        self._report_due, self._scan_due, self._tasks_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._reported_at = -REPORT_SECONDS
-        self._scanned: dict[bytes, int] = {}  # by prefix: the bytes of its tasks or message ids
+        self._scanned: dict[bytes, int] = {}  # by prefix: the bytes of its message ids
+        self._task_bytes: dict[bytes, int] = {}  # by prefix
+        self._tasks: dict[str, tuple[bytes, int]] = {}  # by id: the queue's key and the size of a task that counts
         self._tally = Tally()
         self._tallied_for: list[int] = []  # the ids of the subscriptions, which change with each seek
         self._queued: dict[bytes, tuple[bytes, int]] = {}  # by event row: the key and size of a dispatched message
 
     def applied(self) -> None:
         """A batch has become visible."""
-        if self._store.quotas.prefixes and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
+        if (self._store.quotas.prefixes or self._task_bytes) and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
+            self._tasks_due.set()
             self._report_due.set()
             self._scan_due.set()
 
@@ -71,6 +74,13 @@ class BacklogMeter:
 
     async def run_scans(self) -> None:
         await self._repeat(self._scan_due, self.scan)
+
+    async def run_tasks(self) -> None:
+        while True:
+            await self._tasks_due.wait()
+            self._tasks_due.clear()
+            await self.count_tasks()
+            await asyncio.sleep(REST_SECONDS_MIN)
 
     async def _repeat(self, due: asyncio.Event, measure: Callable[[], Awaitable[None]]) -> None:
         while True:
@@ -90,7 +100,7 @@ class BacklogMeter:
         """Measure the unread messages, and propose the backlogs that have changed."""
         unread, command = await self._unread(), QuotaCommand()
         is_due = self._replica.now() >= self._reported_at + REPORT_SECONDS
-        for prefix, scanned in sorted(self._scanned.items()):
+        for prefix, scanned in sorted((self._scanned | self._task_bytes).items()):
             quota, size = self._store.quotas.prefixes.get(prefix), scanned + unread[prefix]
             if quota is not None and quota.backlog_bytes != size:
                 found = command.backlogs.add(prefix=prefix, max_bytes=quota.max_bytes, backlog_bytes=size)
@@ -107,7 +117,7 @@ class BacklogMeter:
         store, prefixes, budget = self._store, self._prefixes(TOPIC_KEYS), self._store.budget()
         offsets: list[tuple[bytes, Subscription]] = []
         for source in list(self._replica.tasks.ledger.sources.values()) if prefixes else ():
-            if any(_reads(source, prefix) for prefix in prefixes):
+            if source.kind != Change.DELETE and any(may_read(source, prefix) for prefix in prefixes):
                 offsets.append((self._first_unread(source), source))
             await budget.pause_if_spent()
         ids, end = [source.id for _, source in offsets], schema.event_from(store.current_revision + 1)
@@ -117,7 +127,7 @@ class BacklogMeter:
         sizes: Counter[bytes] = Counter()
         firsts: dict[tuple[bytes, bytes], bytes] = {}
         for subject, series in self._tally.series.items():
-            rows = [row for row, source in offsets if _reads(source, max(subject))]
+            rows = [row for row, source in offsets if may_read(source, max(subject))]
             firsts[subject] = min(rows, default=schema.after(schema.EVENT))
             series.drop_before(firsts[subject])
             sizes[subject[0]] += series.size
@@ -148,14 +158,9 @@ class BacklogMeter:
                     await budget.pause_if_spent()
 
     async def scan(self) -> None:
-        """Measure the tasks and the message ids."""
-        budget, queues = self._store.budget(), tuple(self._prefixes(QUEUE_KEYS))
-        found = {prefix: await self._id_bytes(prefix, budget) for prefix in sorted(self._prefixes(TOPIC_KEYS))}
-        tasks = await self._task_bytes(queues, budget) if queues else {}
-        for prefix in queues:
-            found[prefix] = sum([size for key, size in tasks.items() if key.startswith(prefix)])
-            await budget.pause_if_spent()
-        self._scanned = found
+        """Measure the message ids."""
+        budget, prefixes = self._store.budget(), sorted(self._prefixes(TOPIC_KEYS))
+        self._scanned = {prefix: await self._id_bytes(prefix, budget) for prefix in prefixes}
         self._report_due.set()
 
     async def _id_bytes(self, prefix: bytes, budget: Budget) -> int:
@@ -170,26 +175,40 @@ class BacklogMeter:
             await budget.pause_if_spent()
         return size
 
-    async def _task_bytes(self, prefixes: tuple[bytes, ...], budget: Budget) -> dict[bytes, int]:
-        """Return the size of the unfinished and dead-lettered tasks, by the key of their queue."""
-        rows, sizes = TaskRows(self._store), Counter[bytes]()
-        for kind in (DEAD, DELIVERIES, GROUPS):  # against the order in which tasks move, so that none counts twice
-            low = kind
-            while found := rows.scan(low, schema.after(kind), _ROWS):
-                for id_ in [row[1:].decode() for row, _ in found]:
-                    key = QUEUE_KEYS + (queue := queue_of(rows, id_) or "").encode()
-                    if queue and key.startswith(prefixes) and not is_subscription(queue):
-                        end = read_end(rows, id_)
-                        if end is None or (kind == DEAD and end.state == FAILED):
-                            sizes[key] += len(rows.peek_large(TASKS + id_.encode())) + TASK_BYTES
-                    await budget.pause_if_spent()
-                low = found[-1][0] + b"\0"
-        return sizes
+    async def count_tasks(self) -> None:
+        """Read the tasks that have changed. Only a new leader or a new prefix has to read all unfinished ones."""
+        prefixes = self._prefixes(QUEUE_KEYS) if self._replica.leads else frozenset()
+        applied, rows, budget = self._replica.tasks.lifecycle.rows, TaskRows(self._store), self._store.budget()
+        changed, applied.committed_rows = applied.committed_rows, set() if prefixes else None
+        if changed is None or prefixes != self._task_bytes.keys():
+            changed, self._tasks = None, {}
+        sizes = {prefix: 0 if changed is None else self._task_bytes[prefix] for prefix in prefixes}
+        for row in _unfinished(rows) if prefixes and changed is None else changed or ():
+            if row[:1] in (TASKS, ENDS, DEAD):
+                self._recount(rows, row[1:].decode(), sizes)
+            await budget.pause_if_spent()
+        self._task_bytes = sizes
+        self._report_due.set()
+
+    def _recount(self, rows: TaskRows, id_: str, sizes: dict[bytes, int]) -> None:
+        """A task counts while it is unfinished or dead-lettered."""
+        key, size = self._tasks.pop(id_, (b"", 0))
+        for prefix in filter(key.startswith, sizes):
+            sizes[prefix] -= size
+        key = QUEUE_KEYS + (queue := queue_of(rows, id_) or "").encode()
+        if queue and not is_subscription(queue) and (prefixes := list(filter(key.startswith, sizes))):
+            end = read_end(rows, id_)
+            if end is None or (end.state == FAILED and rows.get(DEAD + id_.encode()) is not None):
+                size = len(rows.peek_large(TASKS + id_.encode())) + TASK_BYTES
+                self._tasks[id_] = key, size
+                for prefix in prefixes:
+                    sizes[prefix] += size
 
 
-def _reads(source: Subscription, prefix: bytes) -> bool:
-    """Whether a subscription may want messages under a prefix."""
-    low, high = range_bounds(source.key, source.range_end)
-    if source.kind == Change.DELETE or schema.after(prefix) <= low or (high is not None and high <= prefix):
-        return False
-    return not topic_prefix(prefix) or is_wanted(pattern_of(source), prefix)
+def _unfinished(rows: TaskRows) -> Iterator[bytes]:
+    """Yield the definition rows of the tasks that may count, in the order in which tasks move, so none is missed."""
+    for kind in (GROUPS, DELIVERIES, DEAD):
+        low = kind
+        while found := rows.scan(low, schema.after(kind), _ROWS):
+            yield from [TASKS + row[1:] for row, _ in found]
+            low = found[-1][0] + b"\0"

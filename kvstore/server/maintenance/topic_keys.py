@@ -15,6 +15,7 @@ from kvstore.auth.table import MEMBER
 from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
 from kvstore.common.topics import split_key
 from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.latest import hides
 from kvstore.mvcc.live import KEY_BYTES
 from kvstore.pb.kv_pb2 import KeyValue
@@ -60,10 +61,11 @@ class TopicKeys:
             self._sizes[one.age] += one.size
         return self._sizes.total()
 
-    async def delete_all(self) -> None:
-        """Raises KvError."""
-        if size := await self.measure():
-            await self.delete_oldest(size)
+    async def delete_all(self, since: int) -> None:
+        """since: a revision before which no key was last written, or 0. Raises KvError."""
+        rows = schema.latest_rows(self._prefix, schema.after(self._prefix))
+        has_many = len(self._replica.store.scan(*rows).keys(_ROWS)) == _ROWS
+        await self._delete_each(self._logged_keys(since) if since and has_many else self._keys())
 
     async def delete_oldest(self, size: int) -> int:
         """Delete about `size` bytes of the measured keys. Returns how many keys were proposed. Raises KvError."""
@@ -71,13 +73,21 @@ class TopicKeys:
         for age in sorted(self._sizes, reverse=True):
             shares[age] = min(self._sizes[age], size)
             size -= shares[age]
+
+        async def oldest() -> AsyncGenerator[_Key, None]:
+            async for one in self._keys():
+                if shares[one.age] > 0:
+                    shares[one.age] -= one.size
+                    yield one
+
+        return await self._delete_each(oldest())
+
+    async def _delete_each(self, keys: AsyncGenerator[_Key, None]) -> int:
         batch: list[_Key] = []
         count = batch_bytes = 0
-        async for one in self._keys():
-            if shares[one.age] > 0:
-                shares[one.age] -= one.size
-                batch.append(one)
-                count, batch_bytes = count + 1, batch_bytes + one.size
+        async for one in keys:
+            batch.append(one)
+            count, batch_bytes = count + 1, batch_bytes + one.size
             if len(batch) >= KEYS_MAX or batch_bytes >= BYTES_MAX:
                 await self._delete(batch)
                 batch, batch_bytes = [], 0
@@ -99,6 +109,19 @@ class TopicKeys:
             await budget.pause_if_spent()
             if self._between is not None:
                 await self._between()
+
+    async def _logged_keys(self, since: int) -> AsyncGenerator[_Key, None]:
+        """Find the keys by their events, which pruning keeps for as long as they are the newest."""
+        store = self._replica.store
+        budget, first, end = store.background_budget(), schema.event_from(since), schema.event_from(self._revision + 1)
+        while first < end and (rows := store.scan(first, end).rows(_ROWS)):
+            for row, key in [(row, event_key(event)) for row, event in rows if self._prefix in event]:
+                revision = schema.split_event(row)[0]
+                value = store.get_latest(key) if key.startswith(self._prefix) else None
+                if value and KeyValue.FromString(value).mod_revision == revision:
+                    yield _Key(key, revision, 0, len(value) + KEY_BYTES)
+            first = rows[-1][0] + b"\0"
+            await budget.pause_if_spent()
 
     async def _delete(self, keys: list[_Key]) -> None:
         """Each key has a transaction of its own, so that one with a new message stays and the others still go."""

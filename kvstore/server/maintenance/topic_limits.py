@@ -3,7 +3,7 @@
     delete the keys that have only such messages --> record the subscriptions' gaps --> move the start
 
 A new leader can repeat each step. The start applies at once to the readers of that one topic (`Horizon.topics`). The
-messages leave the disk as other history does, after a compaction (history_retention.py).
+messages leave the disk after a compaction, once no wider subscription needs them (history_retention.py).
 """
 
 import asyncio
@@ -15,7 +15,8 @@ from kvstore.common.topics import topic_key
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.records import newest_at, time_of
+from kvstore.mvcc.history.records import last_time, newest_at, time_of
+from kvstore.mvcc.history.retention import SLACK
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.quota_pb2 import TopicLimits
 from kvstore.server.maintenance.history_retention import HistoryPruner
@@ -37,6 +38,7 @@ class TopicLimiter:
         self._replica = replica
         self._history = history
         self._tally = Tally()
+        self._times: dict[str, list[tuple[int, int]]] = {}  # by topic: times, and the newest revision at each
 
     async def run(self) -> None:
         replica = self._replica
@@ -53,15 +55,16 @@ class TopicLimiter:
         """Raises KvError."""
         store = self._replica.store
         limits = {topic_key(one.topic): one for one in store.history.topics}
-        if limits.keys() != self._tally.prefixes:
-            self._tally = Tally(frozenset(limits))
         await self._tally.catch_up(store)
+        await self._tally.set_topics(store, frozenset(limits))
+        self._times = {one.topic: self._times.get(one.topic, []) for one in limits.values()}
         starts: dict[bytes, int] = {}
         for prefix, limit in limits.items():
             series = self._tally.series[prefix, prefix]
             start = self._start(series, limit)
             if limit in store.history.topics and series.has_before(schema.event_from(start)):
-                await TopicKeys(self._replica, prefix=prefix, revision=start - 1).delete_all()
+                keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
+                await keys.delete_all(since=store.horizon.topics.get(prefix, 0))
                 starts[prefix] = start
         if starts:
             horizon = Horizon(topics=starts)
@@ -78,5 +81,15 @@ class TopicLimiter:
             oldest = self._history.now() - limit.max_age_ms * MILLISECOND
             revision = newest_at(store, oldest)
             if 0 < time_of(store, revision) <= oldest:  # changes from a snapshot file have no time
-                return max(start, revision + 1)
+                start = max(start, revision + 1)
+            start = max(start, self._remembered_start(limit, oldest))
+        return start
+
+    def _remembered_start(self, limit: TopicLimits, oldest: int) -> int:
+        """The newest message of a key outlives the history that has its time, so some times are kept in memory."""
+        store, times, start = self._replica.store, self._times[limit.topic], 0
+        if not times or last_time(store) >= times[-1][0] + limit.max_age_ms * MILLISECOND // SLACK:
+            times.append((last_time(store), store.current_revision))
+        while times and times[0][0] <= oldest:
+            start = times.pop(0)[1] + 1
         return start

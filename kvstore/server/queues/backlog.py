@@ -105,7 +105,7 @@ async def search_all(store: MvccStore, searches: Sequence[Search], end_revision:
         while later and later[-1].start < begin:
             active.append(later.pop())
         for one in active:
-            one.found = _first_wanted(one, events)
+            one.found = _first_wanted(store, one, events)
             await budget.pause_if_spent()
         active = [one for one in active if not one.found]
 
@@ -123,18 +123,20 @@ async def _chunk(store: MvccStore, begin: bytes, end: bytes, count: int, budget:
     return sorted(events), begin
 
 
-def _first_wanted(search: Search, events: list[_Event]) -> bytes:
+def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> bytes:
     first = bisect_left(events, (search.low,))
     end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
     if first == end:
         return b""  # as for every idle subscription, whose pattern is never compiled
     found, pattern = b"", pattern_of(search.source)
+    begin = store.horizon.highest(search.low, search.high)
     for key, row, kind, reclaimed in events[first:end]:
         if reclaimed and pattern is not None:
             continue
         is_earlier = search.start <= row and (not found or row < found)
         if is_earlier and search.source.kind in (Change.ANY, kind) and is_wanted(pattern, key):
-            found = row
+            is_skipped = begin <= schema.split_event(row)[0] < store.pruned.at(key)  # as in `events_of`
+            found = found if is_skipped else row
     return found
 
 

@@ -40,6 +40,7 @@ from kvstore.state.command import Op
 from kvstore.state.queues.assignment import Ledger
 from kvstore.state.queues.gaps import message_revision, resume_revision
 from kvstore.state.queues.offsets import offset_of, unregistered
+from kvstore.state.queues.selection import may_read
 from kvstore.state.queues.subscriptions import next_revision
 
 log = structlog.get_logger(__name__)
@@ -112,6 +113,28 @@ class SubscriptionRetention:
         sources, horizon = self._ledger.sources, starts.raised(self._replica.store.horizon)
         queues = [queue for queue, one in sources.items() if starts.highest(*range_bounds(one.key, one.range_end))]
         await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
+
+    async def prunable_topics(self) -> dict[bytes, int]:
+        """Return how far the dropped messages of each topic may be pruned, if that is further than they are.
+
+        A subscription to several topics has one offset, so it cannot have a gap in just one. Pruning waits for it.
+        """
+        store, budget = self._replica.store, self._replica.store.background_budget()
+
+        def advanced(starts: dict[bytes, int], end: int) -> dict[bytes, int]:
+            return {topic: min(at, end) for topic, at in starts.items() if min(at, end) > store.pruned.at(topic)}
+
+        starts = advanced(store.horizon.topics, store.compact_revision)
+        offsets = [next_revision(one.place) for one in await unregistered(store, self._ledger)] if starts else []
+        seen: set[tuple[str, int]] = set()  # subscriptions may be created or moved meanwhile
+        while starts and (sources := [one for one in self._ledger.sources.values() if (one.name, one.id) not in seen]):
+            for source in sources:
+                seen.add((source.name, source.id))
+                if topics := [topic for topic in starts if may_read(source, topic)]:
+                    for one in await self._examine([SUBSCRIPTION_QUEUE + source.name], Horizon(), 0):
+                        starts |= {topic: min(starts[topic], one.needed) for topic in topics}
+                await budget.pause_if_spent()
+        return advanced(starts, min([store.compact_revision, *[at for at in offsets if at >= store.first_revision]]))
 
     def is_behind(self, source: Subscription) -> bool:
         """Whether the history at which a subscription would continue is pruned."""

@@ -9,6 +9,7 @@ from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.topics import topic_prefix
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
+from kvstore.mvcc.history.log import indexed_rows
 from kvstore.mvcc.quotas import stored_bytes
 from kvstore.mvcc.store import MvccStore
 
@@ -78,11 +79,37 @@ class Tally:
         return {key[:length] for length in self._lengths} & self.prefixes
 
     async def catch_up(self, store: MvccStore) -> None:
-        budget, end = store.background_budget(), schema.event_from(store.current_revision + 1)
+        await self._read(store, schema.event_from(store.current_revision + 1))
+
+    async def set_topics(self, store: MvccStore, prefixes: frozenset[bytes]) -> None:
+        """Change the prefixes, which must be those of topics. Only a new one with many messages needs the whole log."""
+        for prefix in self.prefixes - prefixes:
+            self.series.pop((prefix, prefix), None)
+        added, large, budget = prefixes - self.prefixes, set(), store.background_budget()
+        self.prefixes, self._lengths = prefixes, {len(prefix) for prefix in prefixes}
+        for prefix in sorted(added):
+            rows = await indexed_rows(store, prefix, schema.after(prefix), schema.event_from(0), self._next)
+            if rows is None or store.compacted_revision:
+                large.add(prefix)
+                continue
+            for row in rows:
+                self._add(store, row, store.get(row) or b"")
+                await budget.pause_if_spent()
+        rest = Tally(frozenset(large))
+        await rest._read(store, self._next)
+        self.series.update(rest.series)
+
+    async def _read(self, store: MvccStore, end: bytes) -> None:
+        budget = store.background_budget()
         while self.prefixes and self._next < end and (rows := store.scan(self._next, end).rows(_ROWS)):
             for row, event in rows:
-                if TOPIC_KEYS in event and not is_delete(event) and (topic := topic_prefix(key := event_key(event))):
-                    for prefix in self.covering(key):
-                        self.series[prefix, topic].add(row, stored_bytes(event_kv(event)))
+                self._add(store, row, event)
             self._next = rows[-1][0] + b"\0"
             await budget.pause_if_spent()
+        self._next = max(self._next, end)
+
+    def _add(self, store: MvccStore, row: bytes, event: bytes) -> None:
+        if TOPIC_KEYS in event and not is_delete(event) and (topic := topic_prefix(key := event_key(event))):
+            for prefix in self.covering(key):
+                if not store.horizon.at(key) <= schema.split_event(row)[0] < store.pruned.at(key):  # by a limit
+                    self.series[prefix, topic].add(row, stored_bytes(event_kv(event)))

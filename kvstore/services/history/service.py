@@ -142,7 +142,7 @@ class HistoryService(HistoryServicer):
             is_default=not store.history.HasField("budget"),
             bytes=self._server.history.bytes,
             first_revision=first,
-            whole_revision=max(first, store.horizon.highest()),
+            whole_revision=max(first, store.pruned.highest()),
             first_time=time_of(store, first),
             disk_bytes=store.engine.size_bytes(),
             full_seconds=server.history.full_seconds(),

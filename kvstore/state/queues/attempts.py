@@ -106,7 +106,7 @@ def is_completed(rows: TaskRows, wanted: TaskCompleteRequest) -> bool:
 
 
 async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
-    if held_attempt(tasks, wanted.id, wanted.token) is None:
+    if (held := held_attempt(tasks, wanted.id, wanted.token)) is None:
         if not is_completed(tasks.rows, wanted):
             raise STALE_ATTEMPT.fresh()
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
@@ -114,7 +114,7 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
         isolate(tasks.rows, wanted.tasks)
     check_replaced(tasks, wanted.tasks)
     tasks.groups.check(wanted.tasks)
-    succeeded, done = await run_txn(group, wanted, answer)
+    succeeded, done = await run_txn(group, wanted, answer, held.queue)
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
         finish(tasks, wanted, group.entry_time)

@@ -20,6 +20,7 @@ class TaskRows:
         self.changes: dict[bytes, bytes | None] = {}  # the changes of the current write group; None is a deletion
         self.size_bytes = 0  # the approximate size of `changes`
         self.large_bytes = 0  # the total size of the split values that were read or written
+        self.committed_rows: set[bytes] | None = None  # collected only while the leader measures backlogs
         # Most rows are read soon after they were written, when a task is assigned or ends. There are two generations.
         self._recent: dict[bytes, bytes | None] = {}
         self._older: dict[bytes, bytes | None] = {}
@@ -27,6 +28,8 @@ class TaskRows:
 
     def committed(self) -> None:
         """Begin the next write group. The changes must be in the store."""
+        if self.committed_rows is not None:
+            self.committed_rows.update(self.changes)
         self._recent.update(self.changes)
         self._recent_bytes += self.size_bytes
         if self._recent_bytes > RECENT_BYTES:
@@ -37,6 +40,7 @@ class TaskRows:
     def reload(self) -> None:
         """Forget the recent rows, because the store has another state now."""
         self._recent, self._older, self._recent_bytes = {}, {}, 0
+        self.committed_rows = None
 
     def get(self, row: bytes) -> bytes | None:
         if row in self.changes:

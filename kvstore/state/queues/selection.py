@@ -3,8 +3,9 @@
 import re
 from fnmatch import translate
 
+from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.common.topics import is_reclaim, split_key
+from kvstore.common.topics import is_reclaim, split_key, topic_prefix
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import is_delete
 from kvstore.mvcc.history.records import Records
@@ -35,3 +36,11 @@ def is_reclaimed(records: Records, row: bytes, event: bytes) -> bool:
         return False
     origin = records.of(schema.split_event(row)[0])[1]
     return is_reclaim(origin.user, origin.request_id)
+
+
+def may_read(source: Subscription, prefix: bytes) -> bool:
+    """Whether a subscription may want changes under a prefix of topics."""
+    low, high = range_bounds(source.key, source.range_end)
+    if schema.after(prefix) <= low or (high is not None and high <= prefix):
+        return False
+    return not topic_prefix(prefix) or is_wanted(pattern_of(source), prefix)

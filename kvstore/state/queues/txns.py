@@ -9,13 +9,13 @@ from kvstore.state.txn import txn
 
 
 async def run_txn(
-    group: WriteGroup, wanted: TaskSubmitRequest | TaskCompleteRequest, answer: bool
+    group: WriteGroup, wanted: TaskSubmitRequest | TaskCompleteRequest, answer: bool, queue: str = ""
 ) -> tuple[bool, bytes | KvError]:
     """Run the txn of a request, if it has one. Returns whether its compares held, and its field of the response."""
     request = txn_of(wanted)
     if request is None:
         return True, b""
-    succeeded, result = await txn(group, request, answer)
+    succeeded, result = await txn(group, request, answer, queue)
     return succeeded, result if isinstance(result, KvError) else txn_field(wanted, result.body)
 
 

@@ -3,13 +3,15 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.client import Client, txn
-from kvstore.client.errors import NoSpace, QuotaExceeded, RateLimited
+from kvstore.client.errors import InvalidRequest, NoSpace, QuotaExceeded, RateLimited
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.server.maintenance import quota_backlog
 from kvstore.server.maintenance.quota_backlog import REPORT_SECONDS, BacklogMeter
 from kvstore.services.queues import dispatch
 from kvstore.state.command import Op
@@ -31,6 +33,7 @@ def backlog(member: Any, client: Client) -> Measure:
     async def measure() -> int:
         member.server.clock += REPORT_SECONDS
         await meter.scan()
+        await meter.count_tasks()
         await meter.report()
         return (await client.quotas()).prefixes[0].backlog_bytes
 
@@ -51,6 +54,8 @@ async def test_unread_messages_count_until_they_are_read(
     assert await backlog() == 8 * MESSAGE
     with pytest.raises(QuotaExceeded, match="backlog"):
         await publish(client, range(1))
+    with pytest.raises(QuotaExceeded, match="backlog"):
+        await client.put(ORDERS + "ann", b"", ignore_value=True)
     await read(client, kind, 6)
     assert await backlog() == 2 * MESSAGE
     await publish(client, range(1))
@@ -60,6 +65,48 @@ async def test_unread_messages_count_until_they_are_read(
     assert await backlog() == 9 * MESSAGE
     await client.tasks.delete_subscription("mail")
     assert await backlog() == 0
+
+
+@both_kinds
+async def test_a_consumer_may_publish_only_into_the_full_backlog_that_it_drains(
+    client: Client, backlog: Measure, kind: str
+) -> None:
+    await read(client, kind, 0)
+    await client.set_subscription("other", topic="clicks")
+    for topic in ("orders", "clicks"):
+        for _ in range(8):
+            await client.publish(topic, "0", key="ann")
+        await client.set_prefix_quota(f"kvstore/topics/{topic}/", max_bytes=5 * MESSAGE)
+    await backlog()
+    async with getattr(client, kind)("mail") as messages:
+        message = await anext(aiter(messages))
+        with pytest.raises(QuotaExceeded, match="backlog"):
+            await messages.done(message, [txn.put("kvstore/topics/clicks/ann", "1")])
+        assert await messages.done(message, [txn.put(ORDERS + "ann", "1")])
+
+
+async def test_a_quota_of_queues_refuses_a_limit_of_keys(client: Client) -> None:
+    with pytest.raises(InvalidRequest, match="max_keys"):
+        await client.set_prefix_quota("kvstore/tasks/mail", max_keys=5)
+    assert not (await client.quotas()).prefixes
+
+
+async def test_only_the_tasks_that_changed_are_read_again(
+    client: Client, backlog: Measure, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def submit(id_: str) -> None:
+        await client.tasks.submit([Task(id=id_, queue="mail", payload=bytes(10_000))])
+
+    await client.tasks.submit([Task(queue="other") for _ in range(100)])
+    await submit("a")
+    await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=5000)
+    assert 10_000 < await backlog() < 11_000
+    monkeypatch.setattr(quota_backlog, "queue_of", reads := Mock(wraps=quota_backlog.queue_of))
+    await client.tasks.cancel("a")
+    assert await backlog() == 0
+    await submit("b")
+    assert 10_000 < await backlog() < 11_000
+    assert reads.call_count < 10
 
 
 async def test_ids_count_for_their_topic(client: Client, backlog: Measure) -> None:

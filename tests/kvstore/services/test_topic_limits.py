@@ -3,15 +3,21 @@
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta
+from itertools import cycle
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.client import Client, MessagesPruned, TopicLimits
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
 from kvstore.mvcc import schema
+from kvstore.mvcc.history.digest import digest
+from kvstore.mvcc.live import MARK_BYTES
+from kvstore.server.maintenance import topic_keys
 from kvstore.server.maintenance.topic_limits import TopicLimiter
+from kvstore.server.queues import tally
 from kvstore.server.queues.tally import PRECISION, Series
 from kvstore.state import quota_commands
 from tests.kvstore.services.member import RunningMember
@@ -62,7 +68,6 @@ async def test_a_limit_drops_unread_messages_and_reports_the_gap(
     assert len(missed) == 1
     await prune(member, client)
     assert member.server.compactor.removed
-    assert not member.server.store.horizon.topics
     assert await kept(client) == [5, 6, 7]
 
 
@@ -95,6 +100,70 @@ async def test_a_limit_costs_a_subscription_no_messages_of_other_topics(
     await limiter.enforce()
     await prune(member, client)
     assert sorted(await read(client, kind, 4, topic="*")) == [0, 1, 2, 9]
+
+
+@both_kinds
+async def test_wider_readers_miss_only_the_dropped_messages(
+    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = member.server.store
+    await client.set_topic_limits("orders", max_messages=1)
+    await publish(client, range(1), key="bob")
+    first = (await client.put("config", "7")).header.revision
+    await client.put("config", "8")
+    await client.publish("payments", "9")
+    await publish(client, range(1, 4))
+    await limiter.enforce()
+    last = store.current_revision
+
+    async def check() -> bytes:
+        changes = [one.event.kv.value async for one in client.history("", prefix=True, only="PUT")]
+        assert changes[:4] == [b"7", b"8", b"9", b"3"]
+        assert [kv.key async for kv in await client.state_at("", prefix=True, revision=first)] == [b"config"]
+        assert (
+            len([one async for one in await client.diff("", prefix=True, from_revision=first, to_revision=last)]) == 2
+        )
+        return await digest(store, 1, last)
+
+    with monkeypatch.context() as patch:  # as on a member that has not deleted the rows yet
+        patch.setattr(store, "ended", {1: 1})
+        await prune(member, client)
+        assert not member.server.compactor.removed
+        before = await check()
+    await prune(member, client)
+    assert member.server.compactor.removed
+    assert await check() == before
+    assert sorted(await read(client, kind, 2, topic="*")) == [3, 9]
+
+
+async def test_the_age_applies_although_the_history_is_shorter(
+    member: RunningMember, client: Client, limiter: TopicLimiter
+) -> None:
+    await client.set_history_retention(0)
+    await client.set_topic_limits("orders", max_age=60)
+    await publish(client, range(1))
+    for age in range(0, 100, 25):
+        await prune(member, client)
+        await limiter.enforce()
+        assert (await client.get(ORDERS, prefix=True)).count == (age < 60)
+        member.server.clock += 25
+
+
+async def test_a_round_reads_neither_all_keys_nor_the_whole_history(
+    member: RunningMember, client: Client, limiter: TopicLimiter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.publish("clicks", "", key="a")
+    await client.publish("clicks", "", key="b")
+    await asyncio.gather(*[client.publish("orders", "0", key=str(key)) for key in range(600)])
+    await client.set_topic_limits("orders", max_messages=500)
+    await limiter.enforce()
+    monkeypatch.setattr(topic_keys, "KeyValue", keys := Mock(wraps=topic_keys.KeyValue))
+    monkeypatch.setattr(tally, "event_key", events := Mock(wraps=tally.event_key))
+    await client.set_topic_limits("orders", max_messages=490)
+    await client.set_topic_limits("clicks", max_messages=1)
+    await limiter.enforce()
+    assert (await client.get("kvstore/topics/", prefix=True)).count == 491
+    assert keys.FromString.call_count + events.call_count < 100
 
 
 async def test_limits_are_merged_checked_and_removed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,16 +212,28 @@ async def test_a_pruned_prefix_leaves_the_size_to_other_keys(member: RunningMemb
         [kv async for kv in await client.state_at("config", revision=first)]
 
 
-@pytest.mark.parametrize("counters", [1, 50])
+@pytest.mark.parametrize(
+    ("names", "size"),
+    [
+        (["app/hits"], 50_000),
+        (["app/hits0", "app/hits1"], 150_000),
+        (["app/hits", "app/views"], 150_000),
+        ([f"rate:{one}" for one in range(1000)], 150_000),
+        ([f"app/rate/{one * 7919:x}/minute" for one in range(1000)], 150_000),
+    ],
+)
 async def test_hot_counters_push_out_only_their_own_history(
-    member: RunningMember, client: Client, counters: int
+    member: RunningMember, client: Client, names: list[str], size: int
 ) -> None:
-    await client.set_history_retention(1_000_000)
+    await client.set_history_retention(size)
     for color in ("green", "red"):
         await client.put("app/color", color)
+    keys = cycle(names)
     for _ in range(3):
         for _ in range(10):
-            await asyncio.gather(*[client.increment(f"app/hits/{one % counters:<2000}") for one in range(20)])
+            await asyncio.gather(*[client.increment(next(keys)) for _ in range(100)])
         await prune(member, client)
+        await member.server.history.prune()
     assert len([one async for one in client.history("app/color")]) == 2
-    assert 900_000 < (await client.history_retention()).bytes < 1_100_000
+    assert size - 2 * MARK_BYTES < (await client.history_retention()).bytes < size * 1.1
+    assert 1 < len(member.server.store.horizon.keys) <= 5

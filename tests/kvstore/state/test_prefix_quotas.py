@@ -227,9 +227,14 @@ async def test_backlogs_and_topic_limits_need_their_level(state: State) -> None:
 async def test_a_snapshot_file_has_the_limits_of_topics_and_their_level(state: State, tmp_path: Path) -> None:
     await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
     await state.apply(QuotaCommand(set={"topic": {"topic": "a", "max_messages": 1}}))
+    for _ in range(3):
+        await state.apply(pb.PutRequest(key=b"kvstore/topics/a/"))
+    await state.apply(pb.CompactionRequest(revision=3))
+    await state.apply(HistoryCommand(prune_dropped={"keys": [b"kvstore/topics/a/"], "revisions": [4]}))
     await save(state.store, tmp_path / "file")
     load_file(tmp_path / "file", tmp_path / "restored")
     restored = State(tmp_path / "restored")
+    assert (restored.store.horizon.highest(), restored.store.pruned.highest()) == (0, 3)
     assert restored.store.history.topics[0].max_messages == 1
     assert restored.store.feature_level == schema.LEVEL_TRANSACTIONS
     restored.close()

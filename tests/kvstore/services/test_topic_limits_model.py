@@ -1,0 +1,75 @@
+"""Random messages, limits and compactions: each message is delivered, or was dropped by its own topic's limit."""
+
+import asyncio
+import random
+from dataclasses import dataclass, field
+from fnmatch import fnmatch
+
+import pytest
+
+from kvstore.client import Client, Message, MessagesPruned
+from kvstore.server.maintenance.topic_limits import TopicLimiter
+from tests.kvstore.services import test_topic_limits
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.test_unread_messages import both_kinds, prune
+from tests.support.seed import seeds
+
+member, client, limiter = test_topic_limits.member, test_topic_limits.client, test_topic_limits.limiter
+LIMITED = ["shop.clicks", "web.clicks"]
+TOPICS = [*LIMITED, "shop.paid", "web.paid"]
+
+
+@dataclass
+class Reader:
+    pattern: str
+    unread: dict[int, str] = field(default_factory=dict)  # the topics of the messages that it must get, by revision
+
+    def skip(self, gap: MessagesPruned) -> None:
+        missed = [self.unread.pop(at) for at in list(self.unread) if gap.first_revision <= at <= gap.last_revision]
+        assert set(missed) <= set(LIMITED)
+
+    async def drain(self, client: Client, kind: str) -> None:
+        """Never returns if a message is lost without a gap."""
+        name = self.pattern.replace("*", "any")
+        async with getattr(client, kind)(name, topic=self.pattern, on_gap=self.skip) as messages:
+            reader = aiter(messages)
+            while self.unread:
+                one = await anext(reader)
+                self.unread.pop((one.change if isinstance(one, Message) else one).revision, None)
+                await messages.done(one)
+
+
+@both_kinds
+@pytest.mark.parametrize("seed", seeds("TOPIC_LIMITS_SEED"))
+async def test_no_message_is_lost_silently(
+    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str, seed: int
+) -> None:
+    rng, patterns = random.Random(seed), [*TOPICS, "shop.*", "*.paid", "*.clicks", "*"]
+    rng.shuffle(patterns)
+    readers: list[Reader] = []
+    kept: dict[int, str] = {}  # what a new subscription must get
+    await client.set_unread_retention(0)
+    for step in range(240):
+        choice, topic = rng.random(), rng.choice(TOPICS)
+        if step % 30 == 29:
+            pattern = patterns.pop()
+            readers.append(Reader(pattern, {at: one for at, one in kept.items() if fnmatch(one, pattern)}))
+            await asyncio.wait_for(readers[-1].drain(client, kind), 30)
+        elif choice < 0.7:
+            revision = (await client.publish(topic, "", key=rng.choice("abcdef"))).revision
+            for messages in [kept, *[one.unread for one in readers if fnmatch(topic, one.pattern)]]:
+                messages[revision] = topic
+        elif choice < 0.85:
+            await client.set_topic_limits(rng.choice(LIMITED), max_messages=rng.randrange(4))
+            await limiter.enforce()
+            for limits in (await client.quotas()).topics:
+                for at in [at for at, one in kept.items() if one == limits.topic][: -limits.max_messages]:
+                    del kept[at]
+        elif choice < 0.93:
+            await prune(member, client)
+        elif readers:
+            await asyncio.wait_for(rng.choice(readers).drain(client, kind), 30)
+    for reader in readers:
+        await asyncio.wait_for(reader.drain(client, kind), 30)
+    await prune(member, client)
+    assert member.server.compactor.removed
