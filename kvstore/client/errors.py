@@ -291,7 +291,7 @@ _BY_CODE: Final[dict[Code, type[ClientError]]] = {
     Code.DEADLINE_EXCEEDED: DeadlineExceeded,
     Code.DATA_LOSS: DataLoss,
 }
-_TOO_LARGE: Final = re.compile(r"[Rr]eceived message larger than max \(\d+ vs\. (\d{1,10})\)")
+_TOO_LARGE: Final = re.compile(r"(?:grpc: r|SERVER: R)eceived message larger than max \(\d+ vs\. (\d{1,10})\)")
 _RESPONSE_BYTES_MAX: Final = 2**31 - 1  # the client accepts every response that gRPC can encode
 # With these codes the server has refused the request, so nothing was applied.
 _REFUSALS: Final = frozenset(

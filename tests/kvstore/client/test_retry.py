@@ -204,6 +204,7 @@ async def test_a_member_that_comes_back_is_found() -> None:
         (8, "grpc: trying to send message larger than max (3000000 vs. 2097152)", ClientError, True),
         (8, "grpc: received message larger than max (3000000 vs. 2097152)", errors.RequestTooLarge, False),
         (8, "SERVER: Received message larger than max (3000000 vs. 2097152)", errors.RequestTooLarge, False),
+        (8, "CLIENT: Received message larger than max (5000000 vs. 4194304)", ClientError, True),
         (12, "unknown method", errors.Unimplemented, False),
         (14, "etcdserver: leader changed", errors.Unavailable, True),
         (1, "cancelled", ClientError, True),

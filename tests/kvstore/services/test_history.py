@@ -148,7 +148,7 @@ async def test_follow_goes_on_behind_a_compaction_that_overtakes_it(peer: Peer) 
         found += [change.event.kv.mod_revision for change in answer.changes]
         if answer.caught_up:
             await peer.put(b"small")
-        elif found[-1] == 8:
+        elif answer.changes and found[-1] == 8:
             for _ in range(12):
                 await peer.put(b"large", b"x" * 900_000)
             await peer.kv.Compact(pb.CompactionRequest(revision=20))

@@ -93,8 +93,8 @@ def test_the_blocking_client_has_it_all(address: str) -> None:
         number, kept, _, removed = done.responses
         assert (number.value, kept.ttl > 1, removed.ttl) == (-1, True, None)
         assert client.find_ttl("sync") is None
-        with pytest.raises(InvalidOption, match="cannot have TTLs"):
-            client.tasks.submit([Task(queue="q")], txn.txn(then=[txn.put("sync", ttl=1)]))
+        client.tasks.submit([Task(queue="q")], txn.txn(then=[txn.put("sync", ttl=60)]))
+        assert client.find_ttl("sync") == b"sync"
 
 
 @pytest.mark.parametrize("ttl", [0, -1, True, float("nan"), float("inf"), "soon", timedelta(0)])
