@@ -246,10 +246,9 @@ class Turn:
                 await self._reload()
                 if self.offset != before:
                     return True
+                # `txn` skips what is a duplicate by then. It needs feature level 4, which a repeat does not prove.
+                succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
             warn_if_reused([task for task in tasks if task.id in made.duplicates])
-            if not succeeded and made.duplicates:
-                others = [task for task in tasks if task.id not in made.duplicates]
-                return await self._commit(offset, operations, compares, others)
         else:
             succeeded = (await self._client.txn(when, then)).succeeded
         if succeeded:

@@ -107,7 +107,7 @@ class Mirror:
         async def send() -> TxnResult:
             try:
                 return await self._target.txn(then=[operation(*pair) for pair in values.items()])
-            except (errors.Unimplemented, errors.PreconditionFailed):  # etcd, or some members are too old
+            except (errors.Unimplemented, errors.UpgradeRequired):  # etcd, or some members are too old
                 if not self._ttls:
                     raise
                 self._warn(f"{TTLS_UNSUPPORTED} once the mirror stops")

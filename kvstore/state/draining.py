@@ -13,6 +13,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.quotas import QuotaTable
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.state.queues.selection import may_read
 from kvstore.state.quota import op_cost
 
@@ -36,13 +37,21 @@ def is_progress(table: QuotaTable, level: int, put: AnyPut) -> bool:
     return fits and name.endswith(suffix) and source is not None and source.is_ordered
 
 
+def advanced_queue(group: WriteGroup, ops: list[AnyOp]) -> str:
+    """Return the queue of the ordered subscription whose offset the first operation moves forward, or ""."""
+    if not (ops and is_progress(group.store.quotas, group.feature_level, ops[0].request_put)):
+        return ""
+    put = ops[0].request_put
+    queue = SUBSCRIPTION_QUEUE + put.key.removeprefix(SUBSCRIPTION_KEYS).decode()
+    stored = decode_offset(KeyValue.FromString(group.get_latest(put.key) or b"").value) or (0, 0)
+    is_forward = stored < (decode_offset(put.value) or stored) < (group.current_revision + 1, 0)
+    return queue if is_forward and queue in group.store.quotas.subscriptions() else ""
+
+
 def drains(group: WriteGroup, prefix: bytes, ops: list[AnyOp], queue: str) -> bool:
     """Whether a txn acknowledges for a subscription that reads the prefix: in a group's `queue`, or with an offset."""
-    table = group.store.quotas
-    keys = [op.request_put.key for op in ops if is_progress(table, group.feature_level, op.request_put)]
-    queues = [SUBSCRIPTION_QUEUE + key.removeprefix(SUBSCRIPTION_KEYS).decode() for key in keys]
-    sources = table.subscriptions()
-    return any(one in sources and may_read(sources[one], prefix) for one in [queue, *queues])
+    source = group.store.quotas.subscriptions().get(queue or advanced_queue(group, ops))
+    return source is not None and may_read(source, prefix)
 
 
 def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:

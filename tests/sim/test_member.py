@@ -55,7 +55,7 @@ def test_deletes_and_revokes_through_table_files(seed: int) -> None:
 
 @pytest.mark.slow
 def test_all_features_are_used() -> None:
-    outcome = run(Plan.of(2, seconds=3, all_features=True).only(set()))
+    outcome = run(Plan.of(3, seconds=3, all_features=True).only(set()))
     assert outcome.ok, outcome.violation
     used = ("member_joined", "message_consumed", "pruned_under_faults", "guarded_put_fast", "auth_changed")
     assert [mark for mark in used if not outcome.marks[mark]] == []

@@ -100,7 +100,7 @@ class Import:
         if item.deadline is not None:
             try:
                 return await self.client.put(item.key, value, ttl=max(item.deadline - time.time(), 0.001))
-            except (errors.Unimplemented, errors.PreconditionFailed):  # etcd, or some members are too old
+            except (errors.Unimplemented, errors.UpgradeRequired):  # etcd, or some members are too old
                 self.warn(TTLS_UNSUPPORTED, item.name)
         return await self.client.put(item.key, value)
 

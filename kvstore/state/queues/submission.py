@@ -22,7 +22,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
-from kvstore.state.draining import is_progress
+from kvstore.state.draining import advanced_queue
 from kvstore.state.prefix_quotas import check_tasks
 from kvstore.state.queues.groups import GROUP_TAKEN
 from kvstore.state.queues.ids import isolate
@@ -91,8 +91,7 @@ async def submit(
 def _moves_offset(group: WriteGroup, wanted: TaskSubmitRequest) -> bool:
     """Whether this is the `done` of an ordered subscriber, which a full queue must not keep from draining."""
     txn = txn_of(wanted)
-    puts = [] if txn is None else [op.request_put for op in txn.success]
-    return any(is_progress(group.store.quotas, group.feature_level, put) for put in puts)
+    return txn is not None and bool(advanced_queue(group, [*txn.success[:1]]))
 
 
 def duplicates(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task]) -> list[int]:

@@ -7,6 +7,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import errors, txn
 from kvstore.client.durations import InvalidOption
+from kvstore.client.tasks import TaskCalls
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.state.command import Op
 from kvstore.tasks import App, InlineAttempt, TaskFailed, current
@@ -189,3 +190,22 @@ async def test_done_passes_a_full_queue_and_warns_of_a_task_that_it_gets_twice(m
             with capture_logs() as logs:
                 assert await reader.done(await anext(messages), [txn.submit(task)])
             assert [one["task"] for one in logs if "submitted before" in one["event"]] == warnings
+    for offset in (await client.get("kvstore/subscriptions/reader")).kvs:
+        with pytest.raises(errors.QuotaExceeded):  # it drains nothing
+            await client.txn(then=[txn.put(offset.key, offset.value), txn.submit(mail.task())])
+
+
+async def test_an_ordered_done_keeps_a_task_whose_unique_key_is_freed_meanwhile(app, monkeypatch):
+    client, once, submit = app.client, mail.using(unique_key="one"), TaskCalls.submit
+    await client.publish("orders", "a cat")
+    owner, task = await app.submit(once), once.task()
+
+    async def submit_and_free(*arguments):
+        submitted = await submit(*arguments)
+        await owner.cancel()
+        return submitted
+
+    monkeypatch.setattr(TaskCalls, "submit", submit_and_free)
+    async with client.subscribe("reader", topic="orders") as messages:
+        assert await messages.done(await anext(aiter(messages)), tasks=[task])
+    assert (await client.tasks.get(task.id)).state == "waiting"
