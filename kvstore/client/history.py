@@ -433,6 +433,8 @@ class HistoryClient(QuotaClient):
 
         After a failover, the stream resumes without gaps or duplicates. If the user's quota has no room for the
         stream, the start raises `QuotaExceeded`, whereas a stream that resumes waits for room.
+
+        Messages that a topic's limit has dropped may be skipped without an error, unless you follow only that topic.
         """
         first, end = key_range(key, range_end, prefix or not key, from_key)
         request = pb.FollowRequest(

@@ -18,6 +18,7 @@ import typer
 
 from kvstore.client.errors import Unimplemented
 from kvstore.client.types import Change, KeyValue
+from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.kvctl.changes import point, revision_text, when
 from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
@@ -84,18 +85,29 @@ class Replica:
     async def rebuild(self, client: "Client", revision: int) -> None:
         """Rebuild the keys as of `revision`. Raises Failure if a change does not follow from the previous ones."""
         try:
-            first = min((await client.history_retention()).whole_revision, revision)
+            retention = await client.history_retention()
+            first = whole = min(retention.whole_revision, revision)
         except Unimplemented:  # an older member, which never prunes history
-            first = 1
+            first = whole = 1
         if first == 1:
             await self.replay(client.history(to_revision=revision))
             return
+        # Limits can make topics begin later than the other keys, which begin where a query for all keys does.
+        async for oldest in client.history(limit=1):
+            first = min(max(oldest.revision, retention.first_revision), whole)
+
+        def start_of(key: bytes) -> int:
+            return whole if key.startswith(TOPIC_KEYS) else first
+
         self._database.execute("BEGIN")
-        async for kv in await client.state_at(revision=first):
-            self._database.execute("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?)", row_of(kv))
+        for start in sorted({first, whole}):
+            async for kv in await client.state_at(b"" if start == first else TOPIC_KEYS, prefix=True, revision=start):
+                if start_of(kv.key) == start:
+                    self._database.execute("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?)", row_of(kv))
         self._database.execute("COMMIT")
         if first < revision:
-            await self.replay(client.history(from_revision=first + 1, to_revision=revision))
+            changes = client.history(from_revision=first + 1, to_revision=revision)
+            await self.replay(one async for one in changes if one.revision > start_of(one.event.kv.key))
 
     async def replay(self, changes: AsyncIterator[Change]) -> None:
         """Apply `changes`, which must cover all keys. Raises Failure if a change does not follow from earlier ones."""

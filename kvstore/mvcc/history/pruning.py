@@ -25,6 +25,7 @@ from typing import Final, final
 from rocksdict import WriteBatch
 
 from kvstore.common.failpoints import fail_async
+from kvstore.common.topics import topic_prefix
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.engine import Engine
@@ -117,14 +118,21 @@ class Compactor:
         store.load_history()
 
     async def _advance(self) -> None:
-        """Bring the keys that are furthest behind from `begin` to `target`: those with events in [begin, target]."""
+        """Delete what is pruned now, beginning with the keys that are furthest behind."""
         store, engine, budget = self._store, self._store.engine, self._store.background_budget()
-        steps = self._done.beside(store.pruned)
-        begin, target = min((done, due) for _, done, due in steps if done < due)
-        goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
-        if store.feature_level >= schema.LEVEL_TRANSACTIONS:
-            await self._remove_records(engine, max(begin, store.first_revision), target, budget)
-        if engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX:
+        steps, checked = self._done.beside(store.pruned), store.first_revision
+        for begin, target in sorted({(done, due) for _, done, due in steps if done < due}):
+            if store.feature_level >= schema.LEVEL_TRANSACTIONS:
+                await self._remove_records(engine, max(begin, checked), target, budget)
+                checked = max(checked, target)  # the intervals overlap, and records belong to all keys
+            goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
+            await self._reach(engine, goal, begin, target, budget)
+
+    async def _reach(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
+        """Bring the keys of `goal` from `begin` to `target`: those with events in [begin, target]."""
+        # Each topic with limits has its own interval, so following the events would read them once for each topic.
+        only_topics = all(topic_prefix(key) for key in goal.keys if goal.at(key))
+        if only_topics or engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX:
             await self._sweep(engine, goal, target, budget)
         else:
             await self._follow_events(engine, goal, begin, target, budget)

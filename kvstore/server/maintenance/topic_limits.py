@@ -62,7 +62,9 @@ class TopicLimiter:
         for prefix, limit in limits.items():
             series = self._tally.series[prefix, prefix]
             start = self._start(series, limit)
-            if limit in store.history.topics and series.has_before(schema.event_from(start)):
+            # Pruning keeps the last value of a deleted key until the start has passed the deletion too.
+            frees_keys = store.horizon.highest(prefix, schema.after(prefix)) < series.last_deletion < start
+            if limit in store.history.topics and (frees_keys or series.has_before(schema.event_from(start))):
                 keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
                 await keys.delete_all(since=store.horizon.topics.get(prefix, 0))
                 starts[prefix] = start

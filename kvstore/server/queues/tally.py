@@ -30,6 +30,7 @@ class Series:
     def __init__(self) -> None:
         self._points: list[_Point] = []
         self._messages = self._size = 0
+        self.last_deletion = 0  # the revision in which a key was last deleted
 
     def add(self, row: bytes, size: int) -> None:
         self._points.append(_Point(row, self._messages, self._size))
@@ -109,7 +110,9 @@ class Tally:
         self._next = max(self._next, end)
 
     def _add(self, store: MvccStore, row: bytes, event: bytes) -> None:
-        if TOPIC_KEYS in event and not is_delete(event) and (topic := topic_prefix(key := event_key(event))):
+        if TOPIC_KEYS in event and (topic := topic_prefix(key := event_key(event))):
             for prefix in self.covering(key):
-                if not store.horizon.at(key) <= schema.split_event(row)[0] < store.pruned.at(key):  # by a limit
+                if is_delete(event):
+                    self.series[prefix, topic].last_deletion = schema.split_event(row)[0]
+                elif not store.horizon.at(key) <= schema.split_event(row)[0] < store.pruned.at(key):  # by a limit
                     self.series[prefix, topic].add(row, stored_bytes(event_kv(event)))

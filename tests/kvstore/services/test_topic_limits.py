@@ -12,7 +12,10 @@ import pytest
 
 from kvstore.client import Client, MessagesPruned, TopicLimits
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
+from kvstore.kvctl.commands.history_replay import new_replica, row_of
+from kvstore.kvctl.failures import Failure
 from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.server.maintenance import topic_keys
@@ -163,7 +166,70 @@ async def test_a_round_reads_neither_all_keys_nor_the_whole_history(
     await client.set_topic_limits("clicks", max_messages=1)
     await limiter.enforce()
     assert (await client.get("kvstore/topics/", prefix=True)).count == 491
-    assert keys.FromString.call_count + events.call_count < 100
+    assert keys.FromString.call_count + events.call_count < 200  # with the 100 deletions of the first round
+
+
+@both_kinds
+@pytest.mark.parametrize("limit", [{"max_age": 60}, {"max_messages": 1}])
+async def test_deleted_keys_are_freed_once_the_limit_passes_their_deletion(
+    member: Any, client: Client, kind: str, limit: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(topic_keys, "KEYS_MAX", 1)
+    await client.set_topic_limits("orders", **limit)
+    for key in "abc":
+        await client.publish("orders", "123456789", key=key)
+    await read(client, kind, 3)
+    for _ in range(2):
+        if "max_messages" in limit:
+            await publish(client, range(1))
+            await read(client, kind, 1)
+        member.server.clock += 100
+        await TopicLimiter(member.server, member.server.history).enforce()  # as a new leader would
+        await prune(member, client)
+    events = member.server.store.scan(schema.EVENT, schema.after(schema.EVENT)).rows(1000)
+    assert not [event for _, event in events if b"123456789" in event]
+    await publish(client, range(1))
+    assert (await read(client, kind, 1), gaps(member)) == ([0], 0)
+
+
+async def test_pruning_many_topics_reads_the_history_once(
+    member: RunningMember, client: Client, limiter: TopicLimiter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await asyncio.gather(*[client.put("config", "") for _ in range(200)])
+    for topic in "abcdefghij":
+        await client.set_topic_limits(topic, max_messages=1)
+        await client.publish(topic, "")
+        await client.publish(topic, "")
+    await limiter.enforce()
+    monkeypatch.setattr("kvstore.mvcc.history.pruning._SWEPT_ROWS_MAX", 0)  # as in a large store
+    monkeypatch.setattr("kvstore.mvcc.history.pruning.event_key", events := Mock(wraps=event_key))
+    monkeypatch.setattr("kvstore.mvcc.history.size.event_key", events)
+    revisions = await prune(member, client)
+    assert member.server.compactor.removed == 10
+    assert events.call_count < 3 * revisions  # measuring the size reads it too
+
+
+async def test_a_replay_checks_other_keys_before_the_start_of_a_topic(
+    member: RunningMember, client: Client, limiter: TopicLimiter, tmp_path: Path
+) -> None:
+    await client.set_topic_limits("orders", max_messages=2)
+    revisions = []
+    for key in "abcbb":
+        await client.publish("orders", "", key=key)
+        await client.publish("payments", "")
+        revisions.append((await client.put("config", key)).header.revision)
+    await limiter.enforce()
+    last = await prune(member, client)
+    for revision in range(1, last + 1):
+        with new_replica(tmp_path / str(revision)) as replica:
+            await replica.rebuild(client, revision)
+            assert list(replica.rows()) == [row_of(kv) async for kv in await client.state_at(revision=revision)]
+    batch = member.server.store.engine.batch()
+    batch.delete(schema.event_row(revisions[1], 0))
+    batch.delete(schema.version_key(b"config", revisions[1], 0))
+    member.server.store.write(batch)
+    with pytest.raises(Failure, match=r"config.* does not follow"), new_replica(tmp_path / "corrupt") as replica:
+        await replica.rebuild(client, last)
 
 
 async def test_limits_are_merged_checked_and_removed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
