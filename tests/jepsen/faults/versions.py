@@ -13,8 +13,8 @@ from tests.support.cluster import Member
 
 OLDER = os.environ.get("JEPSEN_OLDER")  # a commit
 USUAL = "HEAD~40"
-# The first one that can go on with a store that this build has written a large value to (kvstore/mvcc/schema.py).
-OLDEST = "cf9754634a85efb0962cb1cf186a929f3c4cfbde"
+# The oldest commit to use, which has the final rules of the newest feature level. Tasks raise a cluster to that level.
+OLDEST = "5b64b7a57611dfd76473d7562091275d0d718b10"
 
 
 def older_commit() -> str:
