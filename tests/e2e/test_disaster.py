@@ -252,6 +252,7 @@ def test_both_releases_ship_to_one_timeline_and_restore_it(
     restored = restore(tmp_path, folder, f"--key-file={key}")
     assert restored.keys() == keys
     command = [*old, sys.executable, "-m", "kvstore", "restore", f"--from={folder}", f"--data-dir={tmp_path}/old"]
+    command.append(f"--key-file={key}")
     assert "restored 4 keys" in subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
