@@ -9,10 +9,12 @@ import pytest
 
 from kvstore.client import Client, errors, txn
 from kvstore.mvcc import schema
+from kvstore.pb.tasks_pb2 import Task
 from tests.e2e.counting_app import count
 from tests.e2e.test_counting import is_drained
 from tests.e2e.test_old_logs import check_all_alike, old_cluster
 from tests.e2e.test_upgrade import upgrade
+from tests.kvstore.kvctl.processes import run
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import clean_environment
 from tests.support.waiting import until
@@ -99,6 +101,22 @@ async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
 
             await until(have_left)
         assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMAT_TRANSACTIONS
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+async def test_dismissing_all_dead_letters_fails_before_the_upgrade(make_cluster):
+    with old_cluster(make_cluster, RELEASED) as cluster:
+        async with Client(cluster.endpoints, timeout=60, dial_timeout=60) as client:
+            await client.tasks.submit([Task(id="late", queue="q", name="f", start_timeout_ms=1)])
+
+            async def has_failed():
+                return (await client.tasks.get("late")).state == "failed"
+
+            await until(has_failed)
+        outcome = run("kvctl", f"--endpoints={cluster.endpoints[0]}", "task", "dismiss", "--queue=q", "--all")
+        assert outcome.code, outcome.out
+        assert "feature level 4" in outcome.error
 
 
 def start_old_programs(endpoints):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.client.errors import NotFound, PreconditionFailed, Unavailable
+from kvstore.client.errors import NotFound, PreconditionFailed, Unavailable, UpgradeRequired
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, escaped, flush, present, quote, write, write_json, write_table
@@ -468,6 +468,8 @@ async def _handle_dead_letters(session: Session, action: str, title: str, id_: s
             """Return False if the task is no longer in the failed state."""
             try:
                 await call(one)
+            except UpgradeRequired:
+                raise
             except (NotFound, PreconditionFailed):
                 return False
             return True
