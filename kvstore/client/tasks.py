@@ -18,10 +18,10 @@ from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import NotFound, PreconditionFailed, Unimplemented
 from kvstore.client.task_groups import PART_TASKS, submit_in_parts
 from kvstore.client.task_ids import is_generated, new_id, warn_if_reused
-from kvstore.client.task_levels import require_options
 from kvstore.client.types import TxnResult
 from kvstore.client.work import WorkStream
 from kvstore.common import levels
+from kvstore.common.task_options import newest_option
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysTxnRequest
@@ -236,7 +236,7 @@ class TaskCalls:
         Tasks whose ids are known are skipped. If all are known, the request counts as a retry and `txn` does not run.
         Nor does it run if a unique key is taken.
         """
-        await require_options(self._calls, tasks, timeout)
+        await self._require_options(tasks, timeout)
         write = self._write_without_key if txn is None else self._write
         for task in tasks:
             if not task.id:
@@ -252,6 +252,10 @@ class TaskCalls:
             task.id for task, id_ in zip(tasks, ids, strict=False) if response.repeated or not id_.endswith(task.id)
         ]
         return Submitted(ids, response.repeated, None if txn is None else txn_result(response), tuple(duplicates))
+
+    async def _require_options(self, tasks: Sequence[Task], timeout: float | None) -> None:
+        if option := newest_option(tasks):
+            await self._calls.require_level(levels.TRANSACTIONS, option, timeout)
 
     async def _field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
         if isinstance(txn, KeysTxnRequest):
@@ -278,7 +282,7 @@ class TaskCalls:
             task.id, task.then = task.id or new_id(), last.id
         if len({task.id for task in (last, *tasks)}) <= len(tasks):
             raise InvalidOption("two tasks of the group have the same id")
-        await require_options(self._calls, (last, *tasks), timeout)
+        await self._require_options((last, *tasks), timeout)
         send = partial(self._write, lambda e: e.tasks.Submit, timeout=timeout)
         return await submit_in_parts(send, [last, *tasks], part_tasks)
 
@@ -299,7 +303,7 @@ class TaskCalls:
         if txn is None and not tasks:
             await self._completions.complete(pb.TaskCompleteRequest(id=id_, token=token, result=result), timeout)
             return _COMPLETED  # only a comparison could have prevented it
-        await require_options(self._calls, tasks, timeout)
+        await self._require_options(tasks, timeout)
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(
@@ -504,7 +508,7 @@ class TaskCalls:
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each run gets its own id
-        await require_options(self._calls, [task], timeout)
+        await self._require_options([task], timeout)
         await self._require_owners(owner, timeout)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
         await self._write(lambda e: e.tasks.SetSchedule, request, timeout)

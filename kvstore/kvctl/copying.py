@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 from kvstore.client import errors
 from kvstore.client.types import KeyValue, TtlResult, prefix_end
 from kvstore.common.reserved import is_internal
-from kvstore.errors import TOO_MANY_OPS
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -65,8 +64,8 @@ async def read_deadlines(client: "Client", keys: Sequence[bytes]) -> dict[bytes,
             result = await client.txn(then=[txn.ttl(key) for key in batch])
         except errors.Unimplemented:  # etcd has no TTLs
             return dict.fromkeys(keys)
-        except errors.InvalidRequest as error:
-            if step == 1 or not (isinstance(error, errors.RequestTooLarge) or error.message == TOO_MANY_OPS.message):
+        except (errors.RequestTooLarge, errors.TooManyOperations):
+            if step == 1:
                 raise
             step //= 2
             continue

@@ -343,9 +343,7 @@ async def _write(
         result = await client.txn(when=[unchanged], then=operations)
     except errors.RequestTooLarge:
         raise _too_large("values of this size") from None
-    except errors.InvalidRequest as error:
-        if "too many operations" not in error.message:
-            raise
+    except errors.TooManyOperations:
         raise _too_large(_keys(changes)) from None
     if not result.succeeded and not dry_run:
         raise Failure("nothing was restored: a key has changed since the differences were read; run it again")
