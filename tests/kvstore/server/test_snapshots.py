@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import BIG_DELETE
@@ -260,7 +261,7 @@ async def test_a_state_of_another_cluster_is_refused(leader: Side, follower: Sid
 
 
 async def test_a_disk_without_room_refuses_before_the_first_byte(
-    leader: Side, follower: Side, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    leader: Side, follower: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await leader.fill(range(20))
     reader = await leader.snapshots.take()
@@ -268,9 +269,9 @@ async def test_a_disk_without_room_refuses_before_the_first_byte(
     size = sum(file.size for file in reader.files)
     writer = follower.snapshots.incoming()
     monkeypatch.setattr(type(follower.folders), "free_bytes", lambda _: size + ROOM_BYTES - 1)
-    with pytest.raises(SnapshotFailed, match=f"needs {size} bytes of disk"):
+    with capture_logs() as logs, pytest.raises(SnapshotFailed, match=f"needs {size} bytes of disk"):
         writer.begin(meta, reader.files)
-    assert "refused a snapshot: not enough disk space" in capsys.readouterr().out
+    assert "refused a snapshot: not enough disk space" in [line["event"] for line in logs]
     assert follower.names() == ["CURRENT", "state-0"]
     monkeypatch.setattr(type(follower.folders), "free_bytes", lambda _: size + ROOM_BYTES)
     await copy(reader, follower.snapshots.incoming(), meta)
