@@ -1,4 +1,4 @@
-"""What every test shares: how much hypothesis tries, whose turn it is in a parallel run, and certificates."""
+"""Settings and fixtures for all tests: Hypothesis profiles, scheduling of parallel runs, and TLS certificates."""
 
 import fcntl
 import gc
@@ -21,20 +21,21 @@ if TYPE_CHECKING:
 
 pytest_plugins = ["tests.support.ci_rules", "tests.support.compiled"]
 
-# A time limit for an example fails on a busy machine and finds nothing.
+# No deadline per example: on a busy machine a deadline causes failures that reveal no bug.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)
 settings.register_profile("default", UNTIMED, derandomize=True)
 settings.register_profile("thorough", UNTIMED, derandomize=False, max_examples=2000)  # make test-all
 settings.load_profile("default")
 
-# A shell without job control makes its background jobs ignore Ctrl-C, and so would every process that a test starts.
+# A shell without job control makes its background jobs ignore Ctrl-C. Restore the handler, or every process that a test
+# starts would ignore Ctrl-C too.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# etcdctl, which is started thousands of times, takes a fifth less of the processor so.
+# The tests start etcdctl thousands of times, and these settings save a fifth of its CPU time.
 os.environ.update({"GOMAXPROCS": "1", "GOGC": "400"} | os.environ)
 
-# The files that take longest, in that order; `make test` names the slowest tests.
+# The slowest test files, slowest first. `make test` prints the slowest tests.
 LONGEST = (
     "conformance/differential/test_differential.py",
     "conformance/test_transcripts.py",
@@ -56,7 +57,9 @@ LONGEST = (
 
 @pytest.fixture(scope="session", autouse=True)
 def repeatable_examples() -> Iterator[None]:
-    """Hypothesis also draws literals from the modules that are imported, which depend on the tests that ran before."""
+    """Stop Hypothesis from drawing literals from imported modules, which would make examples depend on
+    earlier tests.
+    """
     with pytest.MonkeyPatch.context() as patch:
         if not tries_all():
             patch.setattr(providers, "is_local_module_file", lambda path: False)
@@ -64,7 +67,7 @@ def repeatable_examples() -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Long files first, then those with many tests: else a parallel run ends with one long file and idle cores."""
+    """Run slow files first, then files with many tests, so that a parallel run does not end with idle cores."""
     here = Path(__file__).parent
     rank = {here / name: place for place, name in enumerate(LONGEST)}
     counts = Counter([item.path for item in items])
@@ -78,7 +81,7 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)  # around pytest-timeout's: waiting counts for nothing
+@pytest.hookimpl(wrapper=True, tryfirst=True)  # outside pytest-timeout's hook, so the wait is not timed
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     with _turn(item.config, alone=item.get_closest_marker("alone") is not None):
         return (yield)
@@ -86,13 +89,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 @contextmanager
 def _turn(config: pytest.Config, alone: bool) -> Iterator[None]:
-    """In a parallel run (pytest -n) a test marked `alone` waits for the others, and they for it."""
+    """In a parallel run (pytest -n), let a test marked `alone` run only while no other test runs."""
     if "PYTEST_XDIST_WORKER" not in os.environ or config.cache is None:
         yield
         return
     folder = config.cache.mkdir("turns")
     with (folder / "queue").open("w") as queue, (folder / "turn").open("w") as turn:
-        # Who waits to be alone holds the queue: else the others would hand the turn to each other for ever.
+        # A test that waits to run alone holds the queue lock. Otherwise overlapping shared locks of the other tests
+        # would starve it.
         fcntl.flock(queue, fcntl.LOCK_EX)
         fcntl.flock(turn, fcntl.LOCK_EX if alone else fcntl.LOCK_SH)
         fcntl.flock(queue, fcntl.LOCK_UN)
@@ -101,7 +105,7 @@ def _turn(config: pytest.Config, alone: bool) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> "Certificates":
-    """One set for all tests: not to be changed."""
+    """TLS certificates that all tests share. A test must not modify them."""
     from tests.support.certificates import Certificates
 
     return Certificates(tmp_path_factory.mktemp("certificates"))

@@ -11,7 +11,9 @@ from tests.support.cluster import Cluster
 
 @pytest.fixture
 def make_cluster(tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
-    """`make_cluster(size, flags=[...])`, with any option of Cluster: not started yet, and killed after the test."""
+    """A factory, `make_cluster(size, **options)`, for clusters that are not started yet and are killed after
+    the test.
+    """
     made: list[Cluster] = []
 
     def make(size: int, **options: Any) -> Cluster:

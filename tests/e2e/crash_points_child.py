@@ -1,21 +1,22 @@
 """Runs a member that is killed by SIGKILL at a chosen disk operation, and records the requests sent to it.
 
-    python -m tests.e2e.crash_points_child      one job per line of stdin, one answer per line of stdout
+`python -m tests.e2e.crash_points_child` reads one job per line of stdin and prints one result per line.
 
-A job is a new folder, maybe another one that it starts as a copy of, and a point. A process is forked, which
-starts the member on the folder and lives until that point (none: until it has done all). The answer is how it
-ended: a signal's number below zero, 0 for the end. The forking process opens no database and no gRPC itself.
+A job consists of a new folder, an optional folder to copy into it, and a crash point. A forked process runs the member
+in the folder until that point, or through the whole workload if there is no point. The result is the exit code: 0, or a
+negated signal number. The parent process opens no database and no gRPC channel.
 
-Steps are what changes the log's files (SegmentedStorage over a counting FileSystem), the store (RocksDB
-writes, flushes, the opening) and member.json. Each has a name, "compact: unlink segment", and is counted by name:
-what runs beside it, such as a flush in its thread, does not move it. A point is (name, how often, side):
+A step is an operation that changes the log's files (SegmentedStorage over a counting FileSystem), the store (opening,
+writing or flushing RocksDB) or member.json. Steps have names such as "compact: unlink segment" and are counted per
+name, so that concurrent work, such as a flush in its thread, does not shift a crash point. A crash point is (step name,
+occurrence, side), where the side is one of:
 
-    before, after   the process is gone before or after the call
-    torn            a part of a pwritev is in the file: what the kernel does with one that it kills half way
-    0.0007          so many seconds into the call, by a timer of the kernel: RocksDB's own steps are out of our sight
+- "before" or "after": the process is killed before or after the call.
+- "torn": only a part of a pwritev reaches the file, as when a process is killed in the middle of the call.
+- a number: a kernel timer kills the process that many seconds into the call, to hit RocksDB's internal steps.
 
-A run leaves FOLDER/steps, the names in the order in which they began, and appends to FOLDER/told: "sent NUMBER"
-before a request, "done NUMBER REVISION TERM" when it was acknowledged.
+A run writes the names of its steps to FOLDER/steps, in the order in which they began. It appends "sent NUMBER" to
+FOLDER/told before each request, and "done NUMBER REVISION TERM" once the request is acknowledged.
 """
 
 import asyncio
@@ -57,11 +58,11 @@ REQUESTS = 72
 KEYS = 9
 KILLED = -signal.SIGKILL
 TIMED = -signal.SIGALRM
-FLUSHED, COMPACTED = "store: flush", "compact: all of it"  # one follows the other
-COMPACTION_SECONDS = 1.0  # at most
+FLUSHED, COMPACTED = "store: flush", "compact: all of it"  # a log compaction follows each flush
+COMPACTION_SECONDS = 1.0  # the longest wait for a log compaction
 
 Point: TypeAlias = tuple[str, int, str | float]
-Change: TypeAlias = tuple[bytes, bytes | None]  # key, value; None: deleted
+Change: TypeAlias = tuple[bytes, bytes | None]  # (key, value); the value is None for a delete
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +73,14 @@ class Request:
     message: Message
     revision: int
     compact_revision: int
-    changes: list[Change]  # of `revision`, in order
+    changes: list[Change]  # the changes made at `revision`, in order
 
 
 def workload() -> list[Request]:
-    """Puts, deletes of one key or several, compactions. Each moves a revision, so that a state tells how far it is."""
+    """Build a list of puts, single and range deletes, and compactions.
+
+    Each request advances the revision or the compact revision, so a store shows how many requests it has applied.
+    """
     requests: list[Request] = []
     live: set[bytes] = set()
     revision, compacted = 1, 0
@@ -107,7 +111,7 @@ def workload() -> list[Request]:
 
 
 def applied_requests(requests: list[Request], store: MvccStore) -> int:
-    """How many of them the store's state shows."""
+    """Return how many of the requests the store has applied."""
     position = (store.current_revision, store.compact_revision)
     states = [(1, 0), *[(request.revision, request.compact_revision) for request in requests]]
     assert position in states, f"revision and compact revision are {position}: no request leads there"
@@ -115,7 +119,7 @@ def applied_requests(requests: list[Request], store: MvccStore) -> int:
 
 
 class Steps:
-    """Names and counts the steps of this process, and ends it at one of them."""
+    """Records and counts the steps of this process, and kills the process at the crash point."""
 
     def __init__(self, record: Path, point: Point | None) -> None:
         self.phase = ""
@@ -131,15 +135,15 @@ class Steps:
 
     @contextmanager
     def step(self, name: str) -> Iterator[bool]:
-        """Around one call. True: make a part of it and then call `die`."""
+        """Wrap one call as a step. Yields True if the caller must do only a part of the call and then call `die`."""
         side = self._side(name)
         if side == "before":
             die()
         if isinstance(side, float):
-            signal.setitimer(signal.ITIMER_REAL, max(side, 1e-6))  # ends the process: nobody handles SIGALRM
+            signal.setitimer(signal.ITIMER_REAL, max(side, 1e-6))  # SIGALRM has no handler, so it kills the process
         yield side == "torn"
         if side is not None:
-            die()  # "after"; or the call was faster than the timer
+            die()  # the side is "after", or the call returned before the timer fired
 
     def count(self, name: str) -> int:
         return self._seen[name]
@@ -231,7 +235,7 @@ class CrashFileSystem(FileSystem):
 
 
 class CrashStorage(SegmentedStorage):
-    """The log, whose steps are named after what it is doing."""
+    """A SegmentedStorage that prefixes each step's name with the operation in progress, such as "save" or "compact"."""
 
     def __init__(self, path: Path, steps: Steps) -> None:
         super().__init__(path, segment_bytes=SEGMENT_BYTES, file_system=CrashFileSystem(steps))
@@ -262,7 +266,7 @@ class CrashStorage(SegmentedStorage):
 
 
 def crash_in_the_store(steps: Steps) -> None:
-    """RocksDB has no seam: what this process calls it through is replaced."""
+    """Patch the store's methods to count as steps, since RocksDB has no file system interface to substitute."""
     open_engine, write, flush, write_identity = Engine.__init__, Engine.write, Engine.flush, directory.write_identity
 
     def crash_open(self: Engine, path: Path) -> None:
@@ -294,7 +298,7 @@ def settings(folder: Path) -> ServerConfig:
 
 
 def make_server(folder: Path, member: OpenMember) -> KvServer:
-    """As kvstore.member.app does; without clients' port, and with a port for peers that nobody needs to know."""
+    """Build a server as kvstore.member.app does, but without a client port and with an arbitrary peer port."""
     identity = member.identity
     peer = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     return KvServer(settings(folder), member, GrpcTransport(peer, ["http://127.0.0.1:0"]))
@@ -324,14 +328,14 @@ async def live(folder: Path, steps: Steps) -> None:
 
 
 async def compacted(steps: Steps) -> None:
-    """Where fsync costs nothing all requests would be done before the log is compacted for the first time."""
+    """Wait for the pending log compaction. With a very fast fsync, the workload would otherwise finish before it."""
     deadline = time.monotonic() + COMPACTION_SECONDS
     while steps.count(FLUSHED) > steps.count(COMPACTED) and time.monotonic() < deadline:
         await asyncio.sleep(0.001)
 
 
 def fork(folder: Path, point: Point | None) -> int:
-    """How the member's process ended."""
+    """Run the member in a child process and return the child's exit code."""
     pid = os.fork()
     if pid == 0:
         code = 1

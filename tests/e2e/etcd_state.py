@@ -71,7 +71,7 @@ def etcdutl(*arguments: str, program: Path = ETCDUTL) -> str:
 
 
 async def fill(url: str, keys: int, seed: int) -> list[int]:
-    """About `keys` live keys with history, deletions and leases, compacted in the middle. Returns the leases."""
+    """Write about `keys` live keys with history, deletes and leases, and compact midway. Return the lease IDs."""
     rng = random.Random(seed)
     async with Client([url], timeout=60) as client:
         leases = [(await client.lease_grant(rng.randint(1000, 90_000))).id for _ in range(max(10, keys // 100))]
@@ -90,7 +90,7 @@ def key_of(number: int) -> bytes:
 
 
 async def _put_all(client: Client, numbers: range, value: bytes, rng: random.Random, leases: list[int]) -> None:
-    """Each key once, many in a transaction."""
+    """Put each key once, with many puts per transaction."""
     limit = asyncio.Semaphore(IN_FLIGHT)
 
     async def put(some: range) -> None:
@@ -107,7 +107,7 @@ async def _put_all(client: Client, numbers: range, value: bytes, rng: random.Ran
 
 
 async def _rewrite(client: Client, count: int, keys: int, rng: random.Random, leases: list[int]) -> None:
-    """Single changes: of values, of leases; deletions of one key and of some; and keys that come back."""
+    """Make `count` random changes: put a key with a new value and lease, or delete one key or a small range."""
     limit = asyncio.Semaphore(IN_FLIGHT)
 
     async def change() -> None:
@@ -128,7 +128,7 @@ async def _rewrite(client: Client, count: int, keys: int, rng: random.Random, le
 
 
 async def dump(url: str, revision: int) -> Dump:
-    """Everything at a revision."""
+    """Return all keys with their values and metadata at `revision`."""
     found: Dump = {}
     async with Client([url], timeout=60) as client:
         key = b"\0"
@@ -145,7 +145,7 @@ def _fields(kv: KeyValue) -> tuple[bytes, int, int, int, int]:
 
 
 async def leases_of(url: str) -> dict[int, tuple[int, list[bytes]]]:
-    """Granted TTL and keys of all leases."""
+    """Return the granted TTL and the keys of every lease, by lease ID."""
     async with Client([url], timeout=60) as client:
         found: dict[int, tuple[int, list[bytes]]] = {}
         for lease in (await client.leases()).ids:
@@ -155,7 +155,7 @@ async def leases_of(url: str) -> dict[int, tuple[int, list[bytes]]]:
 
 
 async def hash_kv_of(url: str, revision: int) -> tuple[int, int]:
-    """(hash, compact revision)"""
+    """Return the HashKV hash at `revision`, and the compact revision."""
     async with Client([url], timeout=60) as client:
         answer = await client.hash_kv(url, revision=revision)
         return answer.hash, answer.compact_revision
@@ -167,8 +167,11 @@ async def revisions_of(url: str) -> int:
 
 
 def etcd_hash_kv(rows: dict[bytes, bytes], revision: int, compact: int) -> int:
-    """What etcd 3.5.1's HashKV says of these rows of the bucket `key`: of revisions above the compaction all; of
-    others those that are a key's newest at `revision` and no tombstone."""
+    """Compute the hash that etcd 3.5.1's HashKV returns for these rows of the bucket `key`.
+
+    The hash covers all rows above the compact revision. An older row counts only if it is its key's newest row at
+    `revision` and is not a tombstone.
+    """
     newest: dict[bytes, tuple[int, bytes, bool]] = {}
     for row, value in rows.items():
         main, _, is_tombstone = split_revision(row)
@@ -184,7 +187,7 @@ def etcd_hash_kv(rows: dict[bytes, bytes], revision: int, compact: int) -> int:
 
 
 def restore(snapshot: Path, *flags: str) -> str:
-    """`kvstore restore`; its output."""
+    """Run `kvstore restore` and return its output."""
     done = nursery.run("kvstore restore", ["--from", str(snapshot), *flags], dict(os.environ), timeout=300)
     assert done.returncode == 0, done.stderr.decode()
     return done.stdout.decode()

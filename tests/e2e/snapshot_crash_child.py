@@ -1,17 +1,17 @@
 """Runs a member that is killed by SIGKILL at a chosen step of taking, installing or recovering a snapshot.
 
-    python -m tests.e2e.snapshot_crash_child    one job per line of stdin, one answer per line of stdout
+`python -m tests.e2e.snapshot_crash_child` reads one job per line of stdin and prints one exit code per line.
 
-A job is [what, folder, start, step]: `folder` becomes a copy of `start`, and a forked process does `what` there
-until it dies before that step: [name, how often it has come] (null: it lives to the end). The answer is how it
-ended. What runs in a thread beside, such as the removal of the old state, does not move a step that way.
+A job is [action, folder, start, step]. The folder `start` is copied to `folder`, where a forked process performs the
+action and is killed just before the step. A step is [name, occurrence], or null to run to completion. Counting per name
+keeps background work, such as the removal of the old state, from shifting a step. The actions are:
 
-    take     a snapshot of the state is taken, read and closed
-    receive  the snapshot in SNAPSHOT (below) arrives, is installed, the log is reset: what the node does, in its order
-    start    the data directory is opened and closed
+- take: take a snapshot of the state, read it and close it.
+- receive: receive the snapshot in SNAPSHOT (below), install it and reset the log, in the same order as a node does.
+- start: open and close the data directory.
 
-Steps are all calls of `os` that change a file system, of snapshots, log and identity alike, and what is asked of
-RocksDB. The run leaves their names in folder/steps.
+Steps are the calls to RocksDB and all `os` calls that change the file system, whether for snapshots, the log or the
+identity file. A run writes their names to folder/steps.
 """
 
 import asyncio
@@ -38,15 +38,15 @@ Step: TypeAlias = tuple[str, int]
 
 PIECE = 4096
 SEGMENT_BYTES = 4096
-SNAPSHOT = "snapshot"  # beside DATA: the folder of a checkpoint
-META = "meta.json"  # its index and term
+SNAPSHOT = "snapshot"  # the folder of a checkpoint, next to the data directory
+META = "meta.json"  # holds the snapshot's index and term
 
 OS_CALLS = ("rename", "replace", "unlink", "rmdir", "mkdir", "fsync", "fdatasync", "ftruncate", "pwrite", "pwritev")
 ENGINE_CALLS = ("__init__", "checkpoint", "close", "flush")
 
 
 class Steps:
-    """Counts the steps of this process, and ends it at one of them."""
+    """Counts the steps of this process, and kills the process at the chosen step."""
 
     def __init__(self, record: Path, last: Step | None) -> None:
         self._record = os.open(record, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -61,7 +61,7 @@ class Steps:
 
 
 def name_of(argument: object) -> str:
-    """Of a path or of an open file, from DATA on."""
+    """Return the path of a file name or file descriptor, starting at the data directory."""
     path = os.readlink(f"/proc/self/fd/{argument}") if isinstance(argument, int) else str(argument)
     return "data" + path.rpartition("/data")[2] if "/data" in path else path
 
@@ -153,7 +153,7 @@ async def live(what: str, folder: Path) -> None:
 
 
 def fork(what: str, folder: Path, last: Step | None) -> int:
-    """How the process ended."""
+    """Run the action in a child process and return the child's exit code."""
     pid = os.fork()
     if pid == 0:
         code = 1

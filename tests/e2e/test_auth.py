@@ -32,7 +32,7 @@ ROOT, ANN, VALUE = "canary-root-password", "canary-ann-password", "canary-value"
 
 
 async def set_up(cluster: Cluster) -> None:
-    """root, and ann who may do everything under a/."""
+    """Enable authentication with two users: root, and ann, who may read and write under a/."""
     async with Client(cluster.endpoints) as client:
         await client.auth.user_add("root", ROOT)
         await client.auth.role_add("root")
@@ -59,7 +59,7 @@ def token_of(member: Member, user: str, password: str) -> str:
 
 
 def put(member: Member, token: str, key: bytes = b"a/1") -> str:
-    """ "", or why not."""
+    """Put a key using `token`. Return the error message, or "" on success."""
     request = pb.PutRequest(key=key, value=VALUE.encode())
     try:
         rpc_pb2_grpc.KVStub(member.channel).Put(request, metadata=(("token", token),), timeout=10)
@@ -68,11 +68,11 @@ def put(member: Member, token: str, key: bytes = b"a/1") -> str:
     return ""
 
 
-async def test_what_a_member_missed_binds_it(make_cluster: MakeCluster) -> None:
-    """S-61: granted, away, revoked, a snapshot, back: it enforces the revocation; so do a new member and a restart.
+async def test_member_enforces_a_revocation_made_while_it_was_down(make_cluster: MakeCluster) -> None:
+    """S-61: a member that catches up from a snapshot enforces a revocation, as do a new member and a restarted one.
 
-    S-63: a simple token is good at every member at once, and at none that has lost it.
-    S-75: all of it at the debug level, and no secret in any log.
+    S-63: a simple token is valid on every member at once, and invalid on a member that has lost it.
+    S-75: no secret appears in any log, even at the debug level.
     """
     cluster = make_cluster(3, flags=[*FLAGS, "--log-level=debug"])
     first, second, third = cluster.members
@@ -115,7 +115,7 @@ async def test_what_a_member_missed_binds_it(make_cluster: MakeCluster) -> None:
 
 
 async def _a_new_member_asks_too(cluster: Cluster) -> None:
-    """etcd#14571."""
+    """Check that a newly added member enforces authentication too (etcd#14571)."""
     token = token_of(cluster.members[0], "root", ROOT)
     channel = grpc.intercept_channel(cluster.members[0].channel, _Token(token))
     cluster.members_stub = lambda: rpc_pb2_grpc.ClusterStub(channel)  # type: ignore[method-assign,assignment]
@@ -141,7 +141,7 @@ class _Token(grpc.UnaryUnaryClientInterceptor):  # type: ignore[type-arg]
 
 
 def _no_secret_in_logs(cluster: Cluster, tokens: list[str]) -> int:
-    """S-75. Returns how many lines were looked at."""
+    """Assert that no log contains a secret (S-75). Return the number of lines checked."""
     lines = 0
     for member in cluster.members:
         text = member.log_path.read_text()
@@ -152,7 +152,7 @@ def _no_secret_in_logs(cluster: Cluster, tokens: list[str]) -> int:
 
 
 async def test_a_jwt_outlives_the_member_that_signed_it(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """S-63: across failover; and any change of permissions makes it stale for keys."""
+    """S-63: a JWT stays valid across a failover, but any change of permissions makes it stale for key requests."""
     secret = tmp_path / "secret"
     secret.write_bytes(b"canary-key that is long enough for HS256")
     cluster = make_cluster(3, flags=[f"--auth-token=jwt,priv-key={secret},sign-method=HS256,ttl=5m"])
@@ -168,13 +168,13 @@ async def test_a_jwt_outlives_the_member_that_signed_it(make_cluster: MakeCluste
     assert put(others[0], token[:-1] + ("A" if token[-1] != "A" else "B")) == "etcdserver: invalid auth token"
     async with root(cluster, *others) as client:
         await client.auth.role_add("another")
-        await client.auth.role_add("and-another")  # with the token of before: administration does not ask
+        await client.auth.role_add("and-another")  # admin requests accept a token that is stale
     assert put(others[0], token) == "etcdserver: revision of auth store is old"
     async with ann(*others) as client:
         await client.put("a/1", "x")
 
 
-async def test_the_client_logs_in_again_as_often_as_its_jwt_is_made_old(
+async def test_client_logs_in_again_each_time_its_jwt_becomes_stale(
     make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret = tmp_path / "secret"
@@ -198,7 +198,7 @@ async def test_the_client_logs_in_again_as_often_as_its_jwt_is_made_old(
 
 
 @pytest.mark.parametrize("rpc", FRONTS)
-async def test_a_certificate_names_its_user(make_cluster: MakeCluster, tmp_path: Path, rpc: str) -> None:
+async def test_client_certificate_authenticates_its_user(make_cluster: MakeCluster, tmp_path: Path, rpc: str) -> None:
     folder = tmp_path / "certificates"
     folder.mkdir()
     own = Certificates(folder)
@@ -230,7 +230,7 @@ async def test_a_certificate_names_its_user(make_cluster: MakeCluster, tmp_path:
                 await other.get("a/1")
     shown = [f"--cacert={own.ca}", f"--cert={own.client.cert}", f"--key={own.client.key}"]
     assert tool("etcdctl", f"--endpoints={member.client_url}", *shown, "get", "a/1").stdout == "a/1\nx\n"
-    # Lock asks in its caller's name.
+    # The Lock service makes its requests as the calling user.
     locked = tool("etcdctl", f"--endpoints={member.client_url}", *shown, "lock", "a/lock", "true")
     assert locked.returncode == 0, locked.stderr
     nobody = own.authority.sign("nobody")
@@ -244,7 +244,7 @@ async def test_a_certificate_names_its_user(make_cluster: MakeCluster, tmp_path:
 
 
 def _the_gateway_takes_no_certificate(member: Member, own: Certificates, pair: Any) -> None:
-    """CVE-2018-16886: whose certificate is it that comes with a request over HTTP? Not even root's."""
+    """CVE-2018-16886: a client certificate does not authenticate a request to the JSON gateway, even for root."""
     context = client_context(own.ca)
     context.load_cert_chain(pair.cert, pair.key)
     body = json.dumps({"key": b64encode(b"a/1").decode()}).encode()
@@ -253,8 +253,10 @@ def _the_gateway_takes_no_certificate(member: Member, own: Certificates, pair: A
     assert json.load(caught.value)["error"] == "etcdserver: user name is empty"
 
 
-async def test_without_client_cert_auth_a_name_is_no_proof(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """A CA alone asks for certificates, as in etcd; that they name users has to be asked for."""
+async def test_certificate_does_not_authenticate_without_client_cert_auth(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    """As in etcd, a trusted CA alone makes client certificates mandatory, but does not map them to users."""
     folder = tmp_path / "certificates"
     folder.mkdir()
     own = Certificates(folder)
@@ -284,7 +286,7 @@ async def test_without_client_cert_auth_a_name_is_no_proof(make_cluster: MakeClu
         ("--auth-token-ttl=0", "at least 1"),
     ],
 )
-def test_settings_that_make_no_sense_start_nothing(tmp_path: Path, flag: str, text: str) -> None:
+def test_invalid_auth_settings_prevent_startup(tmp_path: Path, flag: str, text: str) -> None:
     file = tmp_path / "file"
     file.write_text("no key")
     member = Member("m1", tmp_path, 1, 2)
@@ -296,8 +298,8 @@ def test_settings_that_make_no_sense_start_nothing(tmp_path: Path, flag: str, te
 
 
 @pytest.mark.parametrize("metadata", ["token", "authorization"])
-async def test_over_json(make_cluster: MakeCluster, metadata: str) -> None:
-    """S-62 by way of the gateway: the same refusals, with the token in its place."""
+async def test_json_gateway_enforces_authentication_and_permissions(make_cluster: MakeCluster, metadata: str) -> None:
+    """S-62: the gateway rejects the same requests as gRPC does. The token is sent in the Authorization header."""
     cluster = make_cluster(1)
     cluster.start()
     member = cluster.members[0]

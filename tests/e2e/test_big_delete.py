@@ -18,7 +18,7 @@ from kvstore.server.lag import VARIABLE
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
-KEYS = int(os.environ.get("KEYS", "100000"))  # applied at once, they would hold a loop for a second
+KEYS = int(os.environ.get("KEYS", "100000"))  # deleting these in one go would block the event loop for a second
 KEYS_PER_TXN = 128  # the most that --max-txn-ops allows
 TXNS_IN_FLIGHT = 8
 STALL_MS_MAX = 50
@@ -26,7 +26,7 @@ COUNT = rpc_pb2.RangeRequest(key=b"big/", range_end=b"big0", count_only=True, se
 
 
 def load(cluster: Cluster, leader: Member) -> None:
-    """KEYS small keys below big/, in txns, a few in flight."""
+    """Write KEYS small keys under big/, with a few transactions in flight at a time."""
     kv = cluster.kv(leader)
     numbers = range(0, KEYS, KEYS_PER_TXN)
     waiting: list[grpc.Future[rpc_pb2.TxnResponse]] = []
@@ -43,12 +43,15 @@ def load(cluster: Cluster, leader: Member) -> None:
 
 
 def timed_out(error: grpc.RpcError) -> bool:
-    """On a slow machine the delete takes longer than a request may wait (7 s), and so does what is behind it."""
+    """Return whether the error is a request timeout.
+
+    On a slow machine the delete, and the requests queued behind it, take longer than the timeout of 7 s.
+    """
     return bool(error.code() is grpc.StatusCode.UNAVAILABLE and "request timed out" in (error.details() or ""))
 
 
 class CpuTime:
-    """How much processor time a member takes."""
+    """Measures the CPU time that a member uses."""
 
     def __init__(self, member: Member) -> None:
         self._stat = Path(f"/proc/{member.process.pid}/stat")  # type: ignore[union-attr]
@@ -59,7 +62,7 @@ class CpuTime:
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def is_low(self) -> bool:
-        """Whether the last second was an idle one."""
+        """Return whether the member was nearly idle during the last second."""
         now = time.monotonic()
         if now - self._at < 1:
             return False
@@ -69,7 +72,7 @@ class CpuTime:
 
 
 class Writers:
-    """Threads that put keys of their own through each member until they are told to stop."""
+    """One thread per member that puts its own keys through that member until `stop` is called."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.done = 0
@@ -107,7 +110,7 @@ class Writers:
 
 
 def report_lag(member: Member) -> dict[str, float]:
-    """The member's worst loop lag since the last report."""
+    """Return the member's worst event loop lag since the previous report."""
     seen = member.log().count("loop lag")
     member.process.send_signal(signal.SIGUSR1)  # type: ignore[union-attr]
     wait_for(lambda: member.log().count("loop lag") > seen, f"{member} to report its lag")
@@ -119,7 +122,7 @@ def report_lag(member: Member) -> dict[str, float]:
 
 
 def is_gone(kv: rpc_pb2_grpc.KVStub) -> bool:
-    """Whether none is left, and never only some."""
+    """Return whether all keys are deleted. Fail if only some are."""
     left = kv.Range(COUNT, timeout=60).count
     assert left in {0, KEYS}, f"a delete half done was seen: {left} of {KEYS}"
     return bool(left == 0)
@@ -129,21 +132,21 @@ def is_gone(kv: rpc_pb2_grpc.KVStub) -> bool:
 @pytest.mark.slow
 @pytest.mark.timeout(500)
 @pytest.mark.load_sensitive
-def test_big_delete_stalls_nobody(make_cluster: Callable[..., Cluster]) -> None:
+def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Callable[..., Cluster]) -> None:
     with make_cluster(3, environment={VARIABLE: "1"}) as cluster:
         leader = cluster.wait_leader()
         load(cluster, leader)
         kv = cluster.kv(leader)
         assert kv.Range(COUNT, timeout=60).count == KEYS
         for member in cluster.members:
-            # Files of the load are merged for seconds more, beside whatever follows.
+            # RocksDB keeps compacting the loaded files for some seconds, which would disturb the measurement.
             wait_for(CpuTime(member).is_low, f"{member} to have done with the load", 60)
         before = {member: member.status() for member in cluster.members}
         writers = Writers(cluster)
         try:
             wait_for(lambda: writers.done > 100 or writers.errors, "the load to run")
             for member in cluster.members:
-                report_lag(member)  # what loading cost is not what is asked here
+                report_lag(member)  # discard the lag that loading the keys caused
             start = time.monotonic()
             delete = rpc_pb2.DeleteRangeRequest(key=b"big/", range_end=b"big0")
             deleted = KEYS
@@ -152,7 +155,7 @@ def test_big_delete_stalls_nobody(make_cluster: Callable[..., Cluster]) -> None:
             except grpc.RpcError as error:
                 if not timed_out(error):
                     raise
-            # Each member says so once it has applied the delete too: the whole of it at once.
+            # Each member applies the delete atomically, so its count drops straight to zero.
             for member in cluster.members:
                 wait_for(partial(is_gone, cluster.kv(member)), f"{member} to apply the delete", 120)
             seconds = time.monotonic() - start

@@ -22,12 +22,12 @@ from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
-VALUE = b"value" * 20  # no zeros, which is what the rest of a segment is filled with
+VALUE = b"value" * 20  # has no zeros, because the unused rest of a segment is zero-filled
 needs_strace = pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 
 
 def assert_refused(member: Member, *texts: str) -> None:
-    """It ends by itself with code 1 and one line that says all of `texts`."""
+    """Assert that the member exits with code 1 and that its last log line contains all of `texts`."""
     code = member.wait_exit()
     log = member.log()
     assert code == 1, log
@@ -43,7 +43,7 @@ def assert_start_refused(member: Member, *texts: str) -> None:
 
 
 def stopped_with_data(cluster: Cluster, count: int = 50) -> Member:
-    """The single member of `cluster`, with some data, killed."""
+    """Start a single-member cluster, write `count` keys, kill the member and return it."""
     cluster.start()
     for number in range(count):
         put(cluster, f"key{number}".encode(), VALUE)
@@ -55,7 +55,7 @@ def stopped_with_data(cluster: Cluster, count: int = 50) -> Member:
 # The data directory
 
 
-def test_a_wiped_member_is_refused_by_its_peers_and_says_so(make_cluster: MakeCluster) -> None:
+def test_wiped_member_is_refused_by_its_peers_and_explains_how_to_rejoin(make_cluster: MakeCluster) -> None:
     with make_cluster(3) as cluster:
         put(cluster, b"key", b"value")
         victim = cluster.members[0]
@@ -63,7 +63,7 @@ def test_a_wiped_member_is_refused_by_its_peers_and_says_so(make_cluster: MakeCl
         shutil.rmtree(victim.data_dir)
         assert_start_refused(victim, "started from another data directory before", "put the old data directory back")
         assert get(cluster, b"key", cluster.members[1]) == b"value"
-        # What it says can be typed as it stands, and brings it back.
+        # The commands in the error message work verbatim and let the member rejoin.
         commands = re.findall(r"kvctl member [^;&]*\b", json.loads(victim.log().splitlines()[-1])["reason"])
         assert [command.split()[2] for command in commands] == ["remove", "add"]
         for command in commands:
@@ -76,7 +76,10 @@ def test_a_wiped_member_is_refused_by_its_peers_and_says_so(make_cluster: MakeCl
 
 
 def kvctl(line: str) -> bool:
-    """Whether it went through; a member is added once the others have been connected for some seconds."""
+    """Run a kvctl command line and return whether it succeeded.
+
+    `member add` fails until the other members have been connected for a few seconds.
+    """
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     done = subprocess.run(
         line, shell=True, env={**clean_environment(), "PATH": path}, capture_output=True, text=True, check=False
@@ -94,7 +97,7 @@ def test_a_member_of_another_cluster_is_refused_by_its_peers(make_cluster: MakeC
         put(cluster, b"key", b"value", cluster.members[1])
 
 
-def test_the_directory_of_another_cluster(make_cluster: MakeCluster) -> None:
+def test_start_fails_on_the_data_directory_of_another_cluster(make_cluster: MakeCluster) -> None:
     member = stopped_with_data(make_cluster(1), 1)
     with make_cluster(1) as other:
         member.arguments.append(f"--initial-cluster=m1={member.peer_url},m2={other.members[0].peer_url}")
@@ -102,7 +105,7 @@ def test_the_directory_of_another_cluster(make_cluster: MakeCluster) -> None:
         assert_start_refused(member, "belongs to cluster", "correct --data-dir", "Keep this directory")
 
 
-def test_the_directory_of_another_member(make_cluster: MakeCluster) -> None:
+def test_start_fails_on_the_data_directory_of_another_member(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(3)
     cluster.start()
     one, two = cluster.members[:2]
@@ -112,7 +115,7 @@ def test_the_directory_of_another_member(make_cluster: MakeCluster) -> None:
     assert_start_refused(one, "belongs to member 'm2', not to --name=m1")
 
 
-def test_a_member_that_is_not_in_the_cluster(make_cluster: MakeCluster) -> None:
+def test_start_fails_if_the_name_is_not_in_the_initial_cluster(make_cluster: MakeCluster) -> None:
     [member] = make_cluster(1).members
     member.arguments.append("--name=stranger")
     member.start()
@@ -120,7 +123,7 @@ def test_a_member_that_is_not_in_the_cluster(make_cluster: MakeCluster) -> None:
     assert "this member, --name=stranger, is not in it; it has m1" in member.log()
 
 
-def test_two_processes_on_one_directory(make_cluster: MakeCluster) -> None:
+def test_start_fails_if_another_process_uses_the_data_directory(make_cluster: MakeCluster) -> None:
     first, second = make_cluster(1), make_cluster(1)
     with first:
         [member] = second.members
@@ -131,41 +134,41 @@ def test_two_processes_on_one_directory(make_cluster: MakeCluster) -> None:
         put(first, b"key", b"value")
 
 
-def test_an_unusable_directory(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_start_fails_if_the_data_directory_cannot_be_created(make_cluster: MakeCluster, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     [member] = make_cluster(1).members
     member.arguments.append(f"--data-dir={tmp_path / 'file' / 'data'}")
     assert_start_refused(member, "cannot be used: Not a directory", "give another --data-dir")
 
 
-def test_an_unknown_format_of_the_directory(make_cluster: MakeCluster) -> None:
+def test_start_fails_if_the_data_directory_has_an_unknown_format(make_cluster: MakeCluster) -> None:
     member = stopped_with_data(make_cluster(1), 1)
     file = member.data_dir / "member.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 99}))
     assert_start_refused(member, "has format 99, but this version supports 1", "or a newer one")
 
 
-def test_a_corrupt_identity(make_cluster: MakeCluster) -> None:
+def test_start_fails_if_the_identity_file_is_corrupt(make_cluster: MakeCluster) -> None:
     member = stopped_with_data(make_cluster(1), 1)
     (member.data_dir / "member.json").write_text("{")
     assert_start_refused(member, "member.json is corrupt", "restore it from a copy")
 
 
 @pytest.mark.parametrize("part", ["log", "state-*"])
-def test_a_missing_part_of_the_directory(make_cluster: MakeCluster, part: str) -> None:
+def test_start_fails_if_the_log_or_the_state_is_missing(make_cluster: MakeCluster, part: str) -> None:
     member = stopped_with_data(make_cluster(1), 1)
     [folder] = member.data_dir.glob(part)
     shutil.rmtree(folder)
     assert_start_refused(member, "is gone", "must not start again")
 
 
-def test_a_missing_identity_is_not_made_up(make_cluster: MakeCluster) -> None:
+def test_start_fails_if_the_identity_file_is_missing(make_cluster: MakeCluster) -> None:
     member = stopped_with_data(make_cluster(1), 1)
     (member.data_dir / "member.json").unlink()
     assert_start_refused(member, "but no member.json", "restore that file")
 
 
-def test_a_flipped_bit_in_the_log(make_cluster: MakeCluster) -> None:
+def test_start_fails_if_a_bit_in_the_log_is_flipped(make_cluster: MakeCluster) -> None:
     member = stopped_with_data(make_cluster(1))
     [segment] = (member.data_dir / "log").glob("*.log")
     content = bytearray(segment.read_bytes())
@@ -174,12 +177,12 @@ def test_a_flipped_bit_in_the_log(make_cluster: MakeCluster) -> None:
     assert_start_refused(member, "bad record", str(segment), "must not rejoin")
 
 
-def test_a_corrupt_store(make_cluster: MakeCluster) -> None:
+def test_start_fails_if_the_store_is_corrupt(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(1)
     member = stopped_with_data(cluster)
     member.start()
     member.wait_ready()
-    assert member.stop() == 0  # flushes: now there is a table file
+    assert member.stop() == 0  # a clean stop flushes the store to a table file
     flip_bits_of_tables(member)
     assert_start_refused(member, "is corrupt")
 
@@ -187,7 +190,7 @@ def test_a_corrupt_store(make_cluster: MakeCluster) -> None:
 @pytest.mark.parametrize("read", ["lone keys", "serializable", "range", "history", "watch"])
 def test_a_member_exits_if_its_open_store_is_corrupted(make_cluster: MakeCluster, read: str) -> None:
     cluster = make_cluster(1)
-    member = stopped_with_data(cluster, 200)  # more than are read without a pause, and in several blocks
+    member = stopped_with_data(cluster, 200)  # enough keys for several blocks, and for a read that yields
     member.start()
     member.wait_ready()
     assert member.stop() == 0
@@ -220,11 +223,11 @@ def flip_bits_of_tables(member: Member) -> None:
         content = bytearray(table.read_bytes())
         for at in range(0, len(content), 16):
             content[at] ^= 0xFF
-        with table.open("r+b") as file:  # the same file, which may be open
+        with table.open("r+b") as file:  # overwrite in place, since the member may have the file open
             file.write(content)
 
 
-def test_a_torn_tail_is_not_corruption(make_cluster: MakeCluster) -> None:
+def test_member_starts_despite_a_torn_write_at_the_end_of_the_log(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(1)
     member = stopped_with_data(cluster)
     [segment] = (member.data_dir / "log").glob("*.log")
@@ -241,7 +244,7 @@ def test_a_torn_tail_is_not_corruption(make_cluster: MakeCluster) -> None:
 
 
 @pytest.mark.parametrize("port", ["client_port", "peer_port"])
-def test_a_taken_port(make_cluster: MakeCluster, port: str) -> None:
+def test_start_fails_if_a_port_is_in_use(make_cluster: MakeCluster, port: str) -> None:
     [member] = make_cluster(1).members
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", getattr(member, port)))
@@ -252,7 +255,7 @@ def test_a_taken_port(make_cluster: MakeCluster, port: str) -> None:
     member.wait_ready()
 
 
-def test_an_oversized_request(make_cluster: MakeCluster) -> None:
+def test_oversized_request_is_rejected(make_cluster: MakeCluster) -> None:
     with make_cluster(1) as cluster:
         with pytest.raises(grpc.RpcError) as error:
             put(cluster, b"key", bytes(1536 * 1024))
@@ -281,10 +284,10 @@ SETTINGS = b"\0\0\0\x04\0\0\0\0\0"
     ],
     ids=["tls", "http1", "garbage after the preface", "a giant frame", "garbage"],
 )
-def test_malformed_bytes_hurt_nobody_else(shared: Cluster, port: str, data: bytes) -> None:
+def test_malformed_bytes_do_not_affect_other_connections(shared: Cluster, port: str, data: bytes) -> None:
     [member] = shared.members
     address = ("127.0.0.1", getattr(member, port))
-    # A reset is as good an answer as an end.
+    # The member may either reset the connection or close it.
     with socket.create_connection(address, timeout=5) as connection, contextlib.suppress(OSError):
         connection.sendall(data)
         connection.shutdown(socket.SHUT_WR)
@@ -298,7 +301,7 @@ def test_malformed_bytes_hurt_nobody_else(shared: Cluster, port: str, data: byte
 @pytest.mark.parametrize(
     "method", ["KV/Put", "KV/Range", "KV/Txn", "KV/DeleteRange", "KV/Compact", "Maintenance/HashKV"]
 )
-def test_a_malformed_message_is_an_answer(shared: Cluster, method: str) -> None:
+def test_malformed_protobuf_message_gets_an_internal_error(shared: Cluster, method: str) -> None:
     [member] = shared.members
     call = member.channel.unary_unary(f"/etcdserverpb.{method}")
     with pytest.raises(grpc.RpcError) as error:
@@ -308,7 +311,7 @@ def test_a_malformed_message_is_an_answer(shared: Cluster, method: str) -> None:
     assert "Traceback" not in member.log()
 
 
-def test_a_peer_that_sends_garbage_is_cut_off(shared: Cluster) -> None:
+def test_peer_that_sends_garbage_is_disconnected(shared: Cluster) -> None:
     [member] = shared.members
     with grpc.insecure_channel(f"127.0.0.1:{member.peer_port}") as channel:
         call = channel.stream_stream("/raft.v1.Peer/Stream")
@@ -321,7 +324,7 @@ def test_a_peer_that_sends_garbage_is_cut_off(shared: Cluster) -> None:
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Cluster:  # type: ignore[misc]
-    """One member that outlives all the nonsense it is sent."""
+    """A single-member cluster that the malformed-input tests share."""
     with Cluster(1, tmp_path_factory.mktemp("shared")) as cluster:
         yield cluster
 
@@ -350,7 +353,7 @@ def restart_under_strace(member: Member, inject: str) -> None:
     [("fdatasync:error=EIO:when=12+", errno.EIO), ("pwritev,pwritev2:error=ENOSPC:when=12+", errno.ENOSPC)],
     ids=["failed fsync", "full disk"],
 )
-def test_a_disk_that_fails_ends_the_process_and_loses_nothing(
+def test_disk_failure_makes_the_member_exit_and_loses_no_acknowledged_write(
     make_cluster: MakeCluster, inject: str, code: int
 ) -> None:
     cluster = make_cluster(1)
@@ -404,7 +407,7 @@ def _put_until_it_fails(cluster: Cluster, acknowledged: list[bytes]) -> None:
 
 
 def _tried(cluster: Cluster, number: int, members: list[Member]) -> bool:
-    """A put that may meet an election."""
+    """Try one put and return whether it succeeded. It may fail during an election."""
     try:
         put(cluster, f"key{number}".encode(), b"value", members[number % len(members)], timeout=2)
     except grpc.RpcError:
@@ -415,7 +418,7 @@ def _tried(cluster: Cluster, number: int, members: list[Member]) -> bool:
 # The command line
 
 
-def test_an_unknown_flag() -> None:
+def test_unknown_flag_exits_with_a_usage_error() -> None:
     result = subprocess.run(
         [sys.executable, "-m", "kvstore", "serve", "--data-dirr=/nowhere"],
         capture_output=True,

@@ -21,7 +21,7 @@ from tests.support.consistency.history import History, Workload
 from tests.support.waiting import wait_for
 
 FAULTS = 8
-RECOVERY_SECONDS = 10.0  # from the end of a fault to a write that goes through; twice what a busy machine needs
+RECOVERY_SECONDS = 10.0  # from the end of a fault to a successful write; twice what a busy machine needs
 
 
 def kill(victims: list[Member], seconds: float) -> None:
@@ -41,7 +41,7 @@ def pause(victims: list[Member], seconds: float) -> None:
 
 
 def stop(victims: list[Member], seconds: float) -> None:
-    """SIGTERM: a leader hands over."""
+    """Stop the members with SIGTERM, which makes a leader transfer its leadership, and restart them."""
     for member in victims:
         assert member.stop() == 0, member.log()[-3000:]
     time.sleep(seconds)
@@ -50,14 +50,14 @@ def stop(victims: list[Member], seconds: float) -> None:
 
 
 def victims_of(cluster: Cluster, rng: random.Random) -> list[Member]:
-    """The leader, some member, a majority, or all."""
+    """Choose at random: the leader, any one member, a majority, or all members."""
     leader = cluster.wait_leader()
     members = rng.sample(cluster.members, len(cluster.members))
     return rng.choice([[leader], [leader], members[:1], members[: len(members) // 2 + 1], members])
 
 
 def write(cluster: Cluster, timeout: float = RECOVERY_SECONDS) -> int:
-    """The revision of a put that went through, on whichever member takes it."""
+    """Put a key through any member that accepts the write, and return the revision."""
 
     def put() -> int | None:
         for member in cluster.running:
@@ -78,9 +78,9 @@ def check_history(history: History, truth: Truth) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1])
-def test_chaos(make_cluster: Callable[..., Cluster], seed: int) -> None:
+def test_history_stays_linearizable_under_chaos(make_cluster: Callable[..., Cluster], seed: int) -> None:
     rng = random.Random(seed)
-    # A small snapshot count: flushes and log compactions fall between the faults.
+    # A small snapshot count makes flushes and log compactions happen between the faults.
     with make_cluster(3, flags=["--snapshot-count=50"]) as cluster:
         workload = Workload({one.name: one.target for one in cluster.members}, seed, pause=0.02)
         workload.start()

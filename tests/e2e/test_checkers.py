@@ -23,7 +23,7 @@ def event(key: bytes, value: bytes | None, revision: int, created: int = 0, vers
     return kv_pb2.Event(kv=kv)
 
 
-# put a at 2, put b at 3, delete at 4, two keys at 5
+# Revision 2 puts a, revision 3 puts b, revision 4 deletes the key, and revision 5 puts two keys.
 EVENTS = [event(K, b"a", 2), event(K, b"b", 3, 2, 2), event(K, None, 4), event(K, b"c", 5), event(OTHER, b"d", 5)]
 A, B, C, D = KeyState(b"a", 2, 2, 1), KeyState(b"b", 2, 3, 2), KeyState(b"c", 5, 5, 1), KeyState(b"d", 5, 5, 1)
 
@@ -62,7 +62,7 @@ def changed(number: int, **fields: object) -> list[Operation]:
     return operations
 
 
-def test_a_possible_history_passes() -> None:
+def test_valid_history_is_accepted() -> None:
     assert complaints(good()) == []
     assert check_linearizable(History(good())) == []
 
@@ -87,7 +87,7 @@ def test_a_possible_history_passes() -> None:
         ([*good(), done("put", 0, 9, 2, saw={K: None}, wrote={K: b"a"})], "given to 2 writes"),
     ],
 )
-def test_an_impossible_order_is_found(operations: list[Operation], text: str) -> None:
+def test_operations_that_contradict_the_committed_events_are_reported(operations: list[Operation], text: str) -> None:
     found = complaints(operations)
     assert bool(found) == bool(text)
     assert any(text in one for one in found) or not text, found
@@ -104,7 +104,7 @@ def test_an_impossible_order_is_found(operations: list[Operation], text: str) ->
         ([*EVENTS, event(K, b"a", 4)], "after"),
     ],
 )
-def test_an_impossible_truth_is_found(events: list[kv_pb2.Event], text: str) -> None:
+def test_inconsistent_committed_events_are_reported(events: list[kv_pb2.Event], text: str) -> None:
     found = complaints(good(), events)
     assert any(text in one for one in found), found
 
@@ -121,19 +121,19 @@ def get(value: bytes | None, invoked: float, returned: float) -> Operation:
     return done("get", invoked, returned, 0, saw={K: None if value is None else KeyState(value)})
 
 
-def test_the_search_finds_an_order_of_what_overlaps() -> None:
+def test_linearizability_check_finds_an_order_for_concurrent_operations() -> None:
     assert linearizable(put(b"a", 0, 9), put(b"b", 0, 9), get(b"b", 1, 2), get(b"a", 3, 4))
     assert not linearizable(put(b"a", 0, 9), put(b"b", 0, 9), get(b"b", 1, 2), get(b"a", 3, 4), get(b"b", 5, 6))
 
 
-def test_the_search_finds_old_and_lost_values() -> None:
+def test_linearizability_check_rejects_stale_reads_and_lost_writes() -> None:
     assert not linearizable(put(b"a", 0, 1), put(b"b", 2, 3), get(b"a", 4, 5))
     assert not linearizable(put(b"a", 0, 1), get(None, 2, 3))
     assert not linearizable(get(b"a", 0, 1), put(b"a", 2, 3))
     assert linearizable(put(b"a", 0, 1), put(b"b", 2, 4.5), get(b"a", 4, 5))
 
 
-def test_the_search_lets_unknown_writes_happen_late_once_or_never() -> None:
+def test_write_with_unknown_outcome_may_apply_late_or_never_but_not_twice() -> None:
     lost = unknown("put", 0, wrote={K: b"u"})
     assert linearizable(lost, put(b"a", 2, 3), get(b"a", 4, 5), get(b"u", 6, 7))
     assert linearizable(lost, put(b"a", 2, 3), get(b"a", 4, 5))
@@ -144,19 +144,19 @@ def test_the_search_lets_unknown_writes_happen_late_once_or_never() -> None:
     assert not linearizable(*deletes, *gone, get(None, 10, 11))
 
 
-def test_the_search_knows_that_a_failed_write_never_happens() -> None:
+def test_linearizability_check_rejects_a_read_of_a_failed_write() -> None:
     failed = dataclasses.replace(put(b"a", 0, 1), outcome=Outcome.FAILED)
     assert not linearizable(failed, get(b"a", 2, 3))
 
 
-def test_the_search_finds_two_winners_of_one_compare() -> None:
+def test_linearizability_check_rejects_two_successful_swaps_of_one_value() -> None:
     first = done("compare", 1, 5, 0, saw={K: KeyState(b"a")}, wrote={K: b"b"})
     second = done("compare", 1, 5, 0, saw={K: KeyState(b"a")}, wrote={K: b"c"})
     assert linearizable(put(b"a", 0, 0.5), first)
     assert not linearizable(put(b"a", 0, 0.5), first, second)
 
 
-def test_a_search_that_grows_too_large_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_linearizability_check_raises_undecided_if_the_search_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkers, "CONFIGURATIONS_MAX", 100)
     with pytest.raises(Undecided):
         check_linearizable(History([put(str(number).encode(), 0, 9) for number in range(20)]))
@@ -168,7 +168,7 @@ def with_previous() -> list[kv_pb2.Event]:
 
 
 def watched(*responses: tuple[int, list[int]], start: int = 1) -> list[str]:
-    """responses: (header revision, numbers of EVENTS)."""
+    """Check a watch and return the violations. Each response is (header revision, indexes into EVENTS)."""
     told = with_previous()
     session = WatchSession(
         "m1", LOW, HIGH, start, [WatchResponse(revision, [told[n] for n in numbers]) for revision, numbers in responses]
@@ -176,7 +176,7 @@ def watched(*responses: tuple[int, list[int]], start: int = 1) -> list[str]:
     return check_watches(History([], [session]), Truth(EVENTS))
 
 
-def test_a_possible_watch_passes() -> None:
+def test_valid_watch_is_accepted() -> None:
     assert watched((2, [0]), (2, []), (5, [1, 2, 3, 4]), (5, [])) == []
     assert watched((3, [1]), (3, []), start=3) == []
     assert watched((2, []), start=9) == []
@@ -186,29 +186,29 @@ def test_a_possible_watch_passes() -> None:
 @pytest.mark.parametrize(
     "responses",
     [
-        [(3, [1])],  # the first is missing
-        [(2, [0]), (4, [2])],  # one is missing
+        [(3, [1])],  # the first event is missing
+        [(2, [0]), (4, [2])],  # an event in the middle is missing
         [(3, [1, 0])],  # out of order
-        [(2, [0]), (2, [0])],  # twice
-        [(5, [0, 1, 2, 3]), (5, [4])],  # a revision in two responses
-        [(5, [0, 1, 2, 4])],  # half a revision
-        [(2, [0]), (5, [])],  # progress past what was told
+        [(2, [0]), (2, [0])],  # a duplicate event
+        [(5, [0, 1, 2, 3]), (5, [4])],  # one revision split over two responses
+        [(5, [0, 1, 2, 4])],  # only half of a revision's events
+        [(2, [0]), (5, [])],  # a progress notification that skips undelivered events
         [(2, [0]), (3, []), (3, []), (2, [1])],  # a header older than its event
     ],
 )
-def test_an_impossible_watch_is_found(responses: list[tuple[int, list[int]]]) -> None:
+def test_invalid_watch_is_reported(responses: list[tuple[int, list[int]]]) -> None:
     assert watched(*responses)
 
 
 @pytest.mark.parametrize("change", [lambda one: one.ClearField("prev_kv"), lambda one: setattr(one.kv, "version", 9)])
-def test_an_event_with_other_contents_is_found(change: Callable[[kv_pb2.Event], None]) -> None:
+def test_watch_event_with_wrong_contents_is_reported(change: Callable[[kv_pb2.Event], None]) -> None:
     told = with_previous()
     change(told[1])
     session = WatchSession("m1", LOW, HIGH, 1, [WatchResponse(3, told[:2])])
     assert check_watches(History([], [session]), Truth(EVENTS))
 
 
-def test_a_compaction_may_end_a_watch_and_hide_previous_values() -> None:
+def test_compaction_may_cancel_a_watch_and_hide_previous_values() -> None:
     def complaints_of(compacted: int) -> list[str]:
         return check_watches(History([], [session], compacted), Truth(EVENTS))
 
@@ -222,11 +222,11 @@ def test_a_compaction_may_end_a_watch_and_hide_previous_values() -> None:
     assert complaints_of(2)
 
 
-def test_a_watch_goes_on_where_it_ended() -> None:
+def test_watch_session_computes_the_revision_to_resume_from() -> None:
     told = with_previous()
     session = WatchSession("m1", LOW, HIGH, 4)
     assert session.next_revision == 4
-    session.responses = [WatchResponse(2, [])]  # progress of a watch of the future
+    session.responses = [WatchResponse(2, [])]  # a progress notification from before the start revision
     assert session.next_revision == 4
     session.responses = [WatchResponse(9, told[2:3]), WatchResponse(4, [])]
     assert session.next_revision == 5
