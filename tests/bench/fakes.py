@@ -18,13 +18,13 @@ def identity(message: bytes) -> bytes:
 
 
 class FakeMember(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic in the stubs only
-    """Put moves the revision, Echo methods give back what they get. Every `fail_each`th put is an error instead."""
+    """Put increments the revision, and the echo methods return their requests. Every `fail_each`th put fails."""
 
     def __init__(self) -> None:
         self.revision = 1
         self.puts = 0
         self.fail_each = 0
-        self.forget_each = 0  # puts that are answered and not done
+        self.forget_each = 0  # every nth put is acknowledged but not applied
         self.details = "etcdserver: leader changed"
 
     def service(self, details: grpc.HandlerCallDetails) -> Any:
@@ -66,7 +66,7 @@ class FakeMember(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic i
 
 @contextlib.asynccontextmanager
 async def serving(member: FakeMember) -> AsyncIterator[str]:
-    """Its URL."""
+    """Serve the fake member, and yield its URL."""
     limits = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
     server = grpc.aio.server(options=limits)
     server.add_generic_rpc_handlers([member])
@@ -79,7 +79,7 @@ async def serving(member: FakeMember) -> AsyncIterator[str]:
 
 
 class FakeMembers:
-    """What measurements want of bench.clusters.Members, over one fake member."""
+    """A stand-in for bench.clusters.Members that wraps one fake member and has what the measurements need."""
 
     size = 1
     context: ssl.SSLContext | None = None

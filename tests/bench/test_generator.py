@@ -41,14 +41,14 @@ async def ask(connection: Connection, path: str, message: bytes) -> tuple[int, b
 
 @pytest.mark.parametrize("dial", [h2.dial, channel.dial], ids=["h2", "nghttp2"])
 class TestUnary:
-    async def test_answers_belong_to_their_calls(self, url: str, dial: Dial) -> None:
+    async def test_responses_are_matched_to_their_calls(self, url: str, dial: Dial) -> None:
         connection = await dial(url, None)
         found = await asyncio.gather(*[ask(connection, "/test/Echo", b"%d" % number) for number in range(200)])
         assert found == [(0, b"%d" % number) for number in range(200)]
         await connection.close()
 
     @pytest.mark.parametrize("details", ["etcdserver: leader changed", "", "long " * 800 + ".", "é\n%"])
-    async def test_a_status_is_seen_whatever_its_text(
+    async def test_status_code_is_parsed_whatever_the_status_message(
         self, url: str, dial: Dial, member: FakeMember, details: str
     ) -> None:
         member.fail_each, member.details = 1, details
@@ -58,19 +58,19 @@ class TestUnary:
         assert await ask(connection, "/test/Echo", b"still there") == (0, b"still there")
         await connection.close()
 
-    async def test_a_malformed_header_is_an_error(self, url: str, dial: Dial, member: FakeMember) -> None:
-        """HTTP/2 knows no space at the end of a value, and gRPC does not encode it."""
+    async def test_malformed_header_fails_the_call(self, url: str, dial: Dial, member: FakeMember) -> None:
+        """HTTP/2 forbids a trailing space in a header value, and gRPC does not percent-encode that space."""
         member.fail_each, member.details = 1, "the end "
         connection = await dial(url, None)
         assert (await ask(connection, PUT, b""))[0] == h2.STATUS_UNKNOWN
         await connection.close()
 
-    async def test_a_large_answer_comes_whole(self, url: str, dial: Dial) -> None:
+    async def test_large_response_arrives_complete(self, url: str, dial: Dial) -> None:
         connection = await dial(url, None)
         assert await ask(connection, "/test/Large", b"3000000") == (0, b"x" * 3_000_000)
         await connection.close()
 
-    async def test_calls_end_when_the_connection_is_lost(self, dial: Dial) -> None:
+    async def test_calls_fail_when_the_connection_is_lost(self, dial: Dial) -> None:
         server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         connection = await dial(f"http://127.0.0.1:{port}", None)
@@ -79,7 +79,7 @@ class TestUnary:
         await connection.close()
         server.close()
 
-    async def test_tls(self, dial: Dial, certificates: Certificates) -> None:
+    async def test_call_succeeds_over_mutual_tls(self, dial: Dial, certificates: Certificates) -> None:
         pair = certificates.server
         files = [file.read_bytes() for file in (pair.key, pair.cert, certificates.ca)]
         server = grpc.aio.server()
@@ -93,7 +93,7 @@ class TestUnary:
         await server.stop(None)
 
 
-async def test_an_mebibyte_each_way_passes_the_windows(url: str) -> None:
+async def test_mebibyte_messages_pass_flow_control_in_both_directions(url: str) -> None:
     opened = await channel.dial(url)
     sizes = [MIB + number for number in range(10)]
     found = await asyncio.gather(*[ask(opened, "/test/Size", b"x" * size) for size in sizes])
@@ -103,7 +103,7 @@ async def test_an_mebibyte_each_way_passes_the_windows(url: str) -> None:
     await opened.close()
 
 
-async def test_a_small_connection_refuses_to_overrun_frame_and_window(url: str) -> None:
+async def test_minimal_h2_client_rejects_requests_that_exceed_a_frame_or_the_window(url: str) -> None:
     connection = await h2.dial(url)
     with pytest.raises(AssertionError, match="one frame"):
         connection.call("/test/Size", b"x" * h2.FRAME_MAX, lambda status, response: None)
@@ -114,7 +114,7 @@ async def test_a_small_connection_refuses_to_overrun_frame_and_window(url: str) 
     await connection.close()
 
 
-async def test_a_stream_of_more_than_any_window(url: str) -> None:
+async def test_stream_larger_than_the_flow_control_window_arrives_complete(url: str) -> None:
     opened = await channel.dial(url)
     count, got, ended = 40, Counter[bytes](), asyncio.get_running_loop().create_future()
     stream = opened.stream("/test/Flood", lambda message: got.update([message[:4] + message[-4:]]), ended.set_result)
@@ -124,7 +124,7 @@ async def test_a_stream_of_more_than_any_window(url: str) -> None:
     await opened.close()
 
 
-async def test_streams_both_ways_in_order_and_cancelled(url: str) -> None:
+async def test_bidirectional_stream_keeps_order_and_cancelled_stream_delivers_nothing(url: str) -> None:
     opened = await channel.dial(url)
     got: list[bytes] = []
     arrived, ended = asyncio.Event(), asyncio.get_running_loop().create_future()
@@ -149,7 +149,7 @@ async def test_streams_both_ways_in_order_and_cancelled(url: str) -> None:
 
 
 @pytest.mark.parametrize("cuts", [[], [1], [4], [5], [6], [3, 9, 15], list(range(30))])
-def test_messages_are_cut_out_wherever_the_frames_end(cuts: list[int]) -> None:
+def test_messages_are_reassembled_across_any_frame_boundaries(cuts: list[int]) -> None:
     messages = [b"one", b"", b"three" * 3]
     whole = b"".join(channel.framed(message) for message in messages)
     edges = [0, *cuts, len(whole)]
@@ -164,7 +164,7 @@ def put() -> Operation:
     return Operation(PUT, lambda: b"", writes=1)
 
 
-async def test_a_counted_loop_makes_exactly_so_many_calls(url: str, member: FakeMember) -> None:
+async def test_counted_loop_makes_exactly_the_requested_number_of_calls(url: str, member: FakeMember) -> None:
     opened = await connect([url], 3)
     measured = await Load(opened, put, []).counted(in_flight=10, count=95)
     assert (measured.done, measured.writes, member.puts, measured.failed) == (95, 95, 95, {})
@@ -172,7 +172,9 @@ async def test_a_counted_loop_makes_exactly_so_many_calls(url: str, member: Fake
 
 
 @pytest.mark.load_sensitive
-async def test_a_closed_loop_counts_all_writes_and_times_those_of_the_window(url: str, member: FakeMember) -> None:
+async def test_closed_loop_counts_all_writes_but_times_only_the_measurement_window(
+    url: str, member: FakeMember
+) -> None:
     opened = await connect([url], 3)
     measured = await Load(opened, put, []).closed(in_flight=6, seconds=0.2)
     assert 0 < measured.done < measured.writes
@@ -182,7 +184,7 @@ async def test_a_closed_loop_counts_all_writes_and_times_those_of_the_window(url
 
 
 @pytest.mark.load_sensitive
-async def test_an_open_loop_begins_calls_when_they_are_due_and_times_them_from_then(url: str) -> None:
+async def test_open_loop_makes_calls_at_the_requested_rate(url: str) -> None:
     opened = await connect([url], 2)
     measured = await Load(opened, put, []).paced(rate=500, seconds=0.4)
     assert (measured.done, measured.writes, measured.failed) == (200, 200, {})
@@ -190,12 +192,12 @@ async def test_an_open_loop_begins_calls_when_they_are_due_and_times_them_from_t
 
 
 @pytest.mark.load_sensitive
-async def test_an_open_loop_shows_a_server_that_stands_still() -> None:
-    """Calls that were due meanwhile waited too, although the generator could not have sent them later."""
+async def test_open_loop_latency_includes_a_server_stall() -> None:
+    """Latency counts from the time at which each call was due, so a stall affects every call that was due during it."""
     loop = asyncio.get_running_loop()
 
     class Stuck:
-        """Answers everything at one moment."""
+        """A connection that holds back its responses and then delivers all of them at once."""
 
         def __init__(self) -> None:
             self.waiting: list[h2.Done] = []
@@ -215,7 +217,7 @@ async def test_an_open_loop_shows_a_server_that_stands_still() -> None:
     assert measured.histogram.percentile(100) > 0.09, "the first was due 0.1 s before the answers"
 
 
-async def test_failures_are_counted_by_their_reason_and_end_the_loop(url: str, member: FakeMember) -> None:
+async def test_failures_are_counted_by_reason_and_stop_the_loop(url: str, member: FakeMember) -> None:
     member.fail_each = 1
     opened = await connect([url], 1)
     measured = await Load(opened, put, []).counted(in_flight=4, count=10_000)

@@ -20,13 +20,13 @@ def filled(values: list[float]) -> Histogram:
 
 
 @given(st.lists(SECONDS, min_size=1), st.sampled_from([1, 50, 90, 99, 99.9, 100]))
-def test_a_percentile_is_a_recorded_value_to_a_percent(values: list[float], percent: float) -> None:
+def test_percentile_is_accurate_to_one_percent(values: list[float], percent: float) -> None:
     exact = sorted(values)[max(1, math.ceil(len(values) * percent / 100)) - 1]
     assert filled(values).percentile(percent) == pytest.approx(exact, rel=GROWTH - 1)
 
 
 @given(st.lists(SECONDS), st.lists(SECONDS))
-def test_merging_is_recording_all_in_one(some: list[float], others: list[float]) -> None:
+def test_merging_equals_recording_all_values_in_one_histogram(some: list[float], others: list[float]) -> None:
     merged = filled(some)
     merged.merge(filled(others))
     assert merged.buckets == filled(some + others).buckets
@@ -40,14 +40,14 @@ def test_memory_is_bounded_by_the_range_and_not_by_the_count() -> None:
     assert histogram.count == 50_000
 
 
-def test_through_json() -> None:
+def test_histogram_survives_a_json_round_trip() -> None:
     histogram = filled([0.001, 0.002, 0.002, 3.0])
     assert Histogram(histogram.to_json()).buckets == histogram.buckets
 
 
-def test_nothing_recorded_has_no_percentile() -> None:
+def test_percentile_of_an_empty_histogram_is_nan() -> None:
     assert math.isnan(Histogram().percentile(50))
 
 
-def test_a_clock_that_stood_still_is_taken() -> None:
+def test_zero_duration_can_be_recorded() -> None:
     assert filled([0.0]).count == 1

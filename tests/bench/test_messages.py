@@ -10,7 +10,7 @@ from kvstore.pb import rpc_pb2 as pb
 
 
 @pytest.mark.parametrize("size", [1, VALUE_BYTES, 64 << 10, 1 << 20])
-def test_puts_are_of_new_keys_and_of_the_size_asked_for(size: int) -> None:
+def test_puts_use_new_keys_and_the_requested_value_size(size: int) -> None:
     keys = Keys()
     put = keys.put(size)
     found = [pb.PutRequest.FromString(put.message()) for _ in range(3)]
@@ -19,12 +19,12 @@ def test_puts_are_of_new_keys_and_of_the_size_asked_for(size: int) -> None:
     assert put.writes == 1
 
 
-def test_values_of_neighbours_differ() -> None:
+def test_consecutive_puts_have_different_values() -> None:
     put = Keys().put()
     assert len({pb.PutRequest.FromString(put.message()).value for _ in range(4000)}) == 4000
 
 
-def test_gets_are_of_keys_that_were_put() -> None:
+def test_gets_read_only_keys_that_were_put() -> None:
     keys = Keys()
     put, get, serializable = keys.put(), keys.get(), keys.get(serializable=True)
     written = {pb.PutRequest.FromString(put.message()).key for _ in range(5000)}
@@ -36,7 +36,7 @@ def test_gets_are_of_keys_that_were_put() -> None:
     assert not get.right(pb.RangeResponse(header=pb.ResponseHeader(revision=9)).SerializeToString())
 
 
-def test_a_txn_puts_if_the_key_was_never_put() -> None:
+def test_txn_puts_only_if_the_key_does_not_exist() -> None:
     keys = Keys()
     txn = keys.txn()
     request = pb.TxnRequest.FromString(txn.message())
@@ -51,7 +51,7 @@ def test_a_txn_puts_if_the_key_was_never_put() -> None:
     assert not txn.right(pb.TxnResponse(header=header).SerializeToString())
 
 
-def test_a_range_names_keys_that_follow_one_another() -> None:
+def test_range_request_covers_consecutive_keys() -> None:
     keys = Keys()
     put = keys.put()
     for _ in range(5000):
@@ -68,7 +68,7 @@ def test_a_range_names_keys_that_follow_one_another() -> None:
     assert not some.right(pb.RangeResponse(kvs=full[:100], count=1000, more=True).SerializeToString())
 
 
-def test_a_total_must_be_exact() -> None:
+def test_count_check_accepts_only_the_exact_total() -> None:
     total = Keys(b"bench/").total(1_000_000)
     request = pb.RangeRequest.FromString(total.message())
     assert (request.key, request.range_end, request.count_only) == (b"bench/", b"bench0", True)
@@ -77,13 +77,13 @@ def test_a_total_must_be_exact() -> None:
     assert not total.right(pb.RangeResponse(header=header, count=999_999).SerializeToString())
 
 
-def test_fields_of_a_message() -> None:
+def test_fields_parses_field_numbers_and_values() -> None:
     message = pb.RangeRequest(key=b"a" * 300, limit=1 << 40).SerializeToString()
     assert fields(message) == [(1, b"a" * 300), (3, 1 << 40)]
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 1000])
-def test_events_are_counted(count: int) -> None:
+def test_events_in_a_watch_response_are_counted(count: int) -> None:
     header = pb.ResponseHeader(cluster_id=2**64 - 1, revision=2**40)
     response = pb.WatchResponse(header=header, watch_id=300)
     for number in range(count):
@@ -91,11 +91,11 @@ def test_events_are_counted(count: int) -> None:
     assert events_in(response.SerializeToString()) == count
 
 
-def test_the_end_of_a_prefix() -> None:
+def test_after_returns_the_range_end_of_a_prefix() -> None:
     assert after(b"a/") == b"a0"
 
 
-def test_the_soak_mixes_calls_that_are_what_they_claim() -> None:
+def test_soak_mixes_valid_puts_txns_and_reads() -> None:
     pick, kinds, reads = mixed(), set(), set()
     for _ in range(300):
         operation = pick()

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 @pytest.mark.load_sensitive
-async def test_measurements_of_a_member() -> None:
+async def test_each_measurement_runs_against_a_real_member() -> None:
     async with cluster("kvstore", size=1) as (members, leader):
         scene = Scene(members, leader, EFFORT)
         assert (await measure.idle(scene))["rss_mb"] > 1
@@ -40,12 +40,12 @@ async def test_measurements_of_a_member() -> None:
 
 
 def processes_of(folder: Path) -> list[int]:
-    """Processes whose command line names the folder."""
+    """Return the ids of the processes whose command line contains the folder."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             command = path.read_bytes()
-        except OSError:  # it ended meanwhile
+        except OSError:  # the process has exited meanwhile
             continue
         if str(folder).encode() in command:
             found.append(int(path.parent.name))

@@ -1,4 +1,4 @@
-"""Tests that a row with errors gets no figure, is recorded as refused, and sets the exit code."""
+"""Tests that a benchmark row with errors gets no figure, is recorded as refused, and sets the exit code."""
 
 import contextlib
 import io
@@ -27,7 +27,7 @@ async def scene(member: FakeMember) -> AsyncIterator[Scene]:
         yield Scene(cast(Members, FakeMembers(member, url)), 0, SHORT)
 
 
-async def test_a_good_row_has_its_numbers() -> None:
+async def test_row_without_errors_reports_its_figures() -> None:
     async with scene(FakeMember()) as good:
         numbers = await closed(good, PUT, connections=2)
     assert numbers["rate"] == pytest.approx(numbers["done"] / numbers["seconds"])
@@ -35,7 +35,7 @@ async def test_a_good_row_has_its_numbers() -> None:
     assert sum(numbers["histogram"].values()) == numbers["done"]
 
 
-async def test_a_call_that_fails_refuses_the_row() -> None:
+async def test_row_is_refused_if_a_call_fails() -> None:
     member = FakeMember()
     member.fail_each = 40
     async with scene(member) as bad:
@@ -43,7 +43,7 @@ async def test_a_call_that_fails_refuses_the_row() -> None:
             await counted(bad, count=50)
 
 
-async def test_a_put_that_was_not_done_refuses_the_row() -> None:
+async def test_row_is_refused_if_an_acknowledged_put_was_not_applied() -> None:
     member = FakeMember()
     member.forget_each = 40
     async with scene(member) as bad:
@@ -52,7 +52,7 @@ async def test_a_put_that_was_not_done_refuses_the_row() -> None:
 
 
 def fake_clusters(monkeypatch: pytest.MonkeyPatch, members: dict[str, FakeMember | Exception]) -> None:
-    """Each system is one fake member, or does not start."""
+    """Replace each system's cluster with a fake member, or with an exception that is raised at startup."""
 
     @contextlib.asynccontextmanager
     async def cluster(system: str, **_: Any) -> AsyncIterator[tuple[FakeMembers, int]]:
@@ -79,7 +79,7 @@ async def played(rounds: int = 1) -> list[dict[str, Any]]:
     return kept
 
 
-async def test_systems_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_systems_alternate_in_each_round(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
     results = await played(2)
     assert [(one["system"], one["round"]) for one in results] == [
@@ -90,7 +90,7 @@ async def test_systems_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     assert line.ratio is not None
 
 
-async def test_a_refused_round_is_recorded_and_the_rest_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refused_round_is_recorded_and_the_run_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each=30)})
     results = await played(2)
     assert (
@@ -99,7 +99,7 @@ async def test_a_refused_round_is_recorded_and_the_rest_goes_on(monkeypatch: pyt
     assert report.lines(results, chosen("put-50"))[0].met == "refused"
 
 
-async def test_a_cluster_that_does_not_start_is_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cluster_startup_failure_is_recorded_as_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
     clusters = {"etcd": OSError("no such program"), "kvstore": NotServedError("--cert-file")}
     fake_clusters(monkeypatch, cast(Any, clusters))
     etcd, ours = await played()
@@ -108,7 +108,7 @@ async def test_a_cluster_that_does_not_start_is_a_result(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(("each", "code"), [(0, 0), (30, 1)])
-def test_the_exit_code(
+def test_exit_code_is_1_only_if_a_row_is_refused(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str], each: int, code: int
 ) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each)})
@@ -126,7 +126,7 @@ def test_the_exit_code(
     assert (tmp_path / "latency.svg").exists()
 
 
-async def test_they_take_turns_row_by_row(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_systems_alternate_for_each_row(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
     one = runner.Runner(SHORT, lambda _: None, Progress(io.StringIO()))
     await one.run(runner.wanted(chosen("put-1,put-50")), 1)

@@ -27,7 +27,7 @@ def line(found: list[dict[str, Any]], row: Row = PUT) -> report.Line:
     return one
 
 
-def test_the_median_and_the_spread_of_rounds() -> None:
+def test_rounds_are_summarized_by_median_and_spread() -> None:
     side = report.side(rates("kvstore", 90, 100, 130), "kvstore", PUT)
     assert (side.value, side.spread, side.rounds) == (100, 0.4, 3)
     assert report.spread([5.0]) == 0
@@ -37,17 +37,17 @@ def test_the_median_and_the_spread_of_rounds() -> None:
     ("ours", "p99", "met"),
     [(100, 10, "no"), (159, 10, "no"), (160, 10, "yes"), (200, 10, "aim"), (200, 10.5, "no (p99 1.05)")],
 )
-def test_the_verdict_where_more_is_better(ours: float, p99: float, met: str) -> None:
+def test_verdict_compares_the_rate_and_p99_with_their_targets(ours: float, p99: float, met: str) -> None:
     assert line(rates("etcd", 100) + rates("kvstore", ours, p99=p99)).met == met
 
 
 @pytest.mark.parametrize(("ours", "met"), [(60, "no"), (50, "yes"), (33, "aim")])
-def test_the_verdict_where_less_is_better(ours: float, met: str) -> None:
+def test_verdict_is_inverted_when_lower_is_better(ours: float, met: str) -> None:
     found = results("etcd", "size-1m", {"rss_mb": 100.0}) + results("kvstore", "size-1m", {"rss_mb": ours})
     assert line(found, RSS).met == met
 
 
-def test_one_refused_round_refuses_the_row() -> None:
+def test_row_is_refused_if_any_round_is_refused() -> None:
     found = [*rates("etcd", 100, 100), *rates("kvstore", 900), *results("kvstore", "put-50", {"refused": "1 x 14"})]
     assert line(found).met == "refused"
     assert line(found).ratio is None
@@ -56,7 +56,7 @@ def test_one_refused_round_refuses_the_row() -> None:
     assert "put-50 (refused)" in report.summary([line(found)])
 
 
-def test_what_is_not_served_says_so() -> None:
+def test_unsupported_measurement_is_reported_as_not_served() -> None:
     found = [*rates("etcd", 100), *results("kvstore", "put-50", {"not_served": "--cert-file"})]
     assert line(found).met == "not served"
     assert report.refused(found) == []
@@ -70,14 +70,14 @@ def test_the_table_has_a_line_for_each_row() -> None:
         assert f"| {cell} |" in row
 
 
-def test_results_are_kept_by_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_appended_results_can_be_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(report, "RESULTS", tmp_path)
     for one in rates("etcd", 1, 2):
         path = report.append([one], "abc")
     assert report.read(path) == rates("etcd", 1, 2)
 
 
-def test_every_headline_is_a_row() -> None:
+def test_every_headline_refers_to_an_existing_row() -> None:
     assert publish.HEADLINES.keys() <= {row.name for row in ROWS}
 
 
@@ -99,7 +99,7 @@ def run(commit: str, measure: str, etcd: float, ours: float) -> list[dict[str, A
     return [one | about for one in found]
 
 
-def test_a_run_changes_the_tree_only_on_request(tree: Path) -> None:
+def test_run_without_publish_leaves_the_source_tree_unchanged(tree: Path) -> None:
     assert report.RESULTS.is_relative_to(report.CHECKOUT / "build")
     before = {path: path.read_text() for path in tree.iterdir()}
     conclude(run("abc", "put-50", 100, 200), [PUT], Namespace(publish=False))
@@ -129,7 +129,7 @@ def test_the_manual_shows_the_published_results() -> None:
         assert publish.section(build, found) in publish.PAGE.read_text()
 
 
-def test_what_a_tool_says_itself_stands_where_nothing_is_asked_for() -> None:
+def test_row_without_a_target_shows_the_tools_own_verdict() -> None:
     row = Row("check-perf-l", "check perf l", "check-perf-l")
     found = results("etcd", "check-perf-l", {"rate": 8000.0, "passed": True})
     found += results("kvstore", "check-perf-l", {"rate": 7000.0, "passed": False})

@@ -10,26 +10,26 @@ def names(text: str) -> list[str]:
     return [row.name for row in chosen(text)]
 
 
-def test_all_rows_by_default() -> None:
+def test_all_rows_are_selected_by_default() -> None:
     assert chosen("") == ROWS
 
 
-def test_an_exact_name_is_that_row_alone() -> None:
+def test_exact_name_selects_only_that_row() -> None:
     assert names("put-1") == ["put-1"]
 
 
-def test_a_beginning_is_all_rows_with_it() -> None:
+def test_prefix_selects_all_matching_rows() -> None:
     assert names("get-lin") == ["get-lin-50", "get-lin-1000"]
     assert names("tls-,put-50") == ["put-50", "tls-put-50", "tls-get-50"]
 
 
 @pytest.mark.parametrize("text", ["nothing", "put-1,nothing", "put-1,"])
-def test_an_unknown_name_is_refused_with_what_there_is(text: str) -> None:
+def test_unknown_name_is_rejected_with_the_list_of_valid_names(text: str) -> None:
     with pytest.raises(ValueError, match="put-1000"):
         chosen(text)
 
 
-def test_rows_hold_together() -> None:
+def test_rows_measures_and_stages_are_consistent() -> None:
     assert len({row.name for row in ROWS}) == len(ROWS)
     assert {row.measure for row in ROWS} == set(MEASURES)
     assert {one.stage for one in MEASURES.values()} == set(STAGES)
@@ -41,7 +41,7 @@ def test_rows_hold_together() -> None:
             assert row.measure in IN_FLIGHT
 
 
-def test_what_rows_need() -> None:
+def test_selected_rows_determine_which_systems_and_measures_run() -> None:
     assert wanted(chosen("cpu-put-1000,put-1000")) == {("etcd", "put-1000"), ("kvstore", "put-1000")}
     assert wanted(chosen("peer-put-1")) == {("pysyncobj", "put-1"), ("kvstore", "put-1")}
     assert wanted(chosen("put-1"), only="etcd") == {("etcd", "put-1")}

@@ -9,7 +9,10 @@ from bench import growth, plots, soak, soak_verdict
 
 
 def samples(minutes: int = 60, pruned_at: int = 15, leak: float = 0.0) -> list[dict[str, Any]]:
-    """The disk fills until history is pruned, and then rises and falls. leak: MiB of memory per minute."""
+    """Return soak samples in which disk usage grows until history is pruned, and then oscillates.
+
+    `leak` is the growth of memory in MiB per minute.
+    """
     seen = {**dict.fromkeys(soak_verdict.RESOURCES, 10), "p99_ms": 5.0}
     return [
         {
@@ -25,7 +28,7 @@ def samples(minutes: int = 60, pruned_at: int = 15, leak: float = 0.0) -> list[d
     ]
 
 
-def test_the_soak_tells_a_leak_from_a_store_that_fills() -> None:
+def test_soak_distinguishes_a_memory_leak_from_normal_disk_growth() -> None:
     assert soak_verdict.has_passed(samples())
     assert "not judged: kept for three days" in soak_verdict.table(samples())
     assert soak_verdict.verdict(samples(leak=1.0), "rss_mb") == soak_verdict.GROWS
@@ -33,7 +36,7 @@ def test_the_soak_tells_a_leak_from_a_store_that_fills() -> None:
 
 
 @pytest.mark.parametrize("found", [[], samples(minutes=20, pruned_at=1), samples(pruned_at=30)])
-def test_a_soak_without_a_steady_state_shows_nothing(found: list[dict[str, Any]]) -> None:
+def test_soak_without_a_steady_state_is_inconclusive(found: list[dict[str, Any]]) -> None:
     assert not soak_verdict.has_passed(found)
     assert soak_verdict.NOT_SHOWN in soak_verdict.table(found).splitlines()[-1]
 
@@ -47,7 +50,7 @@ def points() -> list[dict[str, Any]]:
     ]
 
 
-def test_growth_sets_both_systems_beside_each_other() -> None:
+def test_growth_table_shows_both_systems_side_by_side() -> None:
     refused = {"series": "keys", "system": "etcd", "refused": "calls failed"}
     lines = growth.table([*points(), refused]).splitlines()
     assert len(lines) == 2 + len(growth.KEYS) + len(growth.MEMBERS) + len(growth.CONNECTIONS)
@@ -61,7 +64,7 @@ def test_plots_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert all(path.stat().st_size > 1000 for path in drawn)
 
 
-def test_nothing_measured_draws_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_plot_is_written_without_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plots, "RESULTS", tmp_path)
     assert growth.draw([]) == soak.draw([]) == plots.ratios([]) == plots.latencies([], []) == []
     assert list(tmp_path.iterdir()) == []

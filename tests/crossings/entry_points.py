@@ -1,4 +1,4 @@
-"""The columns of the table: each way in which the user ann can get a write into a cluster."""
+"""The entry points through which the user ann can write to a cluster: the columns of the table in test_table.py."""
 
 import asyncio
 import base64
@@ -50,17 +50,22 @@ class EntryPoint(ExitStack):
         self.site, self.folder = site, folder
 
     def write(self, operation, key, argument, **options):
-        """Do what the method `operation` of a client does, which is put or increment. Raises one of REFUSALS."""
+        """Perform `operation` ("put" or "increment") as the client method of that name does.
+
+        Raises one of REFUSALS if the write is rejected.
+        """
         raise NotImplementedError
 
     def write_twice(self, key):
-        """Put a key, and repeat that request as after a lost response."""
+        """Put a key, and repeat the request as a client would after a lost response."""
         self.write("put", key, "1", idempotency_key=key)
         self.cross()
         self.write("put", key, "1", idempotency_key=key)
 
     def cross(self):
-        """Called between a write and its check. A backup replaces `site` with the cluster that it restores."""
+        """A hook that runs between a write and its check. The backup entry points replace `site` with a restored
+        cluster.
+        """
 
 
 class Async(EntryPoint):
@@ -127,7 +132,7 @@ class Browser(EntryPoint):
 
 class AppTransaction(EntryPoint):
     def write(self, operation, key, argument, idempotency_key="", **options):
-        """The id of a task has the role of an idempotency key."""
+        """The task id serves as the idempotency key."""
 
         async def write():
             async with App(self.site.url, **ANN) as app:
@@ -162,7 +167,7 @@ class GroupDone(EntryPoint):
                 assert messages.done(message, [getattr(txn, operation)(key, argument, **options)])
 
     def write_twice(self, key):
-        """The message has the role of an idempotency key."""
+        """Acknowledge one message twice. The message serves as the idempotency key."""
         self.write("put", key, "1", times=2)
 
 
@@ -172,7 +177,7 @@ class OrderedDone(GroupDone):
 
 class Restore(EntryPoint):
     def write(self, operation, key, argument, **options):
-        """Root makes the write without regard to quotas and deletes it. Then ann brings it back."""
+        """Root writes the key with quotas lifted and deletes it. Then ann restores the key from the history."""
         root = self.site.root
         quotas = [one for one in root.quotas().prefixes if key.encode().startswith(one.prefix)]
         for quota in quotas:
@@ -186,7 +191,7 @@ class Restore(EntryPoint):
 
 class Import(EntryPoint):
     def write(self, operation, key, argument, **options):
-        """Root makes the write under another prefix, from which ann copies it."""
+        """Root writes the key under another prefix, and ann copies the key from there."""
         getattr(self.site.root, operation)(f"source/{key}", argument, **options)
         self.copy(key)
 

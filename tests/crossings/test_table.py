@@ -47,7 +47,7 @@ def prefix_quota(entry, key):
     entry.site.root.set_prefix_quota(key, max_keys=1)
     entry.write("put", f"{key}1", "1")
     entry.cross()
-    # A cluster that was restored from an etcd snapshot counts its keys again.
+    # A cluster that was restored from an etcd snapshot has to recount the keys under each quota.
     wait_for(lambda: any(one.used_keys for one in entry.site.root.quotas().prefixes if one.prefix == key.encode()))
     with pytest.raises(REFUSALS, match="may hold 1 keys"):
         entry.write("put", f"{key}2", "1")
@@ -115,12 +115,12 @@ def site(tmp_path_factory):
     ("feature", "entry_point"),
     [pytest.param(*cell, marks=[pytest.mark.alone] if "web UI" in cell else []) for cell in CELLS],
 )
-def test_cell(site, tmp_path, feature, entry_point):
+def test_feature_works_through_entry_point(site, tmp_path, feature, entry_point):
     with ENTRY_POINTS[entry_point](site, tmp_path) as entry:
         FEATURES[feature](entry, f"ann/{next(numbers)}/key")
 
 
-def test_any_client_can_repeat_the_request_of_another(site, tmp_path):
+def test_idempotency_key_is_recognized_across_different_clients(site, tmp_path):
     http = Http(site, tmp_path)
     for entry in (Kvctl(site, tmp_path), Blocking(site, tmp_path), http):
         entry.write("increment", "ann/once/count", 1, idempotency_key="count")
@@ -135,7 +135,7 @@ def test_any_client_can_repeat_the_request_of_another(site, tmp_path):
 
 
 @pytest.mark.parametrize("field", [{"ttl_ms": 5}, {"ttlMs": "5"}, {"keep_ttl": True}, {"idempotency_key": "k"}])
-def test_a_field_that_a_route_cannot_honour_is_refused(site, tmp_path, field):
+def test_http_route_rejects_fields_that_it_does_not_support(site, tmp_path, field):
     put = {"key": encoded("ann/refused"), **field}
     wanted = {"success": [{"request_put": put}]}
     for route, body in {"kv/put": put, "kv/txn": wanted, "tasks/submit": {"tasks": [{}], "txn": wanted}}.items():

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_for
 
 
 class WebUi:
-    """A browser tab in which the user, if there is one, is logged in. An error on the page raises `RuntimeError`."""
+    """A browser tab with the web UI, logged in if a user is given. An error on the page raises `RuntimeError`."""
 
     def __init__(self, endpoint: str, user: str = "", password: str = "") -> None:
         self._url = endpoint if "://" in endpoint else f"http://{endpoint}"
@@ -53,16 +53,18 @@ class WebUi:
 
     def _fill_editor(self, key: str, value: str) -> None:
         browser = self.browser
-        # Leaving the key closes the editor of a refused save. The empty folder keeps other keys' permissions out of it.
+        # Navigating away closes an editor that a rejected save left open. The target is an empty folder, so that
+        # permissions on other keys do not matter.
         browser.run(f"location.hash = '#/keys?in={quote(key)}/'")
         browser.wait("!document.querySelector('[aria-label=Value]')")
         browser.run(f"location.hash += '&key={quote(key)}'")
         browser.wait("!!document.querySelector('[aria-label=Value]')")
-        browser.run("document.querySelector('.banner button')?.click(), new Promise(requestAnimationFrame)")  # Reload
+        # Click the Reload button, if it is shown.
+        browser.run("document.querySelector('.banner button')?.click(), new Promise(requestAnimationFrame)")
         browser.wait("!!document.querySelector('.facts, .banner') || document.body.innerText.includes('not exist')")
         if browser.text(".facts"):
             browser.click("button", "Edit")
-        else:  # also if the user may not read the key, so that the write itself is refused
+        else:  # the key is missing or unreadable; the write is still sent, so that the member can reject it
             browser.click("button", "New key")
             browser.fill("[name=key]", key)
         browser.fill("[name=value]", value)

@@ -1,8 +1,8 @@
-"""Simulated machines on which the blocks of docs/operations are pasted, each block into a new bash.
+"""Simulated machines that run the code blocks of docs/operations, each block in a new bash.
 
 The members and kvctl are real. A machine is a directory that stands in for /etc/kvstore, /var and the home directory,
-plus two loopback addresses that stand in for its own and for 127.0.0.1. `systemctl`, `journalctl`, `sudo` and `chown`
-are small stand-ins, so the systemd unit and file ownership are not tested here.
+plus two loopback addresses that stand in for the machine's own address and for 127.0.0.1. `systemctl`, `journalctl`,
+`sudo` and `chown` are small stand-ins, so the systemd unit and file ownership are not tested here.
 """
 
 import os
@@ -49,7 +49,7 @@ EXITED = "flock $MACHINE/running true"  # a command that waits until the machine
 
 
 def page_blocks() -> dict[str, str]:
-    """All blocks that can be pasted, by names such as "deploy#3-start:2" (the section's second block)."""
+    """Return all runnable code blocks, keyed by names such as "deploy#3-start:2" (the second block of that section)."""
     found: dict[str, str] = {}
     for page in sorted(PAGES.glob("*.md")):
         section, number = "", 0
@@ -80,14 +80,16 @@ class Machine:
         self._number = number
         for folder in ("home/.config", "var/tmp", "var/lib/kvstore"):
             (root / folder).mkdir(parents=True)
-        (self.home / ".config/kvctl.yaml").write_text(self._localized("endpoints: 127.0.0.1:2379\n"))  # the default
+        # kvctl's default endpoint
+        (self.home / ".config/kvctl.yaml").write_text(self._localized("endpoints: 127.0.0.1:2379\n"))
 
     def _localized(self, text: str) -> str:
         text = re.sub(r"\Aname=m\d address=\S+", f"name={self.root.name} address=10.0.0.{self._number}", text)
         text = text.replace("/opt/kvstore/bin/", "").replace(" -g kvstore", "").replace("sleep 1;", "sleep 0.2;")
         text = text.replace("127.0.0.1", f"10.0.0.{100 + self._number}").replace("10.0.0.", NETWORK)
         assert all(address.startswith(NETWORK) for address in re.findall(r"\b\d+\.\d+\.\d+\.\d+", text)), text
-        text = text.replace("subjectAltName=", "subjectAltName=IP:127.0.0.1,")  # peers connect from this address here
+        # In these tests, peers connect from 127.0.0.1
+        text = text.replace("subjectAltName=", "subjectAltName=IP:127.0.0.1,")
         assert not re.search(r"(?<![\w/])/(opt|usr|run)/", text), text
         return re.sub(r"(?<![\w/])/(etc|var)/", rf"{self.root}/\1/", text)
 
@@ -124,7 +126,10 @@ class Machine:
 
 
 class Machines:
-    """The machines m1 to m5 and `admin`. Methods take their names as one string, and run on all of them at once."""
+    """The machines m1 to m5 and `admin`.
+
+    Each method takes a string of space-separated machine names, and runs on those machines in parallel.
+    """
 
     def __init__(self, folder: Path, path: str) -> None:
         self.all = {name: Machine(folder / name, number, path) for number, name in enumerate(NAMES, 1)}
@@ -132,7 +137,9 @@ class Machines:
         self._blocks = page_blocks()
 
     def run(self, on: str, text: str, shows: str = "", typed: str = "") -> None:
-        """`shows` is a regular expression for the output. `typed` is the input for programs that prompt."""
+        """Run a shell script. Its output must match the regular expression `shows`, and `typed` is its
+        standard input.
+        """
         with ThreadPoolExecutor() as pool:
             for output in pool.map(lambda name: self.all[name].run(text, typed), on.split()):
                 assert re.search(shows, output), f"{text}\n{output[-3000:]}"
@@ -147,7 +154,11 @@ class Machines:
         edits: Mapping[str, str] | None = None,
         retry: bool = False,
     ) -> None:
-        """`edits` are the changes that the page asks the reader to make. `retry` repeats it until it succeeds."""
+        """Run a code block of the manual.
+
+        `edits` are the changes that the page tells the reader to make. With `retry`, the block is repeated until it
+        succeeds.
+        """
         text = self._blocks[block]
         for old, new in (edits or {}).items():
             assert old in text

@@ -21,7 +21,7 @@ SHIPPED = "ls /var/lib/kvstore/backups/log/*/base/*.db"
 
 @pytest.mark.long
 @pytest.mark.timeout(560)
-def test_each_recovery_from_the_page_alone(tmp_path: Path) -> None:
+def test_each_recovery_procedure_works_as_documented(tmp_path: Path) -> None:
     with machines(tmp_path) as site:
         site.paste(ALL, "deploy#2-configure")
         site.paste(ALL, "deploy#3-start")
@@ -49,7 +49,7 @@ def test_each_recovery_from_the_page_alone(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(560)
 @pytest.mark.skipif(not can_serve_s3(), reason="needs an rclone that can serve S3")
-def test_drill_all_disks_are_lost_and_the_members_restart_empty(tmp_path: Path) -> None:
+def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty(tmp_path: Path) -> None:
     (tmp_path / "s3/backups").mkdir(parents=True)
     with s3_server(tmp_path / "s3") as variables, machines(tmp_path) as site:
         site.paste(ALL, "deploy#2-configure")
@@ -95,7 +95,7 @@ async def lose_disks_under_load(site: Machines) -> tuple[Load, float]:
 
 
 def check(site: Machines, color: str) -> None:
-    """Add the other members, and read from all of them."""
+    """Rejoin m1 and m2, and check that all three members return `color`."""
     site.paste("m1 m2", "membership#a-member-lost-its-disk:2", "is healthy")
     site.run(ALL, "kvctl get color --consistency=s", color)
     site.run("m3", "until [ $(kvctl member list | grep -c 'false$') = 3 ]; do sleep 1; done")

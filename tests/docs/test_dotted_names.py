@@ -1,14 +1,15 @@
-"""The classes that the manual names by their full path exist there."""
+"""Every class that the manual names by its dotted path can be imported from that path."""
 
 import pkgutil
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-CLASS = re.compile(r"`(kvstore\.(?!v1\.|contrib\.django\.)(?:[a-z_]+\.)*[A-Z]\w+)`")  # Django's need its settings
+# The Django classes are excluded, because importing them requires Django settings.
+CLASS = re.compile(r"`(kvstore\.(?!v1\.|contrib\.django\.)(?:[a-z_]+\.)*[A-Z]\w+)`")
 
 
-def test_classes_can_be_imported():
+def test_documented_classes_can_be_imported():
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     names = {name for page in pages for name in CLASS.findall(page.read_text())}
     assert names

@@ -8,7 +8,7 @@ from kvstore.pb.command_pb2 import MemberChange, Request
 PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 
 
-def test_every_text_and_list_in_the_log_has_a_limit() -> None:
+def test_every_variable_length_field_in_the_log_has_a_documented_limit() -> None:
     messages, fields = [Request.DESCRIPTOR, MemberChange.DESCRIPTOR], set()
     for message in messages:
         for field in message.fields:

@@ -8,11 +8,11 @@ from kvstore.embedded import Member
 from tools.record_metrics import PAGE, page
 
 
-def test_the_table_is_current() -> None:
+def test_metrics_page_is_up_to_date() -> None:
     assert PAGE.read_text() == page(), "run `python -m tools.record_metrics`"
 
 
-def test_the_table_has_the_names_and_types_of_a_scrape() -> None:
+def test_metrics_page_matches_the_names_and_types_of_a_scrape() -> None:
     with Member(metrics="extensive") as member, SyncClient(member.address) as client:
         client.put("key", "value")
         with urlopen(f"http://{member.address}/metrics") as response:

@@ -1,4 +1,7 @@
-"""Every block of docs/operations works when it is pasted alone into a new shell. test_security.py has security.md."""
+"""Every code block of docs/operations works when it is pasted alone into a new shell.
+
+test_security.py covers security.md.
+"""
 
 import re
 import shutil
@@ -14,19 +17,19 @@ BACKUP = "var/tmp/kvstore-backup.db"
 LOSE_DISK = "systemctl kill kvstore; rm -r /var/lib/kvstore/data"
 NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
-    "upgrade#rolling-upgrade:2",  # the same; tests/e2e/test_upgrade.py upgrades real members
+    "upgrade#rolling-upgrade:2",  # needs root and a package index; tests/e2e/test_upgrade.py upgrades real members
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make chart` runs these
     "deploy#use-another-folder",  # needs systemd
 }
 
 
-def test_blocks_can_be_copied_from_the_source_text() -> None:
-    """An indented block would break its here-documents, and would not be found by these tests."""
+def test_code_blocks_are_not_indented() -> None:
+    """Indentation would break a block's here-documents when it is copied, and would hide the block from these tests."""
     assert [page.name for page in PAGES.glob("*.md") if re.search(r"^ +```", page.read_text(), re.MULTILINE)] == []
 
 
 @pytest.mark.parametrize("block", sorted(NOT_RUN))
-def test_blocks_that_are_not_run_are_valid_and_set_their_variables(block: str) -> None:
+def test_skipped_blocks_have_valid_syntax_and_set_their_variables(block: str) -> None:
     text = page_blocks()[block]
     subprocess.run(["bash", "-n"], input=text, text=True, check=True)
     assert set(re.findall(r"\$(\w+)", text)) <= set(re.findall(r"\b(\w+)=", text))
@@ -34,7 +37,7 @@ def test_blocks_that_are_not_run_are_valid_and_set_their_variables(block: str) -
 
 @pytest.mark.slow
 @pytest.mark.timeout(560)
-def test_the_pages_build_and_repair_a_cluster(tmp_path: Path) -> None:
+def test_documented_steps_deploy_and_repair_a_cluster(tmp_path: Path) -> None:
     with machines(tmp_path) as site:
         deploy(site)
         monitor(site)
@@ -121,11 +124,14 @@ def change_members(site: Machines) -> None:
 
 def lose_the_majority(site: Machines) -> None:
     site.run("m1 m2 m4 m5", LOSE_DISK)
-    site.run("m3", f"kvctl snapshot save /{BACKUP}", "Snapshot saved")  # test_disaster_recovery.py has the other ways
+    # test_disaster_recovery.py covers the other recovery procedures.
+    site.run("m3", f"kvctl snapshot save /{BACKUP}", "Snapshot saved")
     site.run("m1 m2", "rm -r /etc/kvstore /var/lib/kvstore")
     site.paste("m1 m2", "deploy#2-configure")
-    site.run(ALL, "echo KVSTORE_QUOTA_BACKEND_BYTES=500000 >>/etc/kvstore/kvstore.env")  # for `repair`
-    site.run(ALL, "echo KVSTORE_AUTO_COMPACTION_AT_QUOTA=false >>/etc/kvstore/kvstore.env")  # or it repairs itself
+    # A small quota, which `repair` fills
+    site.run(ALL, "echo KVSTORE_QUOTA_BACKEND_BYTES=500000 >>/etc/kvstore/kvstore.env")
+    # Otherwise the cluster would free space by itself, before `repair` runs.
+    site.run(ALL, "echo KVSTORE_AUTO_COMPACTION_AT_QUOTA=false >>/etc/kvstore/kvstore.env")
     restore(site, "m3", "restored-2", "2000000002")
 
 

@@ -1,11 +1,11 @@
-"""What README.md and the pages of docs/ tell a reader to type works as it stands there, and prints what they show.
+"""The examples in README.md and docs/ work as written, and print the output that the pages show.
 
-A page is run from top to bottom: its shell commands in one bash, its Python in one program. All pages talk to the same
-member, which takes the place of every 127.0.0.1:PORT. Expected output is what stands below a `$ command`, and in the
-comment behind a print().
+A page is run from top to bottom: its shell commands in one bash, its Python in one program. All pages use the same
+member, whose address replaces every 127.0.0.1:PORT. The expected output is the text below a `$ command`, or the comment
+after a print().
 
-Lines that need more than one member, a folder and a few seconds are not run (see BEYOND). The pages of
-docs/operations start members of their own, so test_operating.py runs those.
+Lines that need more than one member, a folder and a few seconds are skipped (see BEYOND). The pages of docs/operations
+start members of their own, so test_operating.py runs those pages.
 """
 
 import re
@@ -43,8 +43,8 @@ BEYOND = re.compile(
     """,
     re.VERBOSE,
 )
-DONE = "-- done --"  # printed behind each command
-TIMEOUT_SECONDS = 500.0  # for a page; a busy machine takes some seconds for each kvctl
+DONE = "-- done --"  # printed after each command
+TIMEOUT_SECONDS = 500.0  # per page; on a busy machine each kvctl call takes several seconds
 
 
 def name_of(page: Path) -> str:
@@ -57,7 +57,7 @@ def blocks(page: Path, *languages: str) -> list[str]:
 
 
 def commands(page: Path) -> list[tuple[str, str]]:
-    """What can be typed into a shell, and what the page shows as its output, if it does."""
+    """Return the page's shell commands, each with the output that the page shows for it, or "" if it shows none."""
     found = (
         [(one, "") for one in re.findall(r"\| `(kvctl [^`]+)`", page.read_text())] if page.name == "README.md" else []
     )
@@ -71,13 +71,13 @@ def commands(page: Path) -> list[tuple[str, str]]:
 
 
 def plain(text: str) -> str:
-    """Without what differs from run to run: numbers, ids, and the widths of columns."""
+    """Normalize the parts of an output that differ from run to run: numbers, ids and column widths."""
     return " ".join(re.sub(r"\b([0-9a-f]{5,}|[\w.:]*\d[\w.:]*)\b", "0", re.sub(r"-+", "-", text)).split())
 
 
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
-    """It has some history that can be compacted."""
+    """A running member with some history that the examples can compact."""
     with Cluster(1, tmp_path_factory.mktemp("cluster"), admin=True) as cluster:
         for _ in range(50):
             cluster.kv().Put(rpc_pb2.PutRequest(key=b"counter"))
@@ -86,7 +86,9 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
 
 @pytest.fixture
 def folder(tmp_path: Path, member: Member) -> Path:
-    """What a reader has: the environment that make has built, a member's data directory, and some files."""
+    """A working directory like a reader's: the virtual environment, a member's data directory, and some
+    sample files.
+    """
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "admin.sock").symlink_to(member.admin_path)
@@ -101,7 +103,7 @@ def folder(tmp_path: Path, member: Member) -> Path:
 def typed(
     program: list[str], text: str, folder: Path, member: Member, *programs: Path
 ) -> "subprocess.CompletedProcess[str]":
-    """programs: folders that come first on the PATH."""
+    """Run `program` with `text` as its input. `programs` are folders to put first on the PATH."""
     return subprocess.run(
         program,
         input=re.sub(r"127\.0\.0\.1:\d+", member.target, text),
@@ -123,7 +125,7 @@ def typed(
 @pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT_SECONDS + 60)
 @pytest.mark.parametrize("page", [page for page in SHARING_A_MEMBER if commands(page)], ids=name_of)
-def test_commands(page: Path, folder: Path, member: Member) -> None:
+def test_shell_examples_run_and_print_the_documented_output(page: Path, folder: Path, member: Member) -> None:
     found = commands(page)
     script = "".join(f"{command}\necho '{DONE}'\n" for command, _ in found)
     done = typed(
@@ -139,7 +141,7 @@ def test_commands(page: Path, folder: Path, member: Member) -> None:
             assert plain(output) == plain(expected), command
 
 
-def test_make_knows_its_targets_and_variables() -> None:
+def test_documented_make_targets_and_variables_exist() -> None:
     pages = (*PAGES, *ROOT.glob("*.md"), ROOT / "deploy" / "README.md")
     found = {
         one for page in pages for one in re.findall(r"(?:^|`)make( [a-z][^`#\n]*)", page.read_text(), re.MULTILINE)
@@ -153,7 +155,7 @@ def test_make_knows_its_targets_and_variables() -> None:
 
 
 @pytest.mark.parametrize("page", [page for page in PROGRAMS if blocks(page, "python")], ids=name_of)
-def test_python(page: Path, folder: Path, member: Member) -> None:
+def test_python_examples_run_and_print_the_documented_output(page: Path, folder: Path, member: Member) -> None:
     text = "\n".join(blocks(page, "python"))
     program = text
     if "asyncio.run(" not in text:
@@ -167,7 +169,7 @@ def test_python(page: Path, folder: Path, member: Member) -> None:
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "yaml")], ids=name_of)
-def test_yaml(page: Path, tmp_path: Path) -> None:
+def test_yaml_examples_are_valid(page: Path, tmp_path: Path) -> None:
     for text in blocks(page, "yaml"):
         assert isinstance(yaml.safe_load(text), dict)
         if (page.name == "settings.md" or page.parent.name == "operations") and "scrape_configs" not in text:
@@ -176,12 +178,12 @@ def test_yaml(page: Path, tmp_path: Path) -> None:
 
 
 def headings(page: Path) -> set[str]:
-    """As links name them."""
+    """Return the link anchors of the page's headings."""
     found = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in found}
 
 
-def test_links_lead_somewhere() -> None:
+def test_relative_links_and_anchors_resolve() -> None:
     for page in (*PAGES, *ROOT.glob("*.md"), ROOT / "deploy" / "README.md"):
         for path, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
             target = page.parent / path if path else page
@@ -196,7 +198,7 @@ def test_descriptions_on_pypi_have_no_relative_links(project: Path) -> None:
     assert page in ON_PYPI
 
 
-def test_each_promise_has_evidence_that_exists() -> None:
+def test_each_guarantee_cites_tests_that_exist() -> None:
     text = (ROOT / "docs/concepts/guarantees.md").read_text()
     lists = re.findall(r"^\*\*Promised\*\*\n(.*?)\n\n", text, re.DOTALL | re.MULTILINE)
     assert lists
@@ -206,13 +208,13 @@ def test_each_promise_has_evidence_that_exists() -> None:
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 
-def test_the_site_has_all_pages() -> None:
+def test_site_navigation_lists_all_pages() -> None:
     listed = set(re.findall(r'= "([^"]*\.md)"', (ROOT / "tools/zensical.toml").read_text()))
     assert listed >= {str(page.relative_to(ROOT)) for page in PAGES}
     assert all((ROOT / page).exists() for page in listed)
 
 
-def test_only_the_part_between_its_marks_is_written(tmp_path: Path) -> None:
+def test_generated_text_replaces_only_the_part_between_its_markers(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("before\n<!-- one: made by a program -->\nold\n<!-- /one -->\nafter\n")
     assert filled(page, "one", "new") == page.read_text().replace("old", "new")

@@ -11,7 +11,7 @@ from tools import record_python_api
 UNLISTED = {"errors", "txn", "HistoryBudget"}  # two modules and a former name
 
 
-def test_the_page_is_current() -> None:
+def test_python_api_page_is_up_to_date() -> None:
     assert record_python_api.PAGE.read_text() == record_python_api.page(), "run `python -m tools.record_python_api`"
 
 

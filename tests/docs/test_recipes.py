@@ -94,7 +94,7 @@ def test_every_recipe_is_checked() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CHECKS)
-def test_recipe(name: str, cluster: Cluster, tmp_path: Path) -> None:
+def test_recipe_runs_and_passes_its_check(name: str, cluster: Cluster, tmp_path: Path) -> None:
     for member in cluster.members:
         if not member.running:
             member.start()

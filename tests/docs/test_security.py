@@ -15,7 +15,7 @@ ALL = "m1 m2 m3"
 
 @pytest.mark.slow
 @pytest.mark.timeout(560)
-def test_the_page_secures_a_cluster(tmp_path: Path) -> None:
+def test_documented_steps_secure_a_cluster(tmp_path: Path) -> None:
     with machines(tmp_path) as site:
         set_up_tls(site)
         authorize(site)
@@ -43,7 +43,7 @@ def strict_context(folder: Path) -> ssl.SSLContext:
 
 
 def accepted(context: ssl.SSLContext) -> list[bool]:
-    """For each member, whether it and this context accept each other's certificates."""
+    """Return, for each member, whether the member and this TLS context accept each other's certificates."""
 
     def responds(number: int) -> bool:
         try:

@@ -40,7 +40,7 @@ TRAPS = {
         "kvstore/state/test_crash.py::test_compaction_cut_off_anywhere_changes_no_answer_and_ends_the_same"
     ],
     "#14685 a crash while it defragments": [f"{HERE}::test_killed_while_it_defragments"],
-    "#18055 two snapshots asked for at once": ["kvstore/backup/test_save.py::test_so_many_at_once_and_no_more"],
+    "#18055 two snapshots asked for at once": ["kvstore/backup/test_save.py::test_concurrent_snapshots_are_limited"],
     "#20418 a stale read after a pause": [
         "e2e/test_failures.py::test_a_leader_that_was_paused_does_not_answer_with_old_values"
     ],
@@ -87,7 +87,7 @@ TRAPS = {
         "kvstore/mvcc/test_store.py::test_an_empty_store_is_at_revision_1_and_stays_there_without_changes"
     ],
     "headers of Cluster have no revision": ["kvstore/services/test_services.py::test_member_list_has_no_revision"],
-    "a snapshot is bbolt, with a SHA-256 behind it": ["kvstore/backup/test_save.py::test_the_stream_is_as_etcds"],
+    "a snapshot is bbolt, with a SHA-256 behind it": ["kvstore/backup/test_save.py::test_snapshot_is_streamed_in_etcds_format"],
     "duplicate keys, also in the branch not taken": [
         "kvstore/state/test_checks.py::test_duplicate_keys_in_either_branch"
     ],

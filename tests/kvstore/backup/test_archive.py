@@ -1,4 +1,4 @@
-"""The format of complete backups: what is written comes back, and every damaged file is refused by name."""
+"""Tests the format of complete backups: files round-trip, and a corrupt backup is rejected with its file name."""
 
 import io
 import os
@@ -37,7 +37,7 @@ def verify(data: bytes, key: bytes | None = None) -> None:
 
 
 @with_and_without_key
-def test_files_come_back_as_they_were(tmp_path: Path, key: bytes | None) -> None:
+def test_unpacked_files_equal_the_originals(tmp_path: Path, key: bytes | None) -> None:
     files = FILES | {"000008.blob": os.urandom(5 << 20), "000009.sst": bytes(5 << 20)}
     data = b"".join(parts_of(files, key))
     assert 5 << 20 < len(data) < 5.05 * 2**20, "zeros are compressed, and random bytes do not grow"
@@ -73,7 +73,7 @@ def test_an_encrypted_file_needs_its_key_and_authenticates_its_header() -> None:
     with pytest.raises(BackupError, match="encrypted with another key"):
         verify(data, bytes(32))
     decoder = Decoder(io.BytesIO(data), "the-file", KIND)
-    edited = Encoder(KIND, decoder.header | {"revision": 8}, KEY)  # its checksums are right
+    edited = Encoder(KIND, decoder.header | {"revision": 8}, KEY)  # a forged header with valid checksums
     with pytest.raises(BackupError, match="tampered with"):
         verify(b"".join([edited.start, *map(edited._block, [*decoder.blocks(), b""])]), KEY)
 
@@ -82,7 +82,7 @@ def test_an_encrypted_file_needs_its_key_and_authenticates_its_header() -> None:
     ("files", "cause"),
     [({"../x": 1}, "invalid file"), ({"x": -1}, "invalid file"), ({"x": 2}, "holds less"), ({"x": 0}, "holds more")],
 )
-def test_a_header_that_does_not_fit_the_body_is_refused(files: dict[str, int], cause: str) -> None:
+def test_header_that_does_not_match_the_body_is_rejected(files: dict[str, int], cause: str) -> None:
     with pytest.raises(BackupError, match=cause):
         verify(b"".join(encode(KIND, replace(HEADER, files=files).to_json(), [b"1"])))
 
@@ -115,7 +115,7 @@ def test_memory_does_not_grow_with_the_store() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a password", "ab" * 31, "ab" * 33])
-def test_a_key_file_must_hold_a_whole_key(tmp_path: Path, text: str) -> None:
+def test_key_file_must_hold_exactly_32_bytes_in_hex(tmp_path: Path, text: str) -> None:
     (tmp_path / "key").write_text(text)
     with pytest.raises(BackupError, match="openssl rand -hex 32"):
         read_key(tmp_path / "key")
@@ -167,7 +167,7 @@ def test_writing_stops_before_the_disk_is_full(tmp_path: Path, monkeypatch: pyte
     shutil.rmtree(tmp_path / "store")
 
 
-def test_of_two_writers_of_one_file_the_earlier_one_fails(tmp_path: Path) -> None:
+def test_earlier_of_two_concurrent_writers_of_a_file_fails(tmp_path: Path) -> None:
     earlier = disk.replacing(tmp_path / "a.db")
     earlier.__enter__().write(b"earlier")
     with disk.replacing(tmp_path / "a.db") as later:

@@ -57,7 +57,7 @@ async def shown(store: MvccStore, revision: int) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_what_was_saved_is_there_again(tmp_path: Path, seed: int) -> None:
+async def test_loaded_state_equals_the_saved_state(tmp_path: Path, seed: int) -> None:
     state = State(tmp_path / "s")
     rng = random.Random(seed)
     for _ in range(300):
@@ -85,18 +85,19 @@ async def test_what_was_saved_is_there_again(tmp_path: Path, seed: int) -> None:
     for lease in LEASES:
         bound = await keys_of(before, lease) if before.has_lease(lease) else []
         assert await keys_of(after, lease) == bound
-        assert [row[9:] for row in after.scan(*rows.leased_rows(lease)).keys(1000)] == bound  # and not one too many
+        # The index has no extra rows
+        assert [row[9:] for row in after.scan(*rows.leased_rows(lease)).keys(1000)] == bound
     await save(after, tmp_path / "second")
     first, second = (decode(path, path.stat().st_size - 32) for path in (tmp_path / "file", tmp_path / "second"))
     for bucket in (b"key", b"lease", b"alarm", b"auth", b"authUsers", b"authRoles"):
         assert first[bucket] == second[bucket], bucket
-    # The new state can be written to like the old one.
+    # The loaded store has no unfinished compaction.
     assert not Compactor(after).pending
     state.close()
     after.close()
 
 
-async def test_a_large_value_makes_the_store_format_2(tmp_path: Path) -> None:
+async def test_loading_a_large_value_raises_the_store_format(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     found = []
     for size in (10, rows.LARGE_BYTES):
@@ -134,8 +135,8 @@ FILE: Buckets = {
 }
 
 
-async def test_etcd_had_not_finished_its_compaction(tmp_path: Path) -> None:
-    """etcd was told to compact up to 4 and had finished up to 2. The rest is history here."""
+async def test_unfinished_etcd_compaction_loads_like_a_finished_one(tmp_path: Path) -> None:
+    """etcd had scheduled a compaction to revision 4 and finished only up to 2. The remaining rows become history."""
     hashes = []
     for finished, gone in ((2, ()), (4, (key_row(2), key_row(3), key_row(4, 0, b"t")))):
         meta = {b"scheduledCompactRev": key_row(4), b"finishedCompactRev": key_row(finished)}
@@ -149,8 +150,8 @@ async def test_etcd_had_not_finished_its_compaction(tmp_path: Path) -> None:
     assert hashes[0] == hashes[1]
 
 
-async def test_a_lease_that_is_gone_holds_no_key(tmp_path: Path) -> None:
-    """As at etcd, the key stays, and a new lease with that id does not have it."""
+async def test_key_is_not_attached_to_a_missing_lease(tmp_path: Path) -> None:
+    """As in etcd, the key stays, and a new lease with the same id does not own the key."""
     store = load_buckets(tmp_path, FILE)
     assert store.scan(*rows.leased_rows(9)).keys(9) == [rows.leased_row(9, b"b")]
     assert store.scan(*rows.leased_rows(77)).keys(9) == []
@@ -167,7 +168,9 @@ async def test_a_lease_that_is_gone_holds_no_key(tmp_path: Path) -> None:
     ],
     ids=["never compacted", "above all keys that are left", "at the newest", "etcdctl compact 0"],
 )
-async def test_revisions(tmp_path: Path, meta: dict[bytes, bytes], revision: int, compact: int) -> None:
+async def test_current_and_compact_revisions_are_derived_from_the_file(
+    tmp_path: Path, meta: dict[bytes, bytes], revision: int, compact: int
+) -> None:
     store = load_buckets(tmp_path, {**FILE, b"meta": meta})
     assert (store.current_revision, store.compact_revision) == (revision, compact)
     store.close()
@@ -179,7 +182,7 @@ async def test_an_empty_file_is_an_empty_store(tmp_path: Path) -> None:
     store.close()
 
 
-async def test_bumped(tmp_path: Path) -> None:
+async def test_bump_raises_the_current_and_compact_revisions(tmp_path: Path) -> None:
     store = load_buckets(tmp_path, FILE, bump=1_000_000_000)
     assert (store.current_revision, store.compact_revision) == (1_000_000_005, 1_000_000_005)
     compactor = Compactor(store)
@@ -188,7 +191,7 @@ async def test_bumped(tmp_path: Path) -> None:
     store.close()
 
 
-async def test_a_file_that_etcdutl_has_bumped(tmp_path: Path) -> None:
+async def test_file_bumped_by_etcdutl_loads_at_the_bumped_revision(tmp_path: Path) -> None:
     """etcdutl adds a row without a key at the new revision."""
     bumped = {**FILE[b"key"], key_row(1005): b""}
     store = load_buckets(tmp_path, {**FILE, b"key": bumped, b"meta": {b"scheduledCompactRev": key_row(1005)}})
@@ -197,7 +200,7 @@ async def test_a_file_that_etcdutl_has_bumped(tmp_path: Path) -> None:
     store.close()
 
 
-async def test_nobody_knows_who_has_written_it(tmp_path: Path) -> None:
+async def test_loaded_changes_have_no_time_or_member(tmp_path: Path) -> None:
     store = load_buckets(tmp_path, FILE)
     found = [
         change
@@ -248,7 +251,7 @@ BAD: dict[str, tuple[Callable[[], Buckets], str]] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-async def test_what_cannot_be_believed(tmp_path: Path, name: str) -> None:
+async def test_invalid_row_is_rejected_with_its_reason(tmp_path: Path, name: str) -> None:
     make, reason = BAD[name]
     with pytest.raises(BboltError, match=reason):
         load_buckets(tmp_path, make())
@@ -283,8 +286,10 @@ ROWS = st.dictionaries(
         st.sampled_from([b"key", b"lease", b"meta", b"auth", b"authUsers", b"authRoles", b"alarm", b"other"]), ROWS
     )
 )
-async def test_fuzz_of_rows(tmp_path_factory: pytest.TempPathFactory, buckets: Buckets) -> None:
-    """A random file is refused, or gives a store that can be read and saved."""
+async def test_random_rows_are_rejected_or_yield_a_usable_store(
+    tmp_path_factory: pytest.TempPathFactory, buckets: Buckets
+) -> None:
+    """A usable store can be read, hashed, compacted and saved."""
     folder = tmp_path_factory.mktemp("rows")
     try:
         store = load_buckets(folder, buckets)
@@ -297,8 +302,8 @@ async def test_fuzz_of_rows(tmp_path_factory: pytest.TempPathFactory, buckets: B
     store.close()
 
 
-def test_the_state_follows_from_the_file_alone(tmp_path: Path) -> None:
-    """Every member of a new cluster loads the file by itself, and all must get the same."""
+def test_loading_is_deterministic(tmp_path: Path) -> None:
+    """Every member of a new cluster loads the file by itself, and all members must reach the same state."""
     found = []
     for number in range(2):
         store = MvccStore.open(tmp_path / f"{number}", StoreOptions(slice_ns=number))
@@ -311,8 +316,8 @@ def test_the_state_follows_from_the_file_alone(tmp_path: Path) -> None:
     assert found[0] == found[1]
 
 
-async def test_a_deletion_at_the_compaction_is_there(tmp_path: Path) -> None:
-    """A watch from there on sees it (etcd #19179)."""
+async def test_deletion_at_the_compact_revision_is_kept(tmp_path: Path) -> None:
+    """A watch that starts at the compact revision must see the deletion (etcd #19179)."""
     keys = {key_row(4, 0, b"t"): GONE, key_row(5): put(b"b", 5, 5, 1)}
     meta = {b"scheduledCompactRev": key_row(4), b"finishedCompactRev": key_row(4)}
     store = load_buckets(tmp_path, {b"key": keys, b"meta": meta})
@@ -323,8 +328,8 @@ async def test_a_deletion_at_the_compaction_is_there(tmp_path: Path) -> None:
     store.close()
 
 
-async def test_alarms_stay_raised(tmp_path: Path) -> None:
-    """As at etcd. They are those of members of the old cluster, and `alarm disarm` clears them."""
+async def test_alarms_stay_raised_after_loading(tmp_path: Path) -> None:
+    """As in etcd, the alarms still name members of the old cluster, and `alarm disarm` clears them."""
     alarms = [AlarmMember(memberID=7, alarm=1), AlarmMember(memberID=(1 << 64) - 1, alarm=2)]
     raised = {alarm.SerializeToString(): b"" for alarm in alarms}
     store = load_buckets(tmp_path, {**FILE, b"alarm": raised})
@@ -335,8 +340,8 @@ async def test_alarms_stay_raised(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("compact", [0, 60, 101], ids=["never compacted", "once", "at the newest"])
-async def test_the_quota_counts_what_was_restored(tmp_path: Path, compact: int) -> None:
-    """It counts about as much as in the cluster that the file comes from."""
+async def test_restored_data_counts_towards_the_quota(tmp_path: Path, compact: int) -> None:
+    """Quota usage is about the same as in the cluster that the file comes from."""
     state = State(tmp_path / "s")
     for number in range(100):
         await state.put(b"k%d" % (number % 70), b"v" * 10_000)

@@ -1,4 +1,4 @@
-"""A snapshot file keeps messages and the retention policy, although a compaction has hidden them from etcd's API."""
+"""A snapshot file keeps the retention policy, and messages that a compaction has hidden from etcd's API."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -64,7 +64,7 @@ async def test_messages_of_topics_are_kept_outside_of_etcds_bucket(state: State,
     assert await restored_history(state, tmp_path / "file") == {MESSAGE: [2, 5, 8, 11]}
 
 
-async def test_other_keys_are_kept_from_a_groups_offset_on(state: State, tmp_path: Path) -> None:
+async def test_other_keys_are_kept_from_a_consumer_groups_offset_onwards(state: State, tmp_path: Path) -> None:
     request = TaskSetSubscriptionRequest(subscription=Subscription(name="s", key=b"a"), from_revision=6)
     await state.apply(TaskCommand(set_subscription=request))
     await compact_and_save(state, tmp_path / "file")
@@ -78,14 +78,14 @@ async def test_a_message_in_a_queue_is_kept(state: State, tmp_path: Path) -> Non
     assert await restored_history(state, tmp_path / "file") == {MESSAGE: [2, 5, 8, 11], b"b": [7, 10, 11]}
 
 
-async def test_an_offset_of_an_older_client_keeps_all_keys(state: State, tmp_path: Path) -> None:
+async def test_offset_written_by_an_older_client_keeps_the_history_of_all_keys(state: State, tmp_path: Path) -> None:
     await state.put(offset_key("s"), b"9 %d" % END_OF_REVISION)
     await compact_and_save(state, tmp_path / "file")
     found = await restored_history(state, tmp_path / "file")
     assert (found[b"a"], found[b"b"]) == ([9, 11], [10, 11])
 
 
-async def test_the_policy_is_kept_and_does_not_prune_changes_of_unknown_age(state: State, tmp_path: Path) -> None:
+async def test_retention_policy_is_kept_and_does_not_prune_changes_of_unknown_age(state: State, tmp_path: Path) -> None:
     policy = HistoryBudget(age_seconds=60, prefixes=[PrefixAge(prefix=b"a", age_seconds=1)])
     await state.apply(HistoryCommand(budget=policy))
     await state.apply(pb.CompactionRequest(revision=6))

@@ -1,4 +1,4 @@
-"""A snapshot file has exactly what etcd's would have, and is sent like etcd's."""
+"""A snapshot file has exactly the contents that etcd would write, and is streamed the way etcd streams it."""
 
 import asyncio
 import gc
@@ -45,7 +45,7 @@ def revision_row(revision: int, sub: int, is_delete: bool) -> bytes:
 
 
 def expected_keys(store: MvccStore) -> dict[bytes, bytes]:
-    """What should be in the file, found from all events: what a compaction at C leaves, and everything newer."""
+    """Compute the expected key bucket from all events: the rows that survive the compaction, and all newer rows."""
     compact = store.compact_revision
     events = [
         (*rows.split_event(row), Event.FromString(event))
@@ -64,7 +64,7 @@ def expected_keys(store: MvccStore) -> dict[bytes, bytes]:
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("physical", [False, True], ids=["hidden", "removed"])
-async def test_the_file_is_what_etcd_would_have(tmp_path: Path, seed: int, physical: bool) -> None:
+async def test_file_contents_match_what_etcd_would_write(tmp_path: Path, seed: int, physical: bool) -> None:
     state = State(tmp_path / "s", options=StoreOptions(slice_ns=0))
     ClusterTable(state.store).bootstrap(MEMBERS)
     rng = random.Random(seed)
@@ -101,8 +101,8 @@ async def test_the_file_is_what_etcd_would_have(tmp_path: Path, seed: int, physi
 
 
 @pytest.mark.parametrize(("cluster", "storage"), [("", ""), ("3.5.0", ""), ("3.6.0", "3.6.0"), ("3.7.0", "3.6.0")])
-async def test_the_file_tells_its_storage_version(tmp_path: Path, cluster: str, storage: str) -> None:
-    """`etcdutl snapshot status` and the client both show it. Databases before 3.6 have none."""
+async def test_file_records_its_storage_version(tmp_path: Path, cluster: str, storage: str) -> None:
+    """`etcdutl snapshot status` and the client both show the storage version. Databases before 3.6 have none."""
     state = State(tmp_path / "s")
     await state.apply(ClusterVersion(version=cluster))
     async with SnapshotFiles(state.store, ClusterTable(state.store), tmp_path).file() as spooled:
@@ -115,7 +115,7 @@ async def test_the_file_tells_its_storage_version(tmp_path: Path, cluster: str, 
 
 
 @given(st.sets(st.one_of(st.integers(1, 300), st.integers(1, 2**62))))
-def test_a_set_of_revisions(members: set[int]) -> None:
+def test_revision_set_behaves_like_a_sorted_set(members: set[int]) -> None:
     found = RevisionSet()
     for revision in members:
         found.add(revision)
@@ -129,8 +129,10 @@ def test_a_set_of_revisions(members: set[int]) -> None:
     assert sum(any(low <= revision < high for low, high in intervals) for revision in members) == len(members)
 
 
-async def test_the_stream_is_as_etcds(tmp_path: Path) -> None:
-    """Blobs have at most 32 KiB, the rest decreases, the file consists of whole sectors, and a SHA-256 ends it."""
+async def test_snapshot_is_streamed_in_etcds_format(tmp_path: Path) -> None:
+    """Blobs have at most 32 KiB, the remaining size counts down, the file is whole sectors, and a SHA-256
+    comes last.
+    """
     state = State(tmp_path / "s")
     for number in range(60):
         await state.put(b"k%d" % number, os.urandom(50_000))
@@ -149,8 +151,8 @@ async def test_the_stream_is_as_etcds(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_what_is_applied_meanwhile_is_not_in_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys are put, deleted and compacted between any two slices."""
+async def test_writes_during_a_save_are_not_in_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keys are put, deleted and compacted whenever the save pauses."""
     state = State(tmp_path / "s", options=StoreOptions(slice_ns=0))
     for number in range(2000):
         await state.put(b"k%d" % (number % 700), b"before %d" % number)
@@ -181,8 +183,8 @@ async def test_what_is_applied_meanwhile_is_not_in_the_file(tmp_path: Path, monk
     state.close()
 
 
-async def test_so_many_at_once_and_no_more(tmp_path: Path) -> None:
-    """etcd used to crash when two were requested at once (#18055)."""
+async def test_concurrent_snapshots_are_limited(tmp_path: Path) -> None:
+    """Two concurrent snapshot requests could crash etcd (etcd #18055)."""
     state = State(tmp_path / "s")
     await state.put(b"k")
     files = SnapshotFiles(state.store, ClusterTable(state.store), tmp_path)
@@ -210,19 +212,19 @@ async def test_so_many_at_once_and_no_more(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_nothing_is_left_whatever_happens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_or_cancelled_save_leaks_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state = State(tmp_path / "s")
     for number in range(100):
         await state.put(b"k%d" % number, b"v" * 100_000)
     folder = tmp_path / "files"
     folder.mkdir()
     files = SnapshotFiles(state.store, ClusterTable(state.store), folder)
-    gc.collect()  # for what earlier tests have left
+    gc.collect()  # closes the files that earlier tests have left open
     open_before = len(os.listdir("/proc/self/fd"))
 
     async with files.file():
         assert list(folder.iterdir()) == []
-    # There is no space: before the work, and in the middle of it.
+    # The disk is full: first before the save begins, and then in the middle of the save.
     monkeypatch.setattr(save_module, "ROOM_BYTES", 1 << 62)
     with pytest.raises(KvError) as full:
         await files.file().__aenter__()
@@ -243,7 +245,7 @@ async def test_nothing_is_left_whatever_happens(tmp_path: Path, monkeypatch: pyt
         await files.file().__aenter__()
     assert (full.value, pieces) == (no_space, 4)
     monkeypatch.undo()
-    # The client disconnects while the file is made.
+    # The client disconnects while the file is being written.
     making = asyncio.create_task(files.file().__aenter__())
     await asyncio.sleep(0)
     making.cancel()
@@ -257,7 +259,7 @@ async def test_nothing_is_left_whatever_happens(tmp_path: Path, monkeypatch: pyt
     state.close()
 
 
-async def test_of_a_transaction_only_the_changes_that_are_newest(tmp_path: Path) -> None:
+async def test_compacted_transaction_keeps_only_its_current_changes(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     txn = pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=key)) for key in (b"a", b"b", b"c")])
     await state.apply(txn)
@@ -270,8 +272,8 @@ async def test_of_a_transaction_only_the_changes_that_are_newest(tmp_path: Path)
     state.close()
 
 
-async def test_a_big_delete_under_way_is_not_in_the_file(tmp_path: Path) -> None:
-    """It writes its events early, but they are not visible yet."""
+async def test_unfinished_big_delete_is_not_in_the_file(tmp_path: Path) -> None:
+    """A big delete writes its events before its revision becomes visible."""
     state = State(tmp_path / "s")
     await state.put(b"a")
     batch = state.store.engine.batch()
@@ -284,8 +286,8 @@ async def test_a_big_delete_under_way_is_not_in_the_file(tmp_path: Path) -> None
     state.close()
 
 
-async def test_no_step_is_long(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At most some hundred rows are read between two chances to pause, whatever the state is."""
+async def test_save_offers_to_pause_at_short_intervals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At most about a thousand rows are handled between two chances to pause, whatever the store contains."""
     state = State(tmp_path / "s")
     for start in range(0, 6000, 100):
         await state.apply(*[pb.PutRequest(key=b"%d" % number, value=b"v") for number in range(start, start + 100)])

@@ -1,4 +1,4 @@
-"""Tasks in a snapshot file: they go on where they were, and etcd's own tools restore the rest of it."""
+"""A snapshot file keeps the state of tasks, and etcd's own tools can still restore the rest of the file."""
 
 import subprocess
 from pathlib import Path
@@ -54,7 +54,7 @@ async def test_a_restore_keeps_the_feature_level(tmp_path: Path) -> None:
     again.close()
 
 
-async def test_tasks_go_on_after_a_restore(tmp_path: Path) -> None:
+async def test_tasks_resume_after_a_restore(tmp_path: Path) -> None:
     state = await state_with_tasks(tmp_path / "s")
     await save(state.store, tmp_path / "file")
     load_file(tmp_path / "file", tmp_path / "again")
@@ -71,7 +71,7 @@ async def test_tasks_go_on_after_a_restore(tmp_path: Path) -> None:
     again.close()
 
 
-async def test_etcds_tools_pass_over_them(tmp_path: Path) -> None:
+async def test_etcds_tools_can_restore_a_file_with_tasks(tmp_path: Path) -> None:
     state = await state_with_tasks(tmp_path / "s")
     await save(state.store, tmp_path / "file")
     state.close()
@@ -84,7 +84,7 @@ async def test_etcds_tools_pass_over_them(tmp_path: Path) -> None:
         assert (folder / "member/snap/db").exists()
 
 
-async def test_rows_that_make_no_sense_are_refused(tmp_path: Path) -> None:
+async def test_invalid_task_rows_are_rejected(tmp_path: Path) -> None:
     state = await state_with_tasks(tmp_path / "s")
     await save(state.store, tmp_path / "file")
     state.close()

@@ -1,4 +1,4 @@
-"""TTLs in a snapshot file of etcd's format."""
+"""A snapshot file in etcd's format keeps the TTLs of keys."""
 
 from pathlib import Path
 
@@ -32,6 +32,6 @@ async def test_keys_expire_after_a_restore(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("values", [[b"short"], [bytes(16) + b"k"], [schema.pack_pair(1, 2) + b"k"] * 2])
-def test_damaged_rows_are_refused(values: list[bytes]) -> None:
+def test_corrupt_ttl_rows_are_rejected(values: list[bytes]) -> None:
     with pytest.raises(BboltError):
         list(store_rows(values))

@@ -1,4 +1,4 @@
-"""The cluster that these tests use."""
+"""The cluster fixture of the client tests."""
 
 import os
 from collections.abc import Iterator

@@ -13,7 +13,7 @@ Script = Callable[["FakeMember", Any, grpc.aio.ServicerContext[Any, Any]], Await
 
 
 class FakeMember(rpc_pb2_grpc.KVServicer, rpc_pb2_grpc.WatchServicer, tasks_pb2_grpc.TasksServicer):
-    """script: answers unary calls. watch: is called for each watch stream with (member, requests, context)."""
+    """`script` handles unary calls. `watch` is called for each watch stream with (member, requests, context)."""
 
     def __init__(self, script: Script | None = None, watch: Callable[..., Awaitable[None]] | None = None) -> None:
         self.arrived: list[Any] = []
@@ -65,7 +65,7 @@ async def answer(_: FakeMember, request: Any, __: Any) -> Any:
 
 
 async def die(member: FakeMember, _: Any, __: Any) -> Any:
-    """The connection breaks after the request has arrived."""
+    """A script that breaks the connection after the request has arrived."""
     asyncio.get_running_loop().call_soon(lambda: asyncio.ensure_future(member.server.stop(None)))
     await asyncio.Event().wait()
 

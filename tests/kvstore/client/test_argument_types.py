@@ -6,7 +6,7 @@ from kvstore.client import Client, txn
 
 
 @pytest.mark.parametrize(("data", "cause"), [({}, "not dict$"), (5, "not int; pass a number as text")])
-def test_a_key_or_value_is_text_or_bytes(data, cause):
+def test_key_or_value_must_be_text_or_bytes(data, cause):
     for build in (txn.get, txn.increment, txn.value("k").equals, lambda value: txn.put("k", value)):
         with pytest.raises(TypeError, match=cause):
             build(data)
@@ -18,7 +18,7 @@ def test_buffers_and_none_are_accepted():
 
 
 @pytest.mark.parametrize("limit", ["1MB", 1e9, True])
-async def test_a_quota_is_an_integer(limit, tmp_path):
+async def test_quota_limit_must_be_an_integer(limit, tmp_path):
     async with Client([f"unix://{tmp_path}/none"]) as client:
         with pytest.raises(TypeError, match="max_bytes must be an integer"):
             await client.set_prefix_quota("a/", max_bytes=limit)

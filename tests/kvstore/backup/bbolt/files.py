@@ -24,7 +24,7 @@ def encode(buckets: Buckets, take_every: int = 1) -> bytes:
 
 
 def decode(path: Path, size: int | None = None) -> Buckets:
-    """Raises BboltError."""
+    """Read all buckets of a file. Raises BboltError if the file is corrupt."""
     found: Buckets = {}
     with BboltReader(path, size) as reader:
         for name in reader.buckets:

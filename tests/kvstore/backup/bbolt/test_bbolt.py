@@ -1,4 +1,4 @@
-"""What the writer writes, the reader and bbolt itself can read."""
+"""Files from BboltWriter can be read by BboltReader and by bbolt itself."""
 
 import subprocess
 from pathlib import Path
@@ -20,7 +20,9 @@ BUCKETS = st.dictionaries(NAMES, st.dictionaries(st.binary(min_size=1, max_size=
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(buckets=BUCKETS, take_every=st.integers(1, 50))
-def test_what_is_written_is_read(tmp_path: Path, buckets: dict[bytes, dict[bytes, bytes]], take_every: int) -> None:
+def test_reader_returns_the_buckets_that_were_written(
+    tmp_path: Path, buckets: dict[bytes, dict[bytes, bytes]], take_every: int
+) -> None:
     path = tmp_path / "file"
     data = encode(buckets, take_every)
     path.write_bytes(data)
@@ -33,8 +35,8 @@ def test_what_is_written_is_read(tmp_path: Path, buckets: dict[bytes, dict[bytes
 
 @pytest.mark.parametrize("count", [0, 1, 100, 130, 20_000])
 @pytest.mark.parametrize("size", [0, 10, 2000, 9000])
-def test_bbolt_itself_finds_nothing_wrong(tmp_path: Path, count: int, size: int) -> None:
-    """`etcdutl snapshot status` begins with bbolt's own check: every page is used exactly once."""
+def test_written_file_passes_bbolts_consistency_check(tmp_path: Path, count: int, size: int) -> None:
+    """`etcdutl snapshot status` first runs bbolt's own check that every page is used exactly once."""
     if count * size > 10_000_000:
         size = 300
     rows = {b"%017d" % number: b"v" * (size + number % 7) for number in range(count)}
@@ -70,7 +72,7 @@ def test_rows_out_of_order_are_refused(keys: list[bytes]) -> None:
         writer.add(keys[-1], b"")
 
 
-def test_what_bbolt_cannot_hold_is_refused() -> None:
+def test_oversized_key_and_duplicate_bucket_are_rejected() -> None:
     writer = BboltWriter()
     writer.begin(b"b")
     with pytest.raises(ValueError, match="too large for bbolt"):

@@ -1,4 +1,4 @@
-"""Damaged and malicious files lead to a BboltError soon, and to nothing else."""
+"""A corrupt or malicious bbolt file promptly raises BboltError, and never causes another kind of failure."""
 
 import os
 from collections.abc import Callable
@@ -27,7 +27,7 @@ U16, U32, U64 = Struct("<H"), Struct("<I"), Struct("<Q")
 
 
 def sealed(data: bytearray) -> bytes:
-    """The file with valid checksums in its metas, so that their contents are used."""
+    """Return the file with valid checksums in its meta pages, so that the reader trusts their contents."""
     for start in (PAGE.size, PAGE_BYTES + PAGE.size):
         if len(data) >= start + fmt.META.size + 8:
             meta = bytes(data[start : start + fmt.META.size])
@@ -36,7 +36,9 @@ def sealed(data: bytearray) -> bytes:
 
 
 def read_all(path: Path, data: bytes) -> int:
-    """Returns the size of all rows. Raises BboltError."""
+    """Write `data` to `path`, read it back, and return the total size of its rows. Raises BboltError if it is
+    corrupt.
+    """
     path.write_bytes(data)
     total = sum(len(key) + len(value) for rows in decode(path).values() for key, value in rows.items())
     assert total <= len(data), "rows were copied again and again"
@@ -54,7 +56,7 @@ MUTATIONS = st.lists(
     min_size=1,
     max_size=6,
 )
-# Where changes matter most: the headers of pages, and the elements after them.
+# The offsets at which corruption matters most: the page headers, and the elements that follow them.
 HEADS = st.integers(0, len(GOOD) // PAGE_BYTES - 1).flatmap(
     lambda page: st.integers(0, 80).map(lambda at: page * PAGE_BYTES + at)
 )
@@ -68,7 +70,9 @@ HEADS = st.integers(0, len(GOOD) // PAGE_BYTES - 1).flatmap(
     end=st.one_of(st.none(), st.integers(0, len(GOOD))),
     seal=st.booleans(),
 )
-def test_fuzz(tmp_path: Path, changes: list[tuple[int, int, int]], end: int | None, seal: bool) -> None:
+def test_randomly_mutated_file_raises_only_bbolt_error(
+    tmp_path: Path, changes: list[tuple[int, int, int]], end: int | None, seal: bool
+) -> None:
     data = bytearray(GOOD)
     for at, size, value in changes:
         data[at : at + size] = (value & (1 << 8 * size) - 1).to_bytes(size, "little")
@@ -79,7 +83,7 @@ def test_fuzz(tmp_path: Path, changes: list[tuple[int, int, int]], end: int | No
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.binary(max_size=10_000), meta=st.booleans())
-def test_fuzz_of_noise(tmp_path: Path, data: bytes, meta: bool) -> None:
+def test_random_bytes_are_rejected(tmp_path: Path, data: bytes, meta: bool) -> None:
     if meta:
         data = GOOD[: 2 * PAGE_BYTES] + data
     with pytest.raises(BboltError):
@@ -92,7 +96,9 @@ def page(id_: int, kind: int, elements: list[bytes], bodies: bytes = b"", overfl
 
 
 def file_of(*pages: bytes, root: int = 3) -> bytes:
-    """A file with the given pages, which begin with page 4: it is the root of the only bucket, `b`, if `root` is 3."""
+    """Return a file with the given pages, numbered from 4. With `root=3`, page 4 is the root of the only
+    bucket, `b`.
+    """
     bucket = page(3, PageKind.LEAF, [LEAF_ELEMENT.pack(1, 16, 1, 16)], b"b" + fmt.BUCKET.pack(4, 0))
     body = bucket + b"".join(pages)
     metas = bytearray(GOOD[: 3 * PAGE_BYTES])
@@ -163,18 +169,18 @@ HOSTILE: dict[str, tuple[bytes, str]] = {
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-def test_hostile(tmp_path: Path, name: str) -> None:
+def test_malicious_file_is_rejected_with_its_reason(tmp_path: Path, name: str) -> None:
     data, reason = HOSTILE[name]
     with pytest.raises(BboltError, match=reason):
         read_all(tmp_path / "file", data)
 
 
-def test_the_files_of_these_tests_are_good_but_for_what_they_say(tmp_path: Path) -> None:
+def test_helpers_build_a_valid_file_from_valid_pages(tmp_path: Path) -> None:
     assert read_all(tmp_path / "file", file_of(branch(4, 5, 6), leaf(5, b"a", b"b"), leaf(6, b"c"))) == 3
 
 
-def test_a_sparse_file_does_not_become_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page claims to be a terabyte long, in a sparse file that has this length."""
+def test_huge_page_in_a_sparse_file_is_not_read_into_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A page header declares a length of one terabyte, and the sparse file really has that length."""
     monkeypatch.setattr(reader_module.os, "pread", counted(os.pread))
     pages = 1 << 28
     data = bytearray(file_of(page(4, PageKind.LEAF, [LEAF_ELEMENT.pack(0, 16, 1, 1)], b"ab")))
@@ -196,7 +202,7 @@ def counted(pread: Callable[[int, int, int], bytes]) -> Callable[[int, int, int]
     return read
 
 
-def test_a_file_that_becomes_shorter_meanwhile(tmp_path: Path) -> None:
+def test_file_truncated_while_open_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(GOOD)
     with BboltReader(path) as reader:
@@ -205,7 +211,7 @@ def test_a_file_that_becomes_shorter_meanwhile(tmp_path: Path) -> None:
             list(reader.rows(b"many"))
 
 
-def test_one_damaged_meta_is_no_harm_and_two_are(tmp_path: Path) -> None:
+def test_one_corrupt_meta_page_is_tolerated_but_two_are_not(tmp_path: Path) -> None:
     for first, second in ((True, False), (False, True)):
         data = bytearray(GOOD)
         data[20] ^= first
@@ -216,7 +222,7 @@ def test_one_damaged_meta_is_no_harm_and_two_are(tmp_path: Path) -> None:
         read_all(tmp_path / "file", bytes(data))
 
 
-def test_no_file_is_left_open(tmp_path: Path) -> None:
+def test_failed_open_leaks_no_file_descriptor(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"no bbolt")
     before = len(os.listdir("/proc/self/fd"))
