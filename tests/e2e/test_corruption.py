@@ -22,7 +22,7 @@ from tests.e2e.test_quota import alarms, disarm, maintenance, refusal
 from tests.support.cluster import READY, Cluster, Member
 from tests.support.waiting import wait_for
 
-# In a process of its own: RocksDB's threads do not survive in a test that ends badly.
+# Runs in a separate process, because RocksDB's threads do not shut down cleanly if a test fails.
 FLIP = """
 import sys
 from pathlib import Path
@@ -40,13 +40,13 @@ asyncio.run(engine.flush())
 
 
 def flip(member: Member, kind: str) -> None:
-    """Change the value of k0 in its row of `latest` (l), of `events` (e) or in both, which then agree."""
+    """Corrupt k0's value in the `latest` table (kind "l"), in `events` ("e"), or consistently in both ("el")."""
     state = member.data_dir / (member.data_dir / "CURRENT").read_text().split()[1]
     subprocess.run([sys.executable, "-c", FLIP, str(state), kind], check=True, timeout=60)
 
 
 def removed(leader: Member, member_id: int) -> bool:
-    """False while the leader believes that it is there."""
+    """Try to remove the member and return whether that worked. It fails while the leader considers the member alive."""
     cluster = rpc_pb2_grpc.ClusterStub(leader.channel)
     return not refusal(cluster.MemberRemove, pb.MemberRemoveRequest(ID=member_id))
 
@@ -74,7 +74,7 @@ class Busy:
                 self._rounds[number] += 1
 
     def wait_more(self) -> None:
-        """Until both have done something more."""
+        """Wait until the writer and the reader have each made three more requests."""
         wanted = [rounds + 3 for rounds in self._rounds]
         wait_for(lambda: all(map(int.__ge__, self._rounds, wanted)), "the writer and the reader go on")
 
@@ -96,7 +96,7 @@ def filled(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", ["l", "el"])
-def test_a_corrupt_member_does_not_start(tmp_path: Path, kind: str) -> None:
+def test_corrupt_member_fails_its_initial_check_and_exits(tmp_path: Path, kind: str) -> None:
     with Cluster(3, tmp_path, flags=["--feature-gates=InitialCorruptCheck=true"]) as cluster:
         filled(cluster)
         cluster.wait_leader()
@@ -107,7 +107,7 @@ def test_a_corrupt_member_does_not_start(tmp_path: Path, kind: str) -> None:
         assert damaged.wait_exit() == 1
         assert "found data inconsistency with peers" in damaged.log()
         assert ("it differs from that of m1, m2" if kind == "el" else "rows are inconsistent") in damaged.log()
-        # The others are as they were; one of them may be started again while the corrupt one is down.
+        # The other members are unaffected, and one of them can restart while the corrupt member is down.
         assert cluster.members[0].stop() == 0
         cluster.members[0].start()
         cluster.members[0].wait_ready()
@@ -120,7 +120,8 @@ def test_a_corrupt_task_is_detected(tmp_path: Path) -> None:
         task = Task(id="a", payload=b"right")
         tasks_pb2_grpc.TasksStub(leader.channel).Submit(TaskSubmitRequest(tasks=[task]), timeout=10)
         damaged = next(member for member in cluster.members if member is not leader)
-        tasks_pb2_grpc.TasksStub(damaged.channel).Get(TaskGetRequest(id="a"), timeout=10)  # it has the task
+        # Wait until this member has the task
+        tasks_pb2_grpc.TasksStub(damaged.channel).Get(TaskGetRequest(id="a"), timeout=10)
         assert damaged.stop() == 0
         flip(damaged, "q")
         damaged.start()
@@ -166,7 +167,7 @@ def test_the_leader_detects_the_corrupt_member(tmp_path: Path, kind: str) -> Non
 
 
 def wrong(cluster: Cluster) -> dict[str, list[bytes]]:
-    """What a check finds, by member, once all can be compared."""
+    """Run a consistency check once all members can be compared, and return the wrong keys by member name."""
     stub = peer_pb2_grpc.PeersStub(cluster.running[0].channel)
 
     def compared() -> CheckResponse | None:
@@ -178,7 +179,7 @@ def wrong(cluster: Cluster) -> dict[str, list[bytes]]:
     return {one.member.name: list(one.wrong) for one in found.members if one.wrong}
 
 
-def test_a_check_names_the_member_and_its_keys_and_has_it_repaired(tmp_path: Path) -> None:
+def test_kvctl_check_reports_the_corrupt_member_and_keys_and_repairs_them(tmp_path: Path) -> None:
     with Cluster(3, tmp_path) as cluster:
         filled(cluster)
         damaged = cluster.members[1]

@@ -1,19 +1,18 @@
-"""kill -9 of a whole member at every step of a flush, a compaction of the log, a change of segment, and a start.
+"""Kills a member with SIGKILL at every step of a flush, a log compaction, a segment rollover and a start.
 
-One run without a kill says which steps there are (crash_points_child.py has their names). Then one process
-for each step dies there, before the call, half way or after it, and the member is started again on what it left:
+A first run without a kill records the steps (crash_points_child.py explains their names). Then, for each step, a
+process is killed before, during or after that call, and the member is restarted on the remaining files. The checks:
+- The member starts, and there is no gap between the log and the store.
+- Before the log is replayed, the store holds exactly the state after some request. An applied index that is ahead of or
+behind the data would show here, or in the entries left to replay.
+- After the replay, every acknowledged write exists at its revision, plus at most the one write in flight. The hash
+equals that of a store that applied the same requests without a crash.
+- The term, vote and commit index are valid, and the member accepts a write.
 
-- it starts, and log and store meet;
-- the store, before anything is applied again, is exactly the state after some request: an applied index that is
-  ahead of its data or behind it would show here, or in what the log still has to bring;
-- afterwards every acknowledged write is there under its revision, and at most the one under way besides; the
-  hash is that of a store to which the same requests were applied without any crash;
-- term, vote and commit index are possible ones, and the member takes a write.
+A normal run tries a fixed fifth of the steps (CRASH_SEED selects others), and `make test-all` tries all of them.
 
-A run of the suite tries a fifth of the steps, always the same ones (CRASH_SEED chooses others); `make test-all`
-tries them all.
-
-A kill loses nothing that the kernel has: lost and torn writes of a power cut are in tests/raft/test_segmented_crash.py.
+SIGKILL does not lose data that has reached the kernel. tests/raft/test_segmented_crash.py covers the lost and torn
+writes of a power cut.
 """
 
 import asyncio
@@ -60,12 +59,12 @@ from tests.support.cluster import clean_environment
 from tests.support.seed import share
 
 SEED = 20261122
-SAMPLED = 60  # of the steps outside of the windows
+SAMPLED = 60  # how many steps to sample outside the first start and `window`
 FLUSH_SECONDS = [0.0001 * step * step for step in range(1, 9)]  # a flush takes one to five milliseconds
 OPEN_SECONDS = [0.002, 0.004, 0.008, 0.012]
 HISTORY = workload()
 
-# Steps that must have been died at in any run of this file, or it no longer tests what it says.
+# Every run must kill a process at each of these steps, or this file would not test what it says.
 FLUSH = ["store: flush"]
 LOG_COMPACTION = [
     f"compact: {call}"
@@ -85,11 +84,11 @@ REPAIR = [
 ]
 
 
-Job: TypeAlias = tuple[Path | None, Point | None]  # the folder to start from a copy of; where to die
+Job: TypeAlias = tuple[Path | None, Point | None]  # (folder to copy as the initial state, crash point)
 
 
 class Children:
-    """The process that starts members for us; it works on the next job while we look at the last one's folder."""
+    """The helper process that forks members. It runs the next job while the test checks the previous job's folder."""
 
     def __init__(self, path: Path, wrapper: list[str] | None = None) -> None:
         self._path = path
@@ -100,11 +99,11 @@ class Children:
             stdout=subprocess.PIPE,
             env=clean_environment(),
             text=True,
-            start_new_session=True,  # whoever it has started dies with it
+            start_new_session=True,  # so that `close` kills its children too
         )
 
     def run(self, jobs: list[Job]) -> Iterator[tuple[Path, int]]:
-        """The folder of each job and how its process ended, in order."""
+        """Run the jobs, and yield the folder and exit code of each, in order."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         folders = [self._path / str(self._folders + number) for number in range(len(jobs))]
@@ -139,9 +138,9 @@ def children(tmp_path: Path) -> Iterator[Children]:
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """What the processes said before they died."""
+    """The requests and the term that the killed processes recorded in the file `told`."""
 
-    sent: int  # requests, from the first on
+    sent: int  # number of requests sent
     done: int
     term: int
 
@@ -163,7 +162,7 @@ def open_log(path: Path) -> SegmentedStorage:
 
 
 async def reference(path: Path) -> list[int]:
-    """The state's hash after each number of requests, without raft and without a crash."""
+    """Return the expected state hash after each number of requests, computed without Raft and without a crash."""
     state = State(path)
     hashes = [(await hash_kv(state.store, 0))[0]]
     for request in HISTORY:
@@ -178,7 +177,7 @@ async def reference(path: Path) -> list[int]:
 
 
 def check_found(member: OpenMember, before: Told, hashes: list[int], state_hash: int) -> None:
-    """What the disk holds, before the member begins to work."""
+    """Check the log and the store as they are on disk, before the member starts."""
     storage, store, hard_state = member.storage, member.store, member.loaded.hard_state
     assert storage.first_index - 1 <= store.applied_index <= storage.last_index
     assert storage.first_index - 1 <= hard_state.commit <= storage.last_index
@@ -197,7 +196,7 @@ def check_found(member: OpenMember, before: Told, hashes: list[int], state_hash:
         for entry in entries
         if entry.index > store.applied_index and entry.kind is EntryKind.COMMAND
         for request in decode_batch(entry.data).requests
-        if request.WhichOneof("op") not in ("member_publish", "cluster_version", "feature_level")  # the members' own
+        if request.WhichOneof("op") not in ("member_publish", "cluster_version", "feature_level")  # sent by members
     ]
     stored = applied + len(missing)
     assert before.done <= stored <= before.sent, f"log and store know {stored} requests"
@@ -205,7 +204,7 @@ def check_found(member: OpenMember, before: Told, hashes: list[int], state_hash:
 
 
 async def check_state(store: MvccStore, before: Told, hashes: list[int]) -> None:
-    """What clients can see, once the log has been applied again."""
+    """Check the state that clients see after the log has been replayed."""
     applied = applied_requests(HISTORY, store)
     assert before.done <= applied <= before.sent
     assert (await hash_kv(store, 0))[0] == hashes[applied]
@@ -236,7 +235,7 @@ async def serving(folder: Path, member: OpenMember) -> AsyncIterator[KvServer]:
 
 
 async def check(folder: Path, hashes: list[int]) -> None:
-    """A member starts on what was left in `folder`, works, stops, and finds all of it again."""
+    """Check that a member starts on the files in `folder`, accepts a write, and keeps its data across a restart."""
     before = told(folder)
     member = await open_member(settings(folder), open_log)
     check_found(member, before, hashes, (await hash_kv(member.store, 0))[0])
@@ -251,7 +250,7 @@ async def check(folder: Path, hashes: list[int]) -> None:
         after = await hash_kv(server.store, 0)
         last = server.status().commit
     member = await open_member(settings(folder), open_log)
-    assert member.storage.last_index >= last  # what a repair leaves behind the records shows at the start after it
+    assert member.storage.last_index >= last  # garbage left by a log repair only shows at the next start
     assert await hash_kv(member.store, 0) == after
     member.storage.close()
     member.store.close()
@@ -267,7 +266,7 @@ def sides(name: str) -> list[str | float]:
 
 
 def points(names: list[str]) -> list[tuple[str, int]]:
-    """Each name with how often it has come by then."""
+    """Pair each step name with its occurrence number, counted from 1."""
     seen: Counter[str] = Counter()
     found: list[tuple[str, int]] = []
     for name in names:
@@ -277,14 +276,14 @@ def points(names: list[str]) -> list[tuple[str, int]]:
 
 
 def window(names: list[str]) -> range:
-    """From the flush that leads to the first compaction of the log to the end of a change of segment behind it."""
+    """Return the step positions from the flush that triggers the first log compaction to the next segment rollover."""
     compacted = names.index("compact: sync directory")
     flushed = max(at for at in range(compacted) if names[at] == "store: flush")
     return range(flushed - 3, names.index("segment change: sync directory", compacted) + 4)
 
 
 def recorded(children: Children, start: Path | None = None) -> list[str]:
-    """The steps of a process that lives to the end."""
+    """Run a process without killing it and return the names of its steps."""
     [(folder, end)] = children.run([(start, None)])
     assert end == 0
     assert told(folder).done == REQUESTS
@@ -292,7 +291,7 @@ def recorded(children: Children, start: Path | None = None) -> list[str]:
 
 
 def chosen(jobs: list[Job]) -> list[Job]:
-    """A fifth of them, and at least two of each name."""
+    """Select a fifth of the jobs, and at least two for each step name."""
     names: dict[str, list[Job]] = {}
     for job in jobs:
         names.setdefault(job[1][0] if job[1] else "", []).append(job)
@@ -300,7 +299,7 @@ def chosen(jobs: list[Job]) -> list[Job]:
 
 
 def check_all(children: Children, jobs: list[Job], hashes: list[int]) -> set[str]:
-    """The names of the steps that were died at."""
+    """Run the selected jobs and check their folders. Return the names of the steps at which a process was killed."""
     jobs = chosen(jobs)
     died: set[str] = set()
     missed = 0
@@ -317,7 +316,7 @@ def check_all(children: Children, jobs: list[Job], hashes: list[int]) -> set[str
             error.add_note(f"died at {point}, started from {start}; see {folder}")
             raise
         shutil.rmtree(folder)
-    # How work in threads falls beside the requests differs from run to run, and with it how often a step comes.
+    # Thread timing differs between runs, and so does how often a step occurs. A few crash points may never be reached.
     assert missed <= max(4, len(jobs) // 20), f"{missed} of {len(jobs)} processes lived on"
     return died
 
@@ -339,7 +338,7 @@ def test_kill_at_every_step_of_flush_log_compaction_and_segment_change(children:
 
 
 def left_behind(names: list[str]) -> list[Point]:
-    """Kills after which the next start has something to do: cut off, make again, remove, apply again."""
+    """Return crash points that leave the next start some recovery work: to truncate, recreate, remove or replay."""
     compacted = names.index("compact: sync directory")
     spares = names[:compacted].count("compact: rename segment")
     assert spares >= 2, "a compaction of several segments is wanted"
@@ -347,7 +346,7 @@ def left_behind(names: list[str]) -> list[Point]:
     flushes = names[:compacted].count("store: flush")
     return [
         ("save: pwritev segment", 30, "torn"),
-        # An early one: after a compaction, whose moment differs between runs, spares are used instead of new files.
+        # An early occurrence: after a log compaction, whose timing varies, spare segments are reused instead.
         ("segment change: create new segment", 2, "after"),
         ("segment change: pwritev new segment", changes, "torn"),
         ("segment change: rename new segment", changes, "before"),
@@ -372,8 +371,8 @@ def test_kill_at_every_step_of_a_start_after_a_kill(children: Children, tmp_path
     for folder, end in left:
         assert end == KILLED
         names = recorded(children, folder)
-        begun = [at for at, name in enumerate(names) if name == "store: write"][2]  # it loaded, and applies again
-        # One thing after the other here: "after" is "before" the next.
+        begun = [at for at, name in enumerate(names) if name == "store: write"][2]  # by then it is replaying the log
+        # Startup is sequential, so "after" one step is the same as "before" the next.
         jobs += [
             (folder, (*step, side)) for step in points(names[:begun]) for side in sides(step[0]) if side != "after"
         ]
@@ -381,8 +380,9 @@ def test_kill_at_every_step_of_a_start_after_a_kill(children: Children, tmp_path
     assert died >= {*REPAIR, "load: lock directory", "load: make directory", "member.json: write", "store: open"}
 
 
-# The calls of RocksDB's own thread, which only strace can count. A file's number is where RocksDB stands after
-# the first start and one flush; `when` is beyond what any other thread does to the file.
+# System calls of RocksDB's background thread, which only strace can intercept. The file numbers are those that RocksDB
+# uses after the first start and one flush. `when` is higher than the number of calls that any other thread makes on the
+# file.
 TABLE, MANIFEST = "000010.sst", "MANIFEST-000005"
 TABLE_CALLS = [(TABLE, call, 1) for call in ("openat", "write", "fdatasync", "close")]
 MANIFEST_CALLS = [(MANIFEST, "write", 7), (MANIFEST, "write", 8), (MANIFEST, "fdatasync", 3)]

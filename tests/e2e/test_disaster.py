@@ -1,8 +1,8 @@
-"""Loses whole clusters of real members, and gets them back.
+"""Destroys whole clusters of real members and restores them.
 
-In the trial, clients write keys, tasks and messages while leaders are killed and the store is compacted. Submitting or
-completing a task, and consuming a message, also writes a marker key. So the history says what the tasks and offsets
-must be at any moment, and the clients' own records say what the history must be.
+In the main test, clients write keys, tasks and messages while leaders are killed and the store is compacted. Submitting
+or completing a task, and consuming a message, also writes a marker key. So the history determines the expected tasks
+and offsets at any moment, and the clients' own records determine the expected history.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def restorable(location: str | Path) -> int:
-    """The last entry that the newest timeline can restore."""
+    """Return the index of the last log entry that can be restored from the newest timeline."""
     root = Bucket(location)
     timelines = [Timeline.of(root, name) for name in timeline_names(root)[-1:]]
     return max([span.end.last for one in timelines for span in spans(one.bases(), one.parts())], default=0)
@@ -60,7 +60,7 @@ def marker(key: str) -> TxnRequest:
 class Load:
     def __init__(self, client: Client) -> None:
         self.client = client
-        self.acknowledged: dict[int, tuple[bytes, bytes, float]] = {}  # by revision: key, value and when
+        self.acknowledged: dict[int, tuple[bytes, bytes, float]] = {}  # revision: (key, value, time)
         self._numbers = itertools.count()
         work = (self._write, self._write, self._submit, self._work, self._publish, self._subscribe, self._consume)
         self._tasks = [asyncio.create_task(self._repeat(one)) for one in work]
@@ -117,7 +117,10 @@ class Load:
 async def lose_everything(
     cluster: Cluster, kills: int, writes: int, is_timed: bool
 ) -> tuple[Load, list[Change], float]:
-    """Returns the load, the history up to shortly before the end, and when all members were killed."""
+    """Run a load with leader kills, then kill all members and delete their data.
+
+    Return the load, the history up to shortly before the final kill, and the time of that kill.
+    """
     await until(lambda: asyncio.to_thread(restorable, URL), "the first base backup")
     async with Client(cluster.endpoints, timeout=5) as client:
         load = Load(client)
@@ -148,7 +151,7 @@ def marked(history: list[Change], prefix: str) -> set[str]:
 
 
 def check_state(client: SyncClient, history: list[Change], bump: int = 0) -> None:
-    """The keys, tasks and offsets are those that the history implies."""
+    """Assert that the keys, tasks and offsets are those that the history implies."""
     keys = {}
     for change in history:
         keys[change.event.kv.key] = change.event.kv
@@ -192,14 +195,14 @@ def restored_revision(said: str) -> int:
     ("kills", "writes", "times", "is_timed"),
     [(1, 40, 1, False), pytest.param(6, 400, 10, True, marks=pytest.mark.long)],
 )
-def test_all_disks_are_lost(
+def test_cluster_is_restored_from_the_shipped_log_after_all_disks_are_lost(
     make_cluster: Callable[..., Cluster], tmp_path: Path, kills: int, writes: int, times: int, is_timed: bool
 ) -> None:
     cluster = make_cluster(3, flags=[f"--backup-url={URL}", *FLAGS])
     cluster.start()
     load, history, killed_at = asyncio.run(lose_everything(cluster, kills, writes, is_timed))
 
-    for member in cluster.members:  # with the old token, so the members have their old ids
+    for member in cluster.members:  # the cluster token is unchanged, so the members keep their IDs
         options = [f"--name={member.name}", f"--data-dir={member.data_dir}"]
         options += [f"--initial-cluster={cluster.initial_cluster}", f"--initial-advertise-peer-urls={member.peer_url}"]
         last = restored_revision(restore(tmp_path, URL, *options).said)
@@ -227,7 +230,7 @@ def test_all_disks_are_lost(
 
 
 @pytest.mark.long
-def test_both_releases_ship_to_one_timeline_and_restore_it(
+def test_previous_and_current_release_ship_to_one_timeline_and_both_restore_it(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
     old = ["env", f"--chdir={build_of(commit_of(RELEASED))}"]
@@ -257,7 +260,7 @@ def test_both_releases_ship_to_one_timeline_and_restore_it(
 
 
 @pytest.mark.long
-def test_a_follower_ships_if_the_leader_does_not(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_follower_ships_the_log_if_the_leader_does_not(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     (folder := tmp_path / "shared").mkdir()
     cluster = make_cluster(2, flags=["--election-timeout=5000"])
     follower, leader = cluster.members
@@ -272,8 +275,8 @@ def test_a_follower_ships_if_the_leader_does_not(make_cluster: Callable[..., Clu
 
 
 @pytest.mark.long
-def test_each_members_own_folder_is_complete(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
-    """Also that of a member that was down, and got a snapshot instead of the entries."""
+def test_each_members_backup_folder_restores_all_keys(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """This includes a member that was down and caught up from a snapshot instead of from log entries."""
     cluster = make_cluster(3, flags=[*FLAGS, "--snapshot-count=10"])
     folders = [tmp_path / member.name for member in cluster.members]
     for member, folder in zip(cluster.members, folders, strict=True):
@@ -282,7 +285,7 @@ def test_each_members_own_folder_is_complete(make_cluster: Callable[..., Cluster
     wait_for(lambda: all(map(restorable, folders)), "each has a base backup")
     down = cluster.kill_leader()
     with SyncClient([member.client_url for member in cluster.running], timeout=30) as client:
-        for _ in range(2):  # the log is compacted only as far as it was shipped before
+        for _ in range(2):  # log compaction stops at the entries that were already shipped
             for number in range(50):
                 client.put(f"k{number}", "v" * 2000)
             index = cluster.wait_leader().status().raftAppliedIndex
@@ -294,13 +297,15 @@ def test_each_members_own_folder_is_complete(make_cluster: Callable[..., Cluster
 
 
 @pytest.mark.usefixtures("s3")
-def test_errors_of_the_object_store_are_not_hidden(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_reports_object_store_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "s3://backups has no shipped log" in restore(tmp_path, "s3://backups").refusal()
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     assert "SignatureDoesNotMatch" in restore(tmp_path, "s3://backups").refusal()
 
 
-def test_a_forced_cluster_at_new_addresses(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_force_new_cluster_recovers_a_survivor_at_new_addresses(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
     old = make_cluster(3)
     old.start()
     survivor, ids = old.wait_leader(), {member.member_id for member in old.members}

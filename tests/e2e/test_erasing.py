@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster
 SECRET = secrets.token_hex(12)
 
 
-def test_every_member_crashes_half_way_and_finishes_when_it_returns(make_cluster: Callable[..., Cluster]) -> None:
+def test_members_that_crash_during_an_erasure_finish_it_after_a_restart(make_cluster: Callable[..., Cluster]) -> None:
     with make_cluster(3, admin=True) as cluster:
         endpoints = ",".join(member.client_url for member in cluster.members)
 

@@ -27,7 +27,7 @@ from tests.support.consistency.agreement import check_members
 from tests.support.consistency.history import Workload
 from tests.support.waiting import wait_for
 
-# Passed while a member starts on an empty directory.
+# Failpoints that a member reaches when it starts on an empty directory.
 START = [
     "startBeforeIdentity",
     "startBeforeReplay",
@@ -37,7 +37,7 @@ START = [
     "walAfterSegment",
     "walAfterReset",
 ]
-# Passed by a follower that gives its state to another member, by a leader that sends a snapshot, and by who gets it.
+# Failpoints of a snapshot transfer: on a follower that provides its state, on the sending leader, and on the receiver.
 HELPER = ["stateBeforeRead"]
 SENDER = ["snapshotBeforeCheckpoint", "snapshotAfterCheckpoint", "snapshotBeforeSendPiece"]
 RECEIVER = [
@@ -51,7 +51,7 @@ RECEIVER = [
 MEMBERSHIP = ["memberBeforePropose", "memberBeforeApply"]
 LEASES = ["leaseBeforeRenew", "leaseBeforeRevoke"]
 FORGETTING = ["compactBeforeBatch", "compactAfterBatch", "compactBeforeFinish"]
-ERASING = ["eraseBeforeBatch", "eraseBeforeScrub", "eraseBeforeFinish"]  # test_erasing.py
+ERASING = ["eraseBeforeBatch", "eraseBeforeScrub", "eraseBeforeFinish"]  # covered by test_erasing.py
 ELSEWHERE = [*ERASING, *HELPER, *SENDER, *RECEIVER, *MEMBERSHIP, *LEASES, *FORGETTING]
 CHOSEN = [
     "raftBeforeLeaderSend",
@@ -62,11 +62,11 @@ CHOSEN = [
     "applyBeforeCommit",
     "applyAfterCommit",
     "flushAfter",
-]  # for every run of the suite: each promise that a crash could break, once
+]  # tested in every run: one failpoint for each guarantee that a crash could break
 
 
 def compact(cluster: Cluster, workload: Workload) -> None:
-    """At the newest revision: there is something to remove."""
+    """Write a key and compact at its revision, so that the compaction has something to remove."""
     revision = write(cluster)
     workload.history.compact_revision = max(workload.history.compact_revision, revision)
     with suppress(grpc.RpcError):
@@ -74,7 +74,7 @@ def compact(cluster: Cluster, workload: Workload) -> None:
 
 
 def delete_many(cluster: Cluster, _: Workload) -> None:
-    """A delete that is large enough to be written in slices."""
+    """Write many keys and delete them in one request, which is large enough to be applied in slices."""
     with suppress(grpc.RpcError):
         for start in range(0, 3072, 128):
             puts = [
@@ -100,7 +100,7 @@ TRIGGERS: dict[str, Callable[[Cluster, Workload], None]] = {
 
 
 class Crashes:
-    """Three members under load, of which one after another ends at a point and comes back."""
+    """A cluster under load whose members crash at failpoints, one at a time, and are restarted."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -108,7 +108,7 @@ class Crashes:
         self._turn = 0
 
     def hits(self) -> dict[str, list[Member]]:
-        """Which members have passed which point. Counts while all are armed with `off`."""
+        """Return the members that have hit each failpoint. Hits are counted after `count` has armed all with `off`."""
         found: dict[str, list[Member]] = {}
         for member in self.cluster.members:
             for point in member.admin(do="failpoints")["failpoints"]:
@@ -122,7 +122,7 @@ class Crashes:
                 member.arm(name, "off")
 
     def crash_at(self, name: str) -> None:
-        """Some member that passes the point ends there, the others go on, and it comes back."""
+        """Crash one member that reaches the failpoint, check that the others accept a write, and restart the member."""
         trigger = TRIGGERS.get(name)
 
         def passing() -> list[Member]:
@@ -163,17 +163,17 @@ def crash(cluster: Cluster, names: list[str]) -> None:
     crashes.check()
 
 
-# Flushes, new segments of the log and its compactions come often.
+# These flags make flushes, segment rollovers and log compactions frequent.
 FLAGS = ["--snapshot-count=50", "--snapshot-catchup-bytes=20000", "--log-segment-bytes=60000"]
 
 
-def test_crash_at_chosen_points(make_cluster: Callable[..., Cluster]) -> None:
+def test_history_is_consistent_after_crashes_at_the_main_failpoints(make_cluster: Callable[..., Cluster]) -> None:
     with make_cluster(3, flags=FLAGS, admin=True) as cluster:
         crash(cluster, CHOSEN)
 
 
-def test_crash_while_history_is_pruned(make_cluster: Callable[..., Cluster]) -> None:
-    """The members agree on what is left, whatever each had removed when it ended."""
+def test_members_agree_after_crashes_while_history_is_pruned(make_cluster: Callable[..., Cluster]) -> None:
+    """The members agree on the remaining history, however far each had pruned when it crashed."""
     with make_cluster(3, flags=FLAGS, admin=True) as cluster:
         crashes = Crashes(cluster)
         nothing = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget(bytes=0))
@@ -185,18 +185,18 @@ def test_crash_while_history_is_pruned(make_cluster: Callable[..., Cluster]) -> 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_crash_at_every_other_point(make_cluster: Callable[..., Cluster]) -> None:
+def test_history_is_consistent_after_crashes_at_all_other_failpoints(make_cluster: Callable[..., Cluster]) -> None:
     with make_cluster(3, flags=FLAGS, admin=True) as cluster:
         crash(cluster, [name for name in POINTS if name not in {*CHOSEN, *START, *ELSEWHERE}])
 
 
-def test_the_lists_name_points() -> None:
+def test_listed_failpoints_exist() -> None:
     assert {*CHOSEN, *START, *ELSEWHERE, *TRIGGERS} <= set(POINTS)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", START)
-def test_crash_at_the_first_start(make_cluster: Callable[..., Cluster], name: str) -> None:
+def test_member_recovers_from_a_crash_during_its_first_start(make_cluster: Callable[..., Cluster], name: str) -> None:
     cluster = make_cluster(1)
     member = cluster.members[0]
     member.environment["KVSTORE_FAILPOINTS"] = f"{name}=panic"
@@ -211,7 +211,7 @@ def test_crash_at_the_first_start(make_cluster: Callable[..., Cluster], name: st
 
 
 def test_s08_a_leader_whose_save_hangs_loses_leadership(make_cluster: Callable[..., Cluster]) -> None:
-    """S-08: the loop is alive and the disk is not. Another leads, and the old one does not come back as such."""
+    """S-08: the event loop runs, but the disk hangs. Another member is elected, and the old leader follows it."""
     cluster = make_cluster(3, admin=True)
     traces = [member.log_path.with_suffix(".jsonl") for member in cluster.members]
     for member, trace in zip(cluster.members, traces, strict=True):
@@ -234,7 +234,7 @@ def test_s08_a_leader_whose_save_hangs_loses_leadership(make_cluster: Callable[.
 
 
 def ask(member: Member) -> Any:
-    """A put whose answer nobody waits for; it is given up when what this returns is."""
+    """Start a put and return its future without waiting. The put is cancelled when the future is dropped."""
     put: Any = rpc_pb2_grpc.KVStub(member.channel).Put
     return put.future(rpc_pb2.PutRequest(key=b"asked", value=b"v"), timeout=30)
 
@@ -245,10 +245,10 @@ def _follows(member: Member, leader: Member) -> bool:
 
 
 def test_a_leader_whose_process_stalls_loses_leadership(make_cluster: Callable[..., Cluster]) -> None:
-    """S-08, S-39: the whole process stands still. Afterwards it answers no stale read, and follows."""
+    """S-08, S-39: after the whole process has stalled, the old leader serves no stale read and becomes a follower."""
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
-        leader.arm("walBeforeSync", "1*sleep(3000)")  # the fsync is inline: the whole process stands still
+        leader.arm("walBeforeSync", "1*sleep(3000)")  # the fsync runs on the event loop, so everything stalls
         asked = ask(leader)
         other = cluster.wait_leader(other_than=leader, timeout=15)
         revision = write(cluster)
@@ -266,8 +266,8 @@ def test_a_leader_whose_process_stalls_loses_leadership(make_cluster: Callable[.
         *[pytest.param(name, marks=pytest.mark.long) for name in ("walBeforeWrite", "storeBeforeWrite", "flushBefore")],
     ],
 )
-def test_an_error_of_the_disk_ends_the_process(make_cluster: Callable[..., Cluster], name: str) -> None:
-    """S-50: never a second fsync; the others go on, and what was acknowledged is there after a restart."""
+def test_disk_error_makes_the_member_exit(make_cluster: Callable[..., Cluster], name: str) -> None:
+    """S-50: a failed fsync is never retried. The other members continue, and acknowledged writes survive a restart."""
     with make_cluster(3, flags=FLAGS, admin=True) as cluster:
         member = cluster.wait_leader()
         revision = write(cluster)
@@ -283,7 +283,7 @@ def test_an_error_of_the_disk_ends_the_process(make_cluster: Callable[..., Clust
         check_members(cluster)
 
 
-def test_broken_streams_between_members_are_built_again(make_cluster: Callable[..., Cluster]) -> None:
+def test_broken_peer_streams_are_reopened(make_cluster: Callable[..., Cluster]) -> None:
     with make_cluster(3, admin=True) as cluster:
         for member in cluster.members:
             member.arm("peerBeforeWrite", "2%error")
@@ -297,7 +297,7 @@ def test_broken_streams_between_members_are_built_again(make_cluster: Callable[.
 
 
 def test_a_slow_apply_delays_its_member_only(make_cluster: Callable[..., Cluster]) -> None:
-    """The apply task sleeps, heartbeats go on: nobody is deposed."""
+    """While a follower's apply task sleeps, heartbeats continue and no election starts."""
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
         term = wait_for(leader.status, "a status").raftTerm
@@ -311,8 +311,8 @@ def test_a_slow_apply_delays_its_member_only(make_cluster: Callable[..., Cluster
 
 
 @pytest.mark.long
-def test_s53_watchers_that_are_caught_up_slowly_skip_nothing(make_cluster: Callable[..., Cluster]) -> None:
-    """S-53: catching up stalls while revisions are written and compacted. A watch gets every event, or is told."""
+def test_s53_watchers_that_catch_up_slowly_skip_no_event(make_cluster: Callable[..., Cluster]) -> None:
+    """S-53: watches catch up slowly during writes and compactions. Each gets every event or a compaction error."""
     with make_cluster(3, admin=True) as cluster:
         crashes = Crashes(cluster)
         for member in cluster.members:
@@ -328,7 +328,7 @@ def test_s53_watchers_that_are_caught_up_slowly_skip_nothing(make_cluster: Calla
         crashes.check()
 
 
-def test_a_wrong_name_refuses_the_start(tmp_path: Path) -> None:
+def test_unknown_failpoint_name_prevents_startup(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "kvstore", "serve", f"--data-dir={tmp_path / 'data'}"],
         env={**clean_environment(), "KVSTORE_FAILPOINTS": "walBeforSync=panic"},

@@ -18,7 +18,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-# Whoever is away for a few dozen writes comes back by snapshot.
+# With these flags, a member that misses a few dozen writes needs a snapshot to catch up.
 SHORT_LOG = [
     "--snapshot-count=20",
     "--snapshot-catchup-entries=10",
@@ -29,7 +29,7 @@ VALUE = b"v" * 1000
 
 
 def leave_behind(cluster: Cluster, away: Member) -> None:
-    """Kill it, and write until the others do not have in their logs what it lacks."""
+    """Kill the member `away`, and write until the other members have compacted the log entries that it lacks."""
     last = wait_for(cluster.wait_leader().status, "the leader's status").raftIndex
     away.kill()
 
@@ -46,8 +46,10 @@ def first_index(member: Member) -> int:
 
 
 @pytest.mark.parametrize("name", [*RECEIVER, *HELPER, *SENDER])
-def test_crash_while_a_snapshot_is_sent_and_installed(make_cluster: Callable[..., Cluster], name: str) -> None:
-    """S-25, S-51: whoever ends at whichever step, it comes back and all are equal in the end."""
+def test_members_agree_after_a_crash_during_a_snapshot_transfer(
+    make_cluster: Callable[..., Cluster], name: str
+) -> None:
+    """S-25, S-51: whichever member crashes at whichever step, it restarts, and all members end with the same state."""
     with make_cluster(3, flags=SHORT_LOG, admin=True) as cluster:
         leader = cluster.wait_leader()
         away = next(member for member in cluster.members if member is not leader)
@@ -56,7 +58,7 @@ def test_crash_while_a_snapshot_is_sent_and_installed(make_cluster: Callable[...
         [helper] = [member for member in cluster.members if member not in (leader, away)]
         victim = {**dict.fromkeys(SENDER, leader), **dict.fromkeys(HELPER, helper)}.get(name, away)
         if victim is leader:
-            helper.arm(*HELPER, "error")  # then the leader has to send its own
+            helper.arm(*HELPER, "error")  # forces the leader to send its own snapshot
         if victim is not away:
             victim.arm(name, "1*panic")
         else:
@@ -72,9 +74,12 @@ def test_crash_while_a_snapshot_is_sent_and_installed(make_cluster: Callable[...
 
 
 @pytest.mark.parametrize("name", MEMBERSHIP)
-def test_crash_of_the_leader_in_a_change_of_the_members(make_cluster: Callable[..., Cluster], name: str) -> None:
-    """S-30: a voter is added. The change is done or not done on all, also when only the joint half of it was in the
-    log, and it may be asked for again."""
+def test_membership_change_is_atomic_if_the_leader_crashes(make_cluster: Callable[..., Cluster], name: str) -> None:
+    """S-30: the leader crashes while a voter is added.
+
+    The change is applied on all members or on none, even if only the joint configuration was logged. The request can be
+    retried.
+    """
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
         other = next(member for member in cluster.members if member is not leader)
@@ -82,14 +87,14 @@ def test_crash_of_the_leader_in_a_change_of_the_members(make_cluster: Callable[.
         stub = rpc_pb2_grpc.ClusterStub(other.channel)
         added = rpc_pb2.MemberAddRequest(peerURLs=["http://127.0.0.1:1"])
 
-        def ended() -> bool:  # a change is refused until all have been connected for some seconds
+        def ended() -> bool:  # MemberAdd is refused until all members have been connected for a few seconds
             with suppress(grpc.RpcError):
                 stub.MemberAdd(added, timeout=5)
             return not leader.running
 
         wait_for(ended, f"the leader ends at {name}")
         assert leader.wait_exit() == PANIC_EXIT, leader.log()[-3000:]
-        leader.start()  # first of all: three of the four must be there
+        leader.start()  # restart before writing, because a quorum needs three of the four voters
         leader.wait_ready()
         write(cluster)
 
@@ -100,7 +105,7 @@ def test_crash_of_the_leader_in_a_change_of_the_members(make_cluster: Callable[.
 
         def added_everywhere() -> bool:
             with suppress(grpc.RpcError):
-                stub.MemberAdd(added, timeout=5)  # refused when the first one was done
+                stub.MemberAdd(added, timeout=5)  # refused if the first request was applied
             found = lists()
             pending = [member.admin(do="status")["raft"]["pending_change"] for member in cluster.members]
             return len(found[0]) == 4 and found == [found[0]] * 3 and not any(pending)
@@ -110,7 +115,7 @@ def test_crash_of_the_leader_in_a_change_of_the_members(make_cluster: Callable[.
 
 
 class Lease:
-    """One lease with one key, and a client that keeps it alive with whoever answers."""
+    """A lease with one key, which can be renewed through any member."""
 
     def __init__(self, cluster: Cluster, id_: int, ttl: int) -> None:
         self.cluster = cluster
@@ -121,7 +126,7 @@ class Lease:
         cluster.kv().Put(rpc_pb2.PutRequest(key=self.key, value=b"v", lease=id_), timeout=10)
 
     def keep_alive(self, member: Member) -> int:
-        """The TTL it has now; 0: there is no such lease, -1: no answer."""
+        """Renew the lease and return its TTL: 0 if the lease does not exist, and -1 if the request failed."""
         stub: Any = rpc_pb2_grpc.LeaseStub(member.channel)
         requests = iter([rpc_pb2.LeaseKeepAliveRequest(ID=self.id)])
         try:
@@ -134,8 +139,10 @@ class Lease:
 
 
 @pytest.mark.parametrize("name", LEASES)
-def test_crash_of_the_leader_that_renews_or_revokes(make_cluster: Callable[..., Cluster], name: str) -> None:
-    """A crash before a renewal costs no lease, one before a revoke delays it: the next leader sees to both."""
+def test_next_leader_renews_or_revokes_a_lease_after_a_leader_crash(
+    make_cluster: Callable[..., Cluster], name: str
+) -> None:
+    """A crash just before a renewal does not lose the lease. A crash just before a revocation only delays it."""
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
         others = [member for member in cluster.members if member is not leader]
@@ -155,8 +162,10 @@ def test_crash_of_the_leader_that_renews_or_revokes(make_cluster: Callable[..., 
         check_members(cluster)
 
 
-def test_s58_a_stalled_leader_does_not_revoke_through_the_next(make_cluster: Callable[..., Cluster]) -> None:
-    """S-58: the leader stands still with a revoke in its hand; the next one keeps the lease alive."""
+def test_s58_stalled_leader_cannot_revoke_a_lease_that_its_successor_renews(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    """S-58: the leader stalls just before it revokes a lease, and the next leader keeps that lease alive."""
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
         others = [member for member in cluster.members if member is not leader]

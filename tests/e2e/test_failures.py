@@ -17,7 +17,7 @@ MakeCluster = Callable[..., Cluster]
 
 
 def put(cluster: Cluster, key: bytes, value: bytes, member: Member | None = None, timeout: float = 10) -> int:
-    """The revision of the put."""
+    """Put a key and return the revision."""
     response = cluster.kv(member).Put(rpc_pb2.PutRequest(key=key, value=value), timeout=timeout)
     return int(response.header.revision)
 
@@ -50,7 +50,7 @@ class Recorder:
             try:
                 self._cluster.kv(member).Put(rpc_pb2.PutRequest(key=key, value=value), timeout=1)
             except grpc.RpcError:
-                self._stopping.wait(0.01)  # nobody there: not a busy loop. Its outcome is unknown.
+                self._stopping.wait(0.01)  # avoid a busy loop; the outcome of this put is unknown
             else:
                 self.acknowledged[key] = value
 
@@ -66,7 +66,7 @@ def everything(cluster: Cluster, member: Member, *, serializable: bool = False) 
 
 
 def same_hash(cluster: Cluster) -> bool:
-    """Whether all members have applied the same and hash alike."""
+    """Return whether all members report the same hash, revision and compact revision."""
     from kvstore.pb import rpc_pb2_grpc
 
     hashes = set()
@@ -84,7 +84,7 @@ def test_every_member_reads_and_writes(make_cluster: MakeCluster) -> None:
                 assert get(cluster, b"from", reader) == member.name.encode()
 
 
-def test_the_leader_dies_and_nothing_is_lost(make_cluster: MakeCluster) -> None:
+def test_no_write_is_lost_when_the_leader_dies(make_cluster: MakeCluster) -> None:
     with make_cluster(3) as cluster:
         leader = cluster.wait_leader()
         put(cluster, b"before", b"1", leader)
@@ -98,7 +98,7 @@ def test_the_leader_dies_and_nothing_is_lost(make_cluster: MakeCluster) -> None:
         assert get(cluster, b"after", leader) == b"2"
 
 
-def test_a_minority_answers_serializable_reads_only(make_cluster: MakeCluster) -> None:
+def test_minority_serves_only_serializable_reads(make_cluster: MakeCluster) -> None:
     with make_cluster(3, flags=["--election-timeout=500"]) as cluster:
         put(cluster, b"key", b"value", cluster.members[0])
         wait_for(lambda: get(cluster, b"key", cluster.members[2], serializable=True) == b"value" or None, "replication")
@@ -112,7 +112,7 @@ def test_a_minority_answers_serializable_reads_only(make_cluster: MakeCluster) -
         assert "request timed out" in error.value.details()
 
 
-def test_all_members_die_under_load_and_every_acknowledged_write_is_there(make_cluster: MakeCluster) -> None:
+def test_acknowledged_writes_survive_when_all_members_die_under_load(make_cluster: MakeCluster) -> None:
     # A small snapshot count, so that flushes and log compactions happen between the kills.
     with make_cluster(3, flags=["--snapshot-count=50"]) as cluster:
         recorders = [Recorder(cluster, f"client{number}") for number in range(4)]
@@ -138,7 +138,7 @@ def test_all_members_die_under_load_and_every_acknowledged_write_is_there(make_c
         wait_for(lambda: same_hash(cluster) or None, "equal hashes")
 
 
-def test_a_single_member_dies_and_keeps_what_it_acknowledged(make_cluster: MakeCluster) -> None:
+def test_acknowledged_writes_survive_when_a_single_member_dies(make_cluster: MakeCluster) -> None:
     with make_cluster(1, flags=["--snapshot-count=20"]) as cluster:
         [member] = cluster.members
         recorder = Recorder(cluster, "client")
@@ -156,8 +156,8 @@ def test_a_single_member_dies_and_keeps_what_it_acknowledged(make_cluster: MakeC
 
 
 @pytest.mark.load_sensitive
-def test_sigterm_hands_leadership_over_and_exits_cleanly(make_cluster: MakeCluster) -> None:
-    # With an election timeout this long, a leader that merely vanished would be missed for 10 s at least.
+def test_sigterm_transfers_leadership_and_exits_cleanly(make_cluster: MakeCluster) -> None:
+    # With this election timeout, replacing the leader without a leadership transfer would take at least 10 s.
     with make_cluster(3, flags=["--election-timeout=10000"]) as cluster:
         leader = cluster.wait_leader()
         put(cluster, b"key", b"value", leader)
@@ -169,8 +169,8 @@ def test_sigterm_hands_leadership_over_and_exits_cleanly(make_cluster: MakeClust
         assert "Traceback" not in leader.log()
 
 
-def test_a_leader_that_was_paused_does_not_answer_with_old_values(make_cluster: MakeCluster) -> None:
-    """S-39: after a pause it has to be confirmed as leader before it may answer."""
+def test_paused_leader_serves_no_stale_read_after_it_resumes(make_cluster: MakeCluster) -> None:
+    """S-39: after a pause, a leader must confirm its leadership before it serves a read."""
     with make_cluster(3) as cluster:
         leader = cluster.wait_leader()
         put(cluster, b"key", b"old", leader)
@@ -189,8 +189,8 @@ def leads_one_of(members: list[Member]) -> bool:
     return any(status is not None and status.leader == status.header.member_id for status in statuses)
 
 
-def test_a_stopped_member_replays_little(make_cluster: MakeCluster) -> None:
-    """A clean stop flushes: the next start finds everything applied."""
+def test_start_after_a_clean_stop_needs_no_log_replay(make_cluster: MakeCluster) -> None:
+    """A clean stop flushes the store, so the next start finds every entry applied."""
     with make_cluster(1) as cluster:
         [member] = cluster.members
         for number in range(20):
@@ -202,7 +202,7 @@ def test_a_stopped_member_replays_little(make_cluster: MakeCluster) -> None:
         assert f'"applied": {applied}' in member.log()
 
 
-def test_a_member_without_a_quorum_stops_when_told(make_cluster: MakeCluster) -> None:
+def test_member_without_a_quorum_exits_cleanly_on_sigterm(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(3)
     alone = cluster.members[0]
     alone.start()

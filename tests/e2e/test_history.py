@@ -10,14 +10,14 @@ from kvstore.client import CaughtUp, Client
 from kvstore.client.errors import Unavailable
 from tests.support.cluster import Cluster
 
-PUTS = 15  # while a member is down
+PUTS = 15  # number of puts while each member is down
 
 
 async def write(client: Client, name: str) -> None:
     for number in range(PUTS):
         try:
             await client.put(f"events/{name}/{number}", name)
-        except Unavailable:  # it may have been written: the history tells
+        except Unavailable:  # the outcome is unknown; the history shows whether it was written
             continue
 
 
@@ -34,7 +34,7 @@ async def follow(client: Client, caught_up: asyncio.Event) -> list[Any]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-async def test_a_follower_misses_nothing_when_members_die(tmp_path: Path) -> None:
+async def test_client_that_follows_the_history_misses_no_change_when_members_die(tmp_path: Path) -> None:
     with Cluster(3, tmp_path) as cluster:
         await asyncio.to_thread(cluster.wait_leader)
         async with Client(cluster.endpoints, timeout=60) as client:
@@ -46,7 +46,7 @@ async def test_a_follower_misses_nothing_when_members_die(tmp_path: Path) -> Non
                 await write(client, f"without-{member.name}")
                 await asyncio.to_thread(member.start)
                 await asyncio.to_thread(member.wait_ready)
-            await asyncio.wait_for(caught_up.wait(), 60)  # or the last change would come before it
+            await asyncio.wait_for(caught_up.wait(), 60)  # otherwise the last change could precede CaughtUp
             await client.put("events/end")
             found = await asyncio.wait_for(following, 60)
             assert [type(news) for news in found].count(CaughtUp) == 1

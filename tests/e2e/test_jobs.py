@@ -14,7 +14,7 @@ def kvctl(cluster: Cluster, *arguments: str) -> "subprocess.CompletedProcess[byt
     return run("kvctl", [f"--endpoints={','.join(cluster.endpoints)}", *arguments], clean_environment(), timeout=120)
 
 
-def test_backups_and_checks(tmp_path: Path) -> None:
+def test_backup_and_check_jobs_run_on_request(tmp_path: Path) -> None:
     folder, copies = tmp_path / "backups", tmp_path / "copies"
     copies.mkdir()
     with Cluster(3, tmp_path) as cluster:

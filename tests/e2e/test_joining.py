@@ -15,7 +15,7 @@ from tests.support.waiting import wait_for
 
 
 def listed(cluster: Cluster) -> dict[str, bool]:
-    """By name: whether it has a vote."""
+    """Return whether each member is a voter, by member name."""
     leader = cluster.wait_leader()
     stub: Any = type(cluster.members_stub())(leader.channel)
     return {one.name: not one.isLearner for one in stub.MemberList(rpc_pb2.MemberListRequest(), timeout=5).members}
@@ -26,7 +26,9 @@ def votes(cluster: Cluster, member: Member) -> bool:
 
 
 def wait_for_word(member: Member) -> None:
-    """A member hears of its vote after the leader, and refuses clients until then."""
+    """Wait until the member learns of its promotion. That happens later than on the leader, and it refuses clients
+    until then.
+    """
     wait_for(lambda: not member.status().isLearner, f"{member.name} knows that it has a vote")
 
 
@@ -35,8 +37,8 @@ def put(cluster: Cluster, member: Member, key: bytes) -> None:
 
 
 @pytest.mark.slow
-def test_one_becomes_three_and_a_lost_machine_is_replaced(make_cluster: Callable[..., Cluster]) -> None:
-    """Nobody does more than to start processes."""
+def test_cluster_grows_from_one_to_three_members_and_replaces_a_lost_one(make_cluster: Callable[..., Cluster]) -> None:
+    """The operator only starts processes and issues no membership command."""
     with make_cluster(1, flags=["--replace-after=3s"]) as cluster:
         first = cluster.members[0]
         put(cluster, first, b"1")
@@ -60,7 +62,7 @@ def test_one_becomes_three_and_a_lost_machine_is_replaced(make_cluster: Callable
 
 
 @pytest.mark.slow
-def test_three_with_the_same_command_bootstrap_a_cluster(make_cluster: Callable[..., Cluster]) -> None:
+def test_three_members_with_the_same_join_flags_bootstrap_a_cluster(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(3)
     addresses = ",".join(member.peer_url.partition("://")[2] for member in cluster.members)
     for member in cluster.members:
@@ -82,7 +84,7 @@ def test_three_with_the_same_command_bootstrap_a_cluster(make_cluster: Callable[
 
 
 @pytest.mark.slow
-def test_srv_records_name_the_members_to_each_other_and_to_clients(make_cluster: Callable[..., Cluster]) -> None:
+def test_members_and_clients_discover_the_cluster_through_srv_records(make_cluster: Callable[..., Cluster]) -> None:
     pytest.importorskip("dns", reason="needs the package dnspython")
     from tests.support.name_server import NameServer
 
@@ -103,14 +105,14 @@ def test_srv_records_name_the_members_to_each_other_and_to_clients(make_cluster:
             assert list(listed(cluster).values()) == [True] * 2
             done = nursery.run("kvctl", [*where, "put", "k", "v"], clean_environment(), timeout=60)
             assert done.stdout == b"OK\n", done.stderr.decode()
-    # A member with data needs nobody's answer.
+    # A member that already has data starts without a DNS response.
     first = cluster.members[0]
     first.start()
     wait_for(lambda: "continuing without SRV records" in first.log(), "it starts")
 
 
 @pytest.mark.slow
-def test_a_certificate_opens_the_door_while_clients_have_to_log_in(
+def test_peer_certificate_authorizes_a_join_while_authentication_is_enabled(
     make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
     with make_cluster(1, tls=certificates) as cluster:
@@ -129,9 +131,12 @@ def test_a_certificate_opens_the_door_while_clients_have_to_log_in(
 @pytest.mark.alone
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_three_become_seven_lose_machines_and_become_three(make_cluster: Callable[..., Cluster]) -> None:
-    """Each lost machine, the leader first, is replaced by starting another one. Then one command says how many voters
-    there shall be. No acknowledged write is lost."""
+def test_cluster_grows_to_seven_replaces_lost_members_and_shrinks_to_three(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    """Each lost member, the leader first, is replaced by just starting a new one. Then one command sets the number of
+    voters. No acknowledged write is lost.
+    """
     with make_cluster(3, flags=["--replace-after=2s"]) as cluster:
         leader = cluster.wait_leader()
         stays = next(member for member in cluster.members if member is not leader)
@@ -163,7 +168,7 @@ def test_three_become_seven_lose_machines_and_become_three(make_cluster: Callabl
         print(f"{len(writer.acknowledged):,} writes, the longest gap {gap(writer.answered) * 1000:.0f} ms")
         print(f"failed, perhaps written: {writer.failed}")
         assert all(text.startswith("UNAVAILABLE") for _, text in writer.failed)
-        for member in cluster.members:  # the spares, too
+        for member in cluster.members:  # including the standby learners
             request = rpc_pb2.RangeRequest(key=b"load/", range_end=b"load0")
             found = {kv.key: kv.value for kv in cluster.kv(member).Range(request, timeout=60).kvs}
             lost = writer.acknowledged.keys() - found.keys()

@@ -21,7 +21,7 @@ PART = 200  # calls in flight
 
 
 def all_of(call: Any, requests: Iterator[Any]) -> list[Any]:
-    """The answers, some calls in flight at a time."""
+    """Send the requests in batches of PART concurrent calls, and return the responses."""
     answers: list[Any] = []
     flying: list[Any] = []
     for request in requests:
@@ -34,8 +34,8 @@ def all_of(call: Any, requests: Iterator[Any]) -> list[Any]:
 
 @pytest.mark.alone
 @pytest.mark.load_sensitive
-def test_leases_end_together_and_not_early(tmp_path: Path) -> None:
-    """The leader is killed, so its successor gives all of them the same full TTL: then they are all due at once."""
+def test_many_leases_survive_a_leader_change_and_then_expire_together(tmp_path: Path) -> None:
+    """The leader is killed. Its successor resets every lease to its full TTL, so all leases expire at the same time."""
     with Cluster(3, tmp_path) as cluster:
         old = cluster.wait_leader()
         lease = rpc_pb2_grpc.LeaseStub(old.channel)
@@ -51,7 +51,7 @@ def test_leases_end_together_and_not_early(tmp_path: Path) -> None:
         after = leader.status()
         assert after is not None
         assert (after.raftTerm, after.leader) == (status.raftTerm, status.leader), "their end has cost the leader"
-        assert after.header.revision == COUNT + 1 + COUNT  # each lease a revision of its own
+        assert after.header.revision == COUNT + 1 + COUNT  # each expired lease adds one revision
         listed = rpc_pb2_grpc.LeaseStub(leader.channel).LeaseLeases(pb.LeaseLeasesRequest())
         assert not listed.leases
         old.start()

@@ -17,14 +17,14 @@ from tests.support.ports import ports_in_a_row
 from tests.support.waiting import wait_for
 
 READY = "ready to serve client requests"
-TIMEOUT_SECONDS = 90.0  # seconds for the start of a cluster
+TIMEOUT_SECONDS = 90.0  # how long a cluster may take to start
 
 
 def command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "kvstore", "local", *arguments]
 
 
-def test_the_tour_plays_without_a_terminal_and_exits_0(tmp_path: Path) -> None:
+def test_tour_runs_without_a_terminal_and_exits_0(tmp_path: Path) -> None:
     result = subprocess.run(
         command("--tour", f"--base-port={ports_in_a_row(6)}", f"--data-dir={tmp_path}"),
         capture_output=True,
@@ -41,19 +41,19 @@ def test_the_tour_plays_without_a_terminal_and_exits_0(tmp_path: Path) -> None:
     assert result.stderr == ""
 
 
-def test_a_member_that_dies_is_shown_and_not_restarted_and_the_data_stays(tmp_path: Path) -> None:
+def test_member_that_dies_is_reported_and_not_restarted_and_its_data_is_kept(tmp_path: Path) -> None:
     base = ports_in_a_row(2)
     log = tmp_path / "out"
     arguments = command("--size=1", f"--base-port={base}", f"--data-dir={tmp_path / 'data'}")
     member_log = tmp_path / "data/m1.log"
-    for _ in range(2):  # the second run finds the directory of the first
+    for _ in range(2):  # the second run reuses the data directory of the first
         with log.open("w") as out:
             process = subprocess.Popen(arguments, stdout=out, stderr=out, env=clean_environment())
         try:
             line = wait_for(
                 lambda: re.search(r"m1: leader \(pid (\d+)", log.read_text()), "the member's line", TIMEOUT_SECONDS
             )
-            # It leads a moment before it says that it is ready, which is the line looked for below.
+            # The member becomes leader shortly before it logs READY, which the assertions below look for.
             wait_for(lambda: READY in member_log.read_text(), "a member that is ready")
             os.kill(int(line.group(1)), signal.SIGKILL)
             assert process.wait(30) == 1
@@ -116,7 +116,7 @@ def test_ctrl_c_stops_all_members(tmp_path: Path) -> None:
         process.wait()
 
 
-def test_ctrl_c_during_a_step_of_the_tour_ends_its_command(tmp_path: Path) -> None:
+def test_ctrl_c_during_the_tour_stops_the_running_command(tmp_path: Path) -> None:
     log, hanging, pid = tmp_path / "out", tmp_path / "kvctl", tmp_path / "pid"
     hanging.write_text(f"#!/bin/sh\necho $$ > {pid}\nexec sleep 100\n")
     hanging.chmod(0o755)
@@ -138,7 +138,7 @@ def test_ctrl_c_during_a_step_of_the_tour_ends_its_command(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("other", [["--size=3"], ["--base-port=33000"]])
-def test_a_directory_of_another_shape_is_refused(tmp_path: Path, other: list[str]) -> None:
+def test_data_directory_made_with_another_size_or_port_is_refused(tmp_path: Path, other: list[str]) -> None:
     (tmp_path / "local.json").write_text('{"size": 1, "base_port": 32500}')
     arguments = command("--size=1", "--base-port=32500", f"--data-dir={tmp_path}", *other)
     result = subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
@@ -147,7 +147,7 @@ def test_a_directory_of_another_shape_is_refused(tmp_path: Path, other: list[str
     assert "Traceback" not in result.stderr
 
 
-def test_a_taken_port_is_refused(tmp_path: Path) -> None:
+def test_start_fails_if_a_port_is_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]

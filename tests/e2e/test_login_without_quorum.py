@@ -8,7 +8,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(100)
-def test_a_download_does_not_spend_the_timeout_of_its_parts_on_the_login(make_cluster):
+def test_snapshot_download_does_not_wait_its_whole_timeout_for_a_login(make_cluster):
     with make_cluster(2) as cluster:
         with SyncClient(cluster.endpoints, timeout=60) as client:
             client.auth.user_add("root", "secret")

@@ -21,7 +21,7 @@ def kvctl(member: Member, *arguments: str) -> str:
 
 
 def joined(cluster: Cluster, name: str, path: Path, added: str) -> Member:
-    """Started with the settings that `kvctl member add` has printed."""
+    """Start and return a new member with the settings that `kvctl member add` printed."""
     client, peer = free_ports(2)
     peer = int(added.split("ETCD_INITIAL_ADVERTISE_PEER_URLS=")[1].split('"')[1].rpartition(":")[2])
     member = Member(name, path, client, peer)
@@ -49,7 +49,7 @@ def rows(member: Member) -> list[list[str]]:
 
 
 def change(member: Member, *arguments: str) -> str:
-    """Again while the members have not been connected for long enough."""
+    """Run a kvctl membership command, retrying while the cluster is reported unhealthy or the learner lags."""
 
     def done() -> str | None:
         try:
@@ -62,7 +62,7 @@ def change(member: Member, *arguments: str) -> str:
     return wait_for(done, " ".join(arguments))
 
 
-def test_a_learner_joins_votes_and_the_leader_is_removed(tmp_path: Path) -> None:
+def test_learner_joins_and_is_promoted_and_the_leader_is_removed(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, flags=FLAGS) as cluster:
         leader = cluster.wait_leader()
         kv = cluster.kv(leader)
@@ -91,18 +91,18 @@ def test_a_learner_joins_votes_and_the_leader_is_removed(tmp_path: Path) -> None
         wait_for(lambda: len(hashes(left)) == 1, "the same data on all")
         assert sorted(row[2] for row in rows(new)) == sorted(member.name for member in left)
 
-        # Its data directory is there, its id is not: the others refuse it, and it says so and ends.
+        # The removed member still has its data directory. Its peers refuse it, so it logs the reason and exits.
         leader.start()
         assert leader.wait_exit() == 1
         assert "has been removed from the cluster" in leader.log()
-        # A member that has joined starts again with the flags it joined with.
+        # A member that has joined can restart with the same flags.
         assert new.stop() == 0
         new.start()
         new.wait_ready()
         assert len({revision for revision, _ in hashes(left)}) == 1
 
 
-def test_a_follower_that_is_removed_ends_by_itself(tmp_path: Path) -> None:
+def test_removed_follower_exits_without_causing_an_election(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, flags=FLAGS) as cluster:
         leader = cluster.wait_leader()
         gone = next(member for member in cluster.members if member is not leader)

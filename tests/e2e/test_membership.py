@@ -26,27 +26,27 @@ from tests.support.waiting import wait_for
 from tests.support.writer import Writer, gap
 
 VALUE_BYTES = 64 * 1024
-SMALL_MIB, BIG_MIB = 16, 1024  # written while a member is away
+SMALL_MIB, BIG_MIB = 16, 1024  # MiB written while a member is down
 FLAGS = ["--snapshot-count=500", "--snapshot-catchup-entries=100", "--snapshot-catchup-bytes=4194304"]
 WRITERS = 4
-IN_FLIGHT = 16  # large values
-LEADER_CHANGE_SECONDS = 5.0  # after a planned one was asked for, writes may fail
-LONG_SECONDS = 300.0  # for what takes as long as the data are large
+IN_FLIGHT = 16  # concurrent puts of large values
+LEADER_CHANGE_SECONDS = 5.0  # writes may fail for this long after a leadership transfer is requested
+LONG_SECONDS = 300.0  # timeout for steps whose duration grows with the data size
 
 
 @dataclass
 class Figures:
-    """Of one run."""
+    """The measurements of one run."""
 
     values_mib: int
-    filled: float = 0.0  # seconds
+    filled: float = 0.0  # durations are in seconds
     brought_back: float = 0.0
     snapshot_bytes: int = 0
     learner_ready: float = 0.0
     promoted: float = 0.0
     removed: float = 0.0
     transfer_gap: float = 0.0
-    transfer_failed: int = 0  # writes that the change of the leader met
+    transfer_failed: int = 0  # writes that failed during the leadership transfer
     writes: int = 0
     longest_gap: float = 0.0
     took: float = 0.0
@@ -64,11 +64,11 @@ class Figures:
 
 
 def run(cluster: Cluster, mib: int) -> Figures:
-    """All of it, one after another, with writers that do not stop."""
+    """Perform all membership changes in sequence under a continuous write load, and return the measurements."""
     figures = Figures(mib)
     leader = cluster.wait_leader()
     away, leaves, first, second = [member for member in cluster.members if member is not leader]
-    stubs = [cluster.kv(member) for member in (leader, first, second)]  # those that stay
+    stubs = [cluster.kv(member) for member in (leader, first, second)]  # the members that stay up throughout
     writers = [Writer(stubs, number) for number in range(WRITERS)]
     for writer in writers:
         writer.start()
@@ -82,7 +82,7 @@ def run(cluster: Cluster, mib: int) -> Figures:
         figures.learner_ready, figures.promoted = add_and_promote(cluster)
         figures.removed = timed(lambda: remove(cluster, leaves))
         moved = transfer(cluster, first)
-        time.sleep(1)  # of writes with the new leader
+        time.sleep(1)  # keep writing under the new leader
     finally:
         for writer in writers:
             writer.stop()
@@ -103,8 +103,8 @@ def timed(work: Callable[[], object]) -> float:
 
 
 def fill(cluster: Cluster, mib: int) -> None:
-    """Large values, several at a time; no two alike."""
-    tail = random.Random(mib).randbytes(VALUE_BYTES - 8)  # what cannot be compressed away
+    """Write `mib` MiB of distinct large values, several at a time."""
+    tail = random.Random(mib).randbytes(VALUE_BYTES - 8)  # random, so that it is incompressible
     stub: Any = cluster.kv(cluster.wait_leader())
     waiting: list[Any] = []
     for number in range(mib * (1 << 20) // VALUE_BYTES):
@@ -117,7 +117,10 @@ def fill(cluster: Cluster, mib: int) -> None:
 
 
 def bring_back(cluster: Cluster, away: Member, last: int) -> None:
-    """Start it, until it has what the leader had then. It had `last` at most, which the log does not go back to."""
+    """Restart the member `away` and wait until it has caught up.
+
+    Its log ends at index `last` at most. The leader's log must first be compacted beyond that, to force a snapshot.
+    """
     leader = cluster.wait_leader()
     wait_for(lambda: leader.admin(do="status")["raft"]["first_index"] > last + 1, "a shorter log", LONG_SECONDS)
     target = wait_for(cluster.wait_leader().status, "the leader's status").raftIndex
@@ -133,13 +136,13 @@ def bring_back(cluster: Cluster, away: Member, last: int) -> None:
 
 
 def snapshot_bytes(away: Member) -> int:
-    """Of the newest snapshot that it got from followers; 0 if the leader had to send it."""
+    """Return the size of the last snapshot that the member fetched from followers, or 0 if the leader sent it."""
     lines = [json.loads(line) for line in away.log().splitlines() if "fetched a snapshot" in line]
     return sum(lines[-1]["bytes_by_member"].values()) if lines else 0
 
 
 def add_and_promote(cluster: Cluster) -> tuple[float, float]:
-    """A new member as learner, then a voter. Seconds of both."""
+    """Add a learner and promote it. Return the seconds that each of the two steps took."""
     began = time.monotonic()
     learner = cluster.add_member(learner=True)
     learner.start()
@@ -150,14 +153,14 @@ def add_and_promote(cluster: Cluster) -> tuple[float, float]:
 
 
 def remove(cluster: Cluster, leaves: Member) -> None:
-    """Until its process has ended by itself, and said why."""
+    """Remove the member, and wait until its process has logged the reason and exited."""
     cluster.remove_member(leaves)
     assert leaves.wait_exit() != 0
     assert "removed" in leaves.log(), leaves.log()[-3000:]
 
 
 def transfer(cluster: Cluster, to: Member) -> float:
-    """Returns when it was asked for."""
+    """Transfer leadership to the member `to`, and return the time of the request."""
     to_id, moved = to.member_id, time.monotonic()
     cluster.move_leader(to)
     assert wait_for(cluster.leader, "a leader").member_id == to_id
@@ -168,7 +171,7 @@ def transfer(cluster: Cluster, to: Member) -> float:
 
 
 def check_failures(writers: list[Writer], moved: float) -> int:
-    """How many writes the change of the leader met; any other that failed is one too many."""
+    """Assert that writes failed only during the leadership transfer, and return how many did."""
     failed = [one for writer in writers for one in writer.failed]
     others = [text for at, text in failed if not moved - 0.1 < at < moved + LEADER_CHANGE_SECONDS]
     assert not others, f"{len(others)} writes failed, such as: {others[:3]}"
@@ -176,7 +179,7 @@ def check_failures(writers: list[Writer], moved: float) -> int:
 
 
 def check_end(cluster: Cluster, writers: list[Writer], writes: int) -> None:
-    """Members agree, and everything that was acknowledged is there."""
+    """Assert that the members agree and hold every acknowledged write."""
     assert writes > 100, "too few writes to show anything"
     assert len(cluster.members) == 5
     listed = cluster.members_stub().MemberList(rpc_pb2.MemberListRequest(), timeout=10).members
@@ -201,7 +204,7 @@ def check_end(cluster: Cluster, writers: list[Writer], writes: int) -> None:
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_membership_changes_under_load(make_cluster: Callable[..., Cluster]) -> None:
+def test_membership_changes_under_load_lose_no_write(make_cluster: Callable[..., Cluster]) -> None:
     with make_cluster(5, flags=[*FLAGS, "--log-segment-bytes=1048576"], admin=True) as cluster:
         print(run(cluster, SMALL_MIB))
 

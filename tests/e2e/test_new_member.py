@@ -1,4 +1,4 @@
-"""A new member starts with an empty store, which its clients must not take for the cluster's state."""
+"""A new member starts with an empty store, which its clients must not mistake for the cluster's state."""
 
 import time
 from collections.abc import Callable
@@ -42,5 +42,5 @@ def test_an_initial_member_waits_for_the_cluster_before_it_opens_its_port(make_c
     assert time.monotonic() - began >= NEW_MEMBER_SECONDS
 
 
-def test_a_client_knows_that_a_new_member_has_not_applied_its_write() -> None:
+def test_not_caught_up_error_tells_the_client_that_its_write_was_not_applied() -> None:
     assert not from_status(NOT_CAUGHT_UP.code, NOT_CAUGHT_UP.message, mutation=True).outcome_unknown

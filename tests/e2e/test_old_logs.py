@@ -22,7 +22,7 @@ from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-RELEASED = "e29df08"  # it writes store format 6
+RELEASED = "e29df08"  # a commit that writes store format 6
 FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2"}  # a commit that writes each store format
 OLDER = "141811d"
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
@@ -60,7 +60,7 @@ def huge_txn_response(cluster: Cluster, leader: Member) -> None:
 
 
 def stopped_state(member: Member) -> tuple[int, int, int]:
-    """The applied index, the hash of the tasks, and the store format."""
+    """Return the applied index, the hash of the tasks and the store format of a stopped member."""
     (path,) = member.data_dir.glob("state-*")
     store = MvccStore.open(path)
     try:
@@ -71,12 +71,12 @@ def stopped_state(member: Member) -> tuple[int, int, int]:
 
 
 def check_all_alike(cluster: Cluster) -> int:
-    """Write through each member, stop them and compare their states. Returns their store format."""
+    """Write through each member, stop them and compare their states. Return their store format."""
     for member in cluster.members:
         with SyncClient(member.client_url, timeout=60) as client:
             client.put("through", member.name)
     for stub in cluster.each_kv():
-        stub.Range(pb.RangeRequest(key=b"through"), timeout=60)  # so that it has applied everything
+        stub.Range(pb.RangeRequest(key=b"through"), timeout=60)  # a linearizable read waits until all is applied
     with SyncClient(cluster.endpoints, timeout=60) as client:
         assert len({client.hash_kv(endpoint=member.client_url).hash for member in cluster.members}) == 1
     for member in cluster.members:
@@ -96,10 +96,10 @@ def check_all_alike(cluster: Cluster) -> int:
         (RELEASED, huge_txn_response, ["huge"], []),
     ],
 )
-def test_an_entry_that_stopped_an_earlier_build_is_applied(make_cluster, commit, send, tasks, schedules) -> None:
+def test_log_entry_that_stopped_an_earlier_build_is_applied(make_cluster, commit, send, tasks, schedules) -> None:
     with old_cluster(make_cluster, commit) as cluster:
         leader = cluster.wait_leader()
-        for _ in range(3):  # the error of a request that was lost looks like that of one that stopped the leader
+        for _ in range(3):  # retry, because a lost request fails with the same error as one that crashed the leader
             with suppress(grpc.RpcError):
                 send(cluster, leader)
             with suppress(AssertionError):
@@ -108,7 +108,7 @@ def test_an_entry_that_stopped_an_earlier_build_is_applied(make_cluster, commit,
         assert leader.wait_exit() != 0
         for member in cluster.members:
             member.kill()
-            member.log_path.write_text("")  # it is checked for errors at the end
+            member.log_path.write_text("")  # clear the log, which is checked for errors at the end
             member.wrapper = MEMORY
         cluster.start()
         for member in cluster.members:
@@ -120,7 +120,7 @@ def test_an_entry_that_stopped_an_earlier_build_is_applied(make_cluster, commit,
 
 
 async def use_tasks(member: Member, name: str) -> None:
-    """With an id that two queues want, which the feature levels treat differently."""
+    """Submit one task ID to two queues, which the feature levels treat differently, and complete one task."""
     async with Client(member.client_url, timeout=60, user="root", password="root") as client:
         for queue in "ab":
             await client.tasks.submit([Task(id=name, queue=queue)])
@@ -131,7 +131,7 @@ async def use_tasks(member: Member, name: str) -> None:
             await responses.aclose()
 
 
-def test_tasks_go_on_while_members_of_the_last_release_are_upgraded(make_cluster) -> None:
+def test_tasks_keep_working_during_a_rolling_upgrade_from_the_last_release(make_cluster) -> None:
     with old_cluster(make_cluster, RELEASED) as cluster:
         with SyncClient(cluster.endpoints, timeout=60) as client:
             client.set_history_budget(prefixes={"locks/": timedelta(hours=1)})

@@ -23,15 +23,15 @@ from tests.e2e.test_quota import hashes
 from tests.support.cluster import Cluster, Member
 
 AT_ONCE = 30_000
-TAKEN_IN = 10_000  # by one member (server/requests/batcher.py)
-HELD = "sleep(1500)"  # milliseconds for each entry: requests come faster than they are applied on any machine
+TAKEN_IN = 10_000  # how many requests one member admits (server/requests/batcher.py)
+HELD = "sleep(1500)"  # a delay in ms for each entry, so that requests arrive faster than any machine applies them
 CHANNELS = 4
 RSS_MAX = 500 << 20
 LEASE = 77
 
 
 class Keeper:
-    """Keeps a short lease alive beside the flood."""
+    """Keeps a short lease alive during the flood of requests."""
 
     def __init__(self, member: Member) -> None:
         self.renewed, self._stop = 0, threading.Event()
@@ -41,7 +41,7 @@ class Keeper:
         self._thread.start()
 
     def _run(self) -> None:
-        """As clients do it: a stream that ends is opened again."""
+        """Send keep-alives, and reopen the stream whenever it closes, as real clients do."""
         while not self._stop.is_set():
             with contextlib.suppress(grpc.RpcError):
                 for answer in self._stub.LeaseKeepAlive(self._ask(), timeout=20):
@@ -58,7 +58,10 @@ class Keeper:
 
 
 async def flood(url: str, sent: Callable[[], None]) -> Counter[int]:
-    """All puts at once, over several connections; how they ended, by status. `sent` is called when all have left."""
+    """Send all puts at once over several connections, and return the number of responses per status code.
+
+    `sent` is called once all requests have been sent.
+    """
     channels = [await dial(url) for _ in range(CHANNELS)]
     ended: Counter[int] = Counter()
     all_ended = asyncio.Event()
@@ -84,7 +87,7 @@ async def flood(url: str, sent: Callable[[], None]) -> Counter[int]:
 
 @pytest.mark.alone
 @pytest.mark.load_sensitive
-def test_s66_overload_is_refused_and_passes(tmp_path: Path) -> None:
+def test_s66_excess_requests_are_rejected_and_the_cluster_recovers(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, admin=True) as cluster:
         leader = cluster.wait_leader()
         status = leader.status()
@@ -100,13 +103,13 @@ def test_s66_overload_is_refused_and_passes(tmp_path: Path) -> None:
 
         ended = asyncio.run(flood(follower.client_url, release))
         assert set(ended) <= {Code.OK, Code.RESOURCE_EXHAUSTED, Code.UNAVAILABLE}, ended
-        assert ended[Code.RESOURCE_EXHAUSTED] > 0, ended  # or this was no overload
+        assert ended[Code.RESOURCE_EXHAUSTED] > 0, ended  # otherwise the member was not overloaded
         assert ended[Code.OK] + ended[Code.UNAVAILABLE] >= TAKEN_IN, ended
         assert ended[Code.OK] > 0, ended
         kv = cluster.kv(leader)
         everything = pb.RangeRequest(key=b"flood/", range_end=b"flood0", count_only=True)
         stored = kv.Range(everything, timeout=10).count
-        # A refusal is no write. Only of an UNAVAILABLE nobody knows.
+        # A rejected request is never applied. Only the outcome of UNAVAILABLE is unknown.
         assert ended[Code.OK] <= stored <= ended[Code.OK] + ended[Code.UNAVAILABLE]
         for member in cluster.members:
             cluster.kv(member).Put(pb.PutRequest(key=b"after"), timeout=5)

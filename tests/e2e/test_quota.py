@@ -29,14 +29,14 @@ def alarms(member: Member) -> list[tuple[int, int]]:
 
 
 def hashes(cluster: Cluster) -> None:
-    """Equal on all, at a revision that all have."""
+    """Wait until all members report the same hash at the current revision."""
     revision = cluster.kv().Range(pb.RangeRequest(key=b"x"), timeout=5).header.revision
 
     def equal() -> bool:
         try:
             found = [maintenance(one).HashKV(pb.HashKVRequest(revision=revision), timeout=5) for one in cluster.members]
         except grpc.RpcError:
-            return False  # one is a little behind
+            return False  # a member has not reached the revision yet
         one = {(answer.hash, answer.compact_revision) for answer in found}
         assert len({compact for _, compact in one}) > 1 or len(one) == 1, found
         return len(one) == 1
@@ -45,7 +45,7 @@ def hashes(cluster: Cluster) -> None:
 
 
 def fill(cluster: Cluster, client: int, refused: list[str]) -> None:
-    """Put until it is refused, through one member."""
+    """Put keys through one member until a put is rejected, and append the error to `refused`."""
     kv = cluster.kv(cluster.members[client % 3])
     for number in range(1000):
         try:
@@ -55,7 +55,7 @@ def fill(cluster: Cluster, client: int, refused: list[str]) -> None:
             return
 
 
-def test_s70_a_full_store_refuses_and_recovers(tmp_path: Path) -> None:
+def test_s70_full_store_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, flags=[f"--quota-backend-bytes={QUOTA}", "--auto-compaction-at-quota=false"]) as cluster:
         first, second, third = cluster.members
         refused: list[str] = []
@@ -66,7 +66,7 @@ def test_s70_a_full_store_refuses_and_recovers(tmp_path: Path) -> None:
             client.join()
         assert refused == [f"RESOURCE_EXHAUSTED {NO_SPACE}"] * 6
         hashes(cluster)
-        # The alarm is there when the refusal is heard, on whichever member one asks.
+        # Once a client has seen the error, every member reports the alarm.
         raised = alarms(second)
         assert raised
         assert {kind for _, kind in raised} == {pb.AlarmType.NOSPACE}
@@ -81,13 +81,13 @@ def test_s70_a_full_store_refuses_and_recovers(tmp_path: Path) -> None:
             grant = rpc_pb2_grpc.LeaseStub(member.channel).LeaseGrant
             assert refusal(grant, pb.LeaseGrantRequest(TTL=60)) == NO_SPACE
             assert cluster.kv(member).Range(pb.RangeRequest(key=b"fill/", range_end=b"fill0"), timeout=5).count == 30
-        # Disarmed without anything freed, it is raised again by the next write.
+        # If the alarm is disarmed without freeing space, the next write raises it again.
         disarm(second)
-        # A member that does not know yet that its alarm is off refuses, and has none to raise.
+        # Until a member has applied the disarm, it rejects writes without raising a new alarm.
         wait_for(lambda: not third.status().errors, "the third member knows")
         assert refusal(cluster.kv(third).Put, pb.PutRequest(key=b"x", value=VALUE)) == NO_SPACE
         assert alarms(first)
-        # Whoever has no space left may delete, by a compare too (etcd#13429), and compact.
+        # A full store still allows compaction and deletes, including a delete guarded by a compare (etcd#13429).
         compare = pb.Compare(key=b"fill/0/0", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
         delete = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"fill/0/0"))
         assert cluster.kv(third).Txn(pb.TxnRequest(compare=[compare], success=[delete]), timeout=5).succeeded
@@ -97,7 +97,7 @@ def test_s70_a_full_store_refuses_and_recovers(tmp_path: Path) -> None:
         cluster.kv(first).Compact(pb.CompactionRequest(revision=deleted.header.revision), timeout=5)
         for member in cluster.members:
             maintenance(member).Defragment(pb.DefragmentRequest(), timeout=30)
-        assert refusal(cluster.kv(first).Put, pb.PutRequest(key=b"x")) == NO_SPACE  # until it is disarmed
+        assert refusal(cluster.kv(first).Put, pb.PutRequest(key=b"x")) == NO_SPACE  # the alarm is still active
         disarm(first)
         for member in cluster.members:
             cluster.kv(member).Put(pb.PutRequest(key=b"after", value=VALUE), timeout=5)
@@ -106,7 +106,7 @@ def test_s70_a_full_store_refuses_and_recovers(tmp_path: Path) -> None:
 
 
 def disarm(member: Member) -> None:
-    """As etcdctl does it: all that there are, one by one."""
+    """Disarm all active alarms one by one, as etcdctl does."""
     for owner, kind in alarms(member):
         off = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=owner, alarm=kind)  # type: ignore[arg-type]
         maintenance(member).Alarm(off, timeout=5)

@@ -17,11 +17,11 @@ from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.waiting import wait_for
 
 PREFIX = b"stdlib/"
-PAGE = 100  # keys of one Range: some files are 700 kB
+PAGE = 100  # keys per Range request; kept small because some files are 700 kB
 
 
 def copy_standard_library(target: Path) -> dict[bytes, bytes]:
-    """Every .py file outside site-packages, copied below `target`; what each key must hold."""
+    """Copy every .py file outside site-packages to `target`, and return the expected value of each key."""
     root = Path(sysconfig.get_path("stdlib"))
     expected = {}
     for source in sorted(root.rglob("*.py")):
@@ -36,7 +36,7 @@ def copy_standard_library(target: Path) -> dict[bytes, bytes]:
 
 
 def read_all(cluster: Cluster, member: Member, serializable: bool) -> dict[bytes, bytes]:
-    """Every key below PREFIX as this member answers it."""
+    """Read every key under PREFIX from this member."""
     kv = cluster.kv(member)
     found: dict[bytes, bytes] = {}
     key, end = PREFIX, PREFIX[:-1] + bytes([PREFIX[-1] + 1])
@@ -57,7 +57,9 @@ def hash_kv(member: Member, revision: int) -> tuple[int, int]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_standard_library_survives_the_leader(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_import_of_the_standard_library_survives_a_leader_failure(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
     expected = copy_standard_library(tmp_path / "stdlib")
     assert len(expected) > 500, "this Python has a standard library in files"
     with make_cluster(3) as cluster:
@@ -95,7 +97,7 @@ def test_standard_library_survives_the_leader(make_cluster: Callable[..., Cluste
         print(f"{len(expected)} files, {before} acknowledged when the leader had been killed")
         assert acknowledged == set(expected), output
         for member in cluster.members:
-            # Linearizable first: afterwards the local state is at least as new.
+            # The linearizable read comes first, so that the member has caught up before the serializable read.
             for serializable in (False, True):
                 found = read_all(cluster, member, serializable)
                 wrong = [key for key, value in expected.items() if found.get(key) != value]

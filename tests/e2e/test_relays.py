@@ -51,7 +51,7 @@ def test_grpc_and_http_are_served_and_killed_relays_replaced(cluster):
 
 
 @pytest.mark.parametrize("how", ["kill", "stop"])
-def test_relays_end_with_their_member(cluster, how):
+def test_relays_exit_with_their_member(cluster, how):
     [member] = cluster.members
     relays = relays_of(member)
     getattr(member, how)()
@@ -59,7 +59,7 @@ def test_relays_end_with_their_member(cluster, how):
     assert "Traceback" not in member.log()
 
 
-def test_a_relay_stops_reading_while_its_member_stands_still(cluster):
+def test_relay_stops_reading_while_its_member_is_suspended(cluster):
     [member] = cluster.members
     process = psutil.Process(member.pid)
     process.suspend()

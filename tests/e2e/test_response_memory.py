@@ -1,4 +1,4 @@
-"""A member with a memory limit survives clients that request many times that much and do not read it."""
+"""A member with a memory limit survives clients that request far more data than that and never read it."""
 
 import socket
 import sys

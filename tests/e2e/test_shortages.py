@@ -21,7 +21,7 @@ from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
 LIMIT = 256
-HTTP2 = PREFACE + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # and empty settings
+HTTP2 = PREFACE + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # the preface and an empty SETTINGS frame
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the tests read /proc")
 
@@ -34,7 +34,7 @@ def start_limited(member: Member, soft: int = LIMIT) -> None:
 
 @contextmanager
 def idle_connections(ports: list[int], greeting: bytes) -> Iterator[None]:
-    """Hold more connections to each port than the member may have files, until it has refused the last one."""
+    """Open more connections to each port than the member's descriptor limit, and wait until it refuses the last one."""
     with ExitStack() as stack:
         for port in ports:
             for _ in range(LIMIT + 10):
@@ -64,7 +64,7 @@ def test_idle_connections_leave_descriptors_for_storage_and_probes(make_cluster:
             assert response.status == 200
         with idle_connections([http, metrics, member.peer_port], HTTP2[:1]):
             assert open_files(member) <= LIMIT - LIMIT // 4
-            for number in range(10):  # each write needs a new file of the log
+            for number in range(10):  # each write needs a new log segment
                 put(cluster, b"%d" % number, b"x" * 5000)
     wait_for(lambda: open_files(member) < LIMIT // 4, "the connections are closed")
     with grpc.insecure_channel(member.target, [("grpc.use_local_subchannel_pool", 1)]) as channel:
@@ -72,7 +72,7 @@ def test_idle_connections_leave_descriptors_for_storage_and_probes(make_cluster:
     assert "refusing connections" in member.log()
 
 
-def test_connections_that_never_begin_their_tls_handshake_count_too(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_connections_without_a_tls_handshake_count_towards_the_limit(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(1, tls=Certificates(tmp_path))
     [member] = cluster.members
     start_limited(member)
@@ -83,17 +83,17 @@ def test_connections_that_never_begin_their_tls_handshake_count_too(make_cluster
 
 
 @pytest.mark.parametrize("has_exited", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_one_start_with_the_flag_repairs_a_corrupt_store(make_cluster: MakeCluster, has_exited: bool) -> None:
+def test_one_start_with_repair_from_peers_repairs_a_corrupt_store(make_cluster: MakeCluster, has_exited: bool) -> None:
     with make_cluster(3) as cluster:
         member = cluster.members[0]
         member.expected.append("corrupt")
         put(cluster, b"key", b"value" * 2000, member)
         member.stop()
         member.arguments.append(f"--repair-from-peers={not has_exited}")
-        member.wrapper = ["env"]  # a process that can run its command line again
+        member.wrapper = ["env"]  # a real process, which can re-execute its command line
         member.start()
         member.wait_ready()
-        for blob in member.data_dir.glob("state-*/*.blob"):  # a start does not read these, so it would not notice
+        for blob in member.data_dir.glob("state-*/*.blob"):  # blob files are not read, and so not checked, at startup
             with blob.open("r+b") as file:
                 file.seek(blob.stat().st_size // 2)
                 file.write(b"corrupt")

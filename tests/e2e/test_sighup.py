@@ -1,4 +1,4 @@
-"""SIGHUP makes a member reload its certificates, and never ends it. test_local.py has `kvstore local`."""
+"""SIGHUP makes a member reload its certificates and never terminates it. test_local.py covers `kvstore local`."""
 
 import json
 import os
@@ -24,14 +24,14 @@ def reloads(member: Member) -> list[dict[str, Any]]:
 
 
 def hang_up(member: Member) -> dict[str, Any]:
-    """Signal the member with its relays, as `systemctl kill` does, and return the line that it logs."""
+    """Send SIGHUP to the member and its relays, as `systemctl kill` does, and return the line that the member logs."""
     before = len(reloads(member))
     os.killpg(member.pid, signal.SIGHUP)
     return wait_for(lambda: reloads(member)[before:], member.log)[0]
 
 
 @pytest.mark.parametrize("front", [*FRONTS, "relayed"])
-def test_certificates_are_reloaded(front: str, make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_sighup_reloads_certificates(front: str, make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     own = Certificates(tmp_path)
     with make_cluster(1, tls=own, flags=transport_flags(front)) as cluster:
         member = cluster.members[0]
@@ -53,8 +53,10 @@ def test_certificates_are_reloaded(front: str, make_cluster: Callable[..., Clust
         assert member.stop() == 0
 
 
-def test_files_that_look_unchanged_are_read(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
-    """A network file system may report old attributes, which is imitated here in the member and its relay."""
+def test_sighup_reloads_certificate_files_whose_attributes_are_unchanged(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    """A network file system may report stale attributes. The test imitates that in the member and its relay."""
     own = Certificates(tmp_path)
     (tmp_path / "sitecustomize.py").write_text(
         "import os\nstat = os.stat\n"
@@ -73,7 +75,7 @@ def test_files_that_look_unchanged_are_read(make_cluster: Callable[..., Cluster]
 
 
 @pytest.mark.parametrize("entry", ["main", "etcd"])
-def test_a_member_that_is_starting_survives(entry: str, make_cluster: Callable[..., Cluster]) -> None:
+def test_member_survives_sighup_during_startup(entry: str, make_cluster: Callable[..., Cluster]) -> None:
     """The signal comes while the server's code is imported, long before there is an event loop."""
     program = f"""
 import os, signal, sys

@@ -1,13 +1,12 @@
-"""kill -9 at every step of a snapshot: while it is taken, received, installed, and while the next start tidies up.
+"""Kills a member with SIGKILL at every step of taking, receiving and installing a snapshot, and of the next start.
 
-One run without a kill says which steps there are (snapshot_crash_child.py has their names). Then one process
-for each step dies just before it, and the data directory is opened again (S-25):
+A first run without a kill records the steps (snapshot_crash_child.py explains their names). Then, for each step, a
+process is killed just before that step, and the data directory is reopened (S-25). The checks:
+- The directory opens, and holds either the old state or the new state.
+- The log holds the entries that the state lacks, and no entry that conflicts with the state.
+- No temporary files remain, and the member's term and vote have not gone back.
 
-- it opens, and the state is the old one or the new one, never anything else;
-- log and state meet: what the state lacks is in the log, and what the log holds is of the state's history;
-- nothing is left of what was under way, and the member's term and vote have not gone back.
-
-The order of fsyncs and renames is checked too (S-51), since a kill loses nothing that the kernel has.
+SIGKILL does not lose data that has reached the kernel, so the order of fsyncs and renames is checked separately (S-51).
 """
 
 import asyncio
@@ -34,7 +33,7 @@ from tests.kvstore.state.support import MEMBER, Sinks, entry, state_hash
 from tests.support.cluster import clean_environment
 
 KILLED = -signal.SIGKILL
-OLD, NEW = 12, 40  # applied by the follower; the index of the snapshot
+OLD, NEW = 12, 40  # the follower's applied index, and the snapshot's index
 TERM = 3
 FOLLOWER = HardState(TERM, 9, OLD)
 
@@ -52,7 +51,7 @@ async def apply(member: OpenMember, given: list[Entry]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """Prepared folders, each with DATA/, and the hashes of the two states."""
+    """The prepared folders of a leader and a follower, and the hashes of the old and the new state."""
 
     leader: Path
     follower: Path
@@ -67,7 +66,7 @@ async def prepare(path: Path) -> World:
     member.storage.save(HardState(1, 0, OLD), first, True)
     await apply(member, first[:8])
     await member.store.flush()
-    await apply(member, first[8:])  # in the log only, for a start that finds the store at 8
+    await apply(member, first[8:])  # not flushed, so a restart may find the store at index 8
     old = state_hash(member.store)
     await close(member)
     shutil.copytree(base, leader)
@@ -86,7 +85,7 @@ async def prepare(path: Path) -> World:
     await close(member, snapshots)
 
     member = await opened(follower)
-    # Not committed, and of another history than the leader's: the snapshot ends it (S-22, S-23).
+    # Uncommitted entries that conflict with the leader's log. Installing the snapshot discards them (S-22, S-23).
     member.storage.save(FOLLOWER, entries(OLD + 1, NEW + 5, 2), True)
     await close(member)
     return World(leader, follower, old, new)
@@ -102,11 +101,11 @@ class Children:
             stdout=subprocess.PIPE,
             env=clean_environment(),
             text=True,
-            start_new_session=True,  # whoever it has started dies with it
+            start_new_session=True,  # so that `close` kills its children too
         )
 
     def run(self, what: str, start: Path, last: Step | None) -> tuple[Path, int]:
-        """Where it ran, and how it ended."""
+        """Run one job and return its folder and exit code."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         folder = self._path / str(self._count)
@@ -117,7 +116,7 @@ class Children:
         return folder, int(line)
 
     def steps(self, what: str, start: Path) -> list[Step]:
-        """Of a process that lives to the end: each name with how often it has come by then."""
+        """Run a process without killing it, and return its steps as (name, occurrence)."""
         folder, end = self.run(what, start, None)
         assert end == 0
         seen: Counter[str] = Counter()
@@ -141,20 +140,20 @@ def children(tmp_path: Path) -> Iterator[Children]:
 
 
 async def check(folder: Path, world: World) -> str:
-    """Open what a killed process has left. Which state it holds: "old" or "new"."""
+    """Open the data directory of a killed process, check it, and return which state it holds: "old" or "new"."""
     member = await opened(folder)
     try:
         storage, store = member.storage, member.store
         names = sorted(path.name for path in (folder / "data").iterdir())
         if store.applied_index != NEW and f"state-{NEW}.part" in names:
-            names.remove(f"state-{NEW}.part")  # the next transfer goes on with it
+            names.remove(f"state-{NEW}.part")  # kept so that the next transfer can resume
         files = ["CURRENT", "LOCK", "bootstrap-with-features", "log", "member.json"]
         assert names == [*files, member.folders.current.name]
         assert member.loaded.hard_state.term == TERM
         if store.applied_index == NEW:
             assert state_hash(store) == world.new
             assert storage.term_at(NEW) == TERM
-            assert storage.last_index == NEW or storage.first_index == 1  # the leader's own log is as it was
+            assert storage.last_index == NEW or storage.first_index == 1  # the leader's own log is unchanged
             return "new"
         assert store.applied_index <= OLD
         assert (member.loaded.hard_state, storage.last_index) == (FOLLOWER, NEW + 5)
@@ -166,7 +165,7 @@ async def check(folder: Path, world: World) -> str:
 
 
 def check_all(children: Children, world: World, what: str, start: Path) -> list[str]:
-    """The state that is found after a kill at each step."""
+    """Kill a process at each step, and return the state ("old" or "new") found after each kill."""
     found: list[str] = []
     for step in children.steps(what, start):
         folder, end = children.run(what, start, step)
@@ -206,10 +205,10 @@ def test_kill_at_every_step_of_the_start_after_a_kill(children: Children, tmp_pa
     pieces = [step for step in steps if step[0].startswith("pwrite data/state-")]
     after = steps[steps.index(("replace data/CURRENT.new", 1)) + 1 :]
     left = [
-        (pieces[len(pieces) // 2], "old"),  # half of it received
-        ((f"rename data/state-{NEW}.part", 1), "old"),  # verified
-        (("replace data/CURRENT.new", 1), "old"),  # whole, and not named
-        (after[2], "new"),  # the log is as it was
+        (pieces[len(pieces) // 2], "old"),  # half received
+        ((f"rename data/state-{NEW}.part", 1), "old"),  # received and verified
+        (("replace data/CURRENT.new", 1), "old"),  # complete, but CURRENT does not point to it yet
+        (after[2], "new"),  # the log is not reset yet
         (next(step for step in after if step[0].startswith("rename data/log/")), "new"),  # the log is half reset
     ]
     for step, expected in left:
@@ -218,8 +217,8 @@ def test_kill_at_every_step_of_the_start_after_a_kill(children: Children, tmp_pa
         assert set(check_all(children, world, "start", start)) == {expected}, step
 
 
-def test_what_counts_is_on_the_disk_before_it_counts(children: Children, tmp_path: Path) -> None:
-    """S-51: files, then their folder, then its name, then CURRENT's content, then CURRENT."""
+def test_snapshot_files_are_synced_before_current_points_to_them(children: Children, tmp_path: Path) -> None:
+    """S-51: the sync order is the files, their folder, the folder's rename, CURRENT's content, and CURRENT's rename."""
     world = asyncio.run(prepare(tmp_path))
     names = [name for name, _ in children.steps("receive", world.follower)]
     part = f"state-{NEW}.part"

@@ -26,7 +26,7 @@ TESTS = Path(__file__).parents[1]
 TRAPS = {
     # Durability and consistency
     "#14370 a single member acknowledges before its fsync": [
-        "e2e/test_failures.py::test_a_single_member_dies_and_keeps_what_it_acknowledged",
+        "e2e/test_failures.py::test_acknowledged_writes_survive_when_a_single_member_dies",
         "raft/test_durability.py::test_a_failed_fsync_ends_the_node_before_it_says_anything",
     ],
     "#13766 applied index and data out of step": [
@@ -42,7 +42,7 @@ TRAPS = {
     "#14685 a crash while it defragments": [f"{HERE}::test_killed_while_it_defragments"],
     "#18055 two snapshots asked for at once": ["kvstore/backup/test_save.py::test_concurrent_snapshots_are_limited"],
     "#20418 a stale read after a pause": [
-        "e2e/test_failures.py::test_a_leader_that_was_paused_does_not_answer_with_old_values"
+        "e2e/test_failures.py::test_paused_leader_serves_no_stale_read_after_it_resumes"
     ],
     # Watch
     "#15220 #17507 #20271 progress before all have everything": [
