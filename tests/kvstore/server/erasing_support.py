@@ -1,4 +1,4 @@
-"""Searches for a value in all that a member keeps."""
+"""Helpers that search a member's files and store rows for a value."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,12 +7,12 @@ from kvstore.mvcc.engine import Engine
 
 
 def files_with(folder: Path, secret: bytes) -> list[str]:
-    """Return the files that contain `secret`. Use a random one, which compression leaves as it is."""
+    """Return the files that contain `secret`. Use a random secret, so that compression does not change its bytes."""
 
     def holds(path: Path) -> bool:
         try:
             return path.is_file() and secret in path.read_bytes()
-        except FileNotFoundError:  # the member is running
+        except FileNotFoundError:  # a running member may delete the file meanwhile
             return False
 
     return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if holds(path))

@@ -32,11 +32,11 @@ from tests.support.ports import free_ports
 from tests.support.waiting import until
 
 HEARTBEAT_MS, ELECTION_MS = 30, 300
-WAIT_SECONDS = 30.0  # then a hanging test fails
+WAIT_SECONDS = 30.0  # a hanging test fails after this time
 
 
 async def refused(call: Any) -> KvError:
-    """The error of a call that must fail, as the client sees it."""
+    """Await a call that must fail, and return its error as the client sees it."""
     try:
         await call
     except grpc.aio.AioRpcError as error:
@@ -45,18 +45,18 @@ async def refused(call: Any) -> KvError:
 
 
 class LiveMember:
-    """One running member. `failed` is the reason if it ended by itself."""
+    """One running member. `failed` holds the error if the member stopped on its own."""
 
     def __init__(self, config: ServerConfig) -> None:
         self.config = config
-        self.skew_ns = 0  # by how much its wall clock is ahead
+        self.skew_ns = 0  # how far this member's wall clock is ahead
         self.url = config.listen_client_urls[0]
         self.failed: BaseException | None = None
         self.running = False
         self.prepare: Callable[[KvServer], None] = lambda _: None  # called with each server before it starts
 
     async def open(self) -> None:
-        """The first half of `start`: opens the data directory and creates the server."""
+        """Open the data directory and create the server. This is the first half of `start`."""
         self.member: OpenMember = await open_member(self.config)
         identity = self.member.identity
         self.id = identity.member_id
@@ -126,7 +126,10 @@ class LiveMember:
 
 
 def drop_entries(leader: LiveMember, to: int = 0) -> Callable[[], None]:
-    """Lose the entries for one member, or for all. Heartbeats and reads go on. Return what ends the loss."""
+    """Drop the log entries that the leader sends to member `to`, or to all members if `to` is 0.
+
+    Heartbeats and reads still get through. Returns a function that restores normal delivery.
+    """
     transport = leader.server.transport
     send = transport.send
 
@@ -143,7 +146,7 @@ class Live:
         self._settings = settings
         self._peer_urls = {f"m{n}": f"http://127.0.0.1:{port}" for n, port in enumerate(free_ports(size), 1)}
         self.members: dict[str, LiveMember] = {}
-        self.skews_ns: dict[str, int] = {}  # of the founders' wall clocks, by name
+        self.skews_ns: dict[str, int] = {}  # wall clock skews of the initial members, by name
 
     def config(self, name: str, peer_url: str, **settings: Any) -> ServerConfig:
         url = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -197,7 +200,11 @@ class Live:
         return [member for member in self.members.values() if member.running]
 
     async def leader(self, *, healthy: bool = True) -> LiveMember:
-        """The leader that all agree on. healthy: wait until it is connected to all for long enough to change them."""
+        """Wait until all members agree on a leader, and return that leader.
+
+        With `healthy`, also wait until it has been connected to all members for long enough to allow a membership
+        change.
+        """
         found: list[LiveMember] = []
 
         def agreed() -> bool:

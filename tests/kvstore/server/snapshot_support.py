@@ -21,7 +21,7 @@ MEMBERS = [Member(id=number, name=f"m{number}", peer_urls=(f"http://m{number}:23
 
 @final
 class Side:
-    """A member's data directory with a store, and its snapshots."""
+    """The sender or receiver of a snapshot: a data directory with its store and its snapshots."""
 
     def __init__(self, path: Path, options: StoreOptions | None = None) -> None:
         path.mkdir()
@@ -38,7 +38,7 @@ class Side:
             await self.apply(put(b"k%d" % key, b"%d" % key * size))
 
     async def apply(self, *requests: Message) -> None:
-        seen = self.store.seen.get(MEMBER, (0, 0))[1]  # a snapshot may have replaced it
+        seen = self.store.seen.get(MEMBER, (0, 0))[1]  # installing a snapshot may have changed the last sequence number
         self.state.sequence = max(self.state.sequence, seen)
         await self.state.apply(*requests)
 
@@ -56,7 +56,7 @@ def meta_of(reader: SnapshotReader, side: Side) -> SnapshotMeta:
 
 
 async def copy(reader: SnapshotReader, writer: FolderWriter, meta: SnapshotMeta, piece: int = 4096) -> None:
-    """Copy a snapshot as the nodes at both ends do."""
+    """Copy a snapshot piece by piece, as the sending and receiving Raft nodes do."""
 
     def work() -> None:
         here = writer.begin(meta, reader.files)

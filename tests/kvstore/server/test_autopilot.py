@@ -1,4 +1,4 @@
-"""The autopilot: when a learner gets a vote, and what it says until then."""
+"""Tests when the autopilot promotes or demotes a member, and the status text that it reports until then."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -22,25 +22,26 @@ def learner(match: int, *, id_: int = 9, vote_after: float = 10.0, answers: bool
 
 
 def looks(pilot: Autopilot, times: Iterable[int], others: list[Seen], behind: int = 0) -> Plan:
-    """A look each second, while the leader's log grows by 100 entries."""
+    """Poll the autopilot at each of `times` while the log grows by 100 entries a second. Return the last plan."""
     plans = [pilot.look(now, 100 * now, [*others, learner(100 * now - behind)]) for now in times]
     return plans[-1][-1]
 
 
-def test_a_learner_that_keeps_up_gets_a_vote_after_its_time() -> None:
+def test_caught_up_learner_is_promoted_after_its_waiting_time() -> None:
     pilot = Autopilot(7)
     assert looks(pilot, range(10), voters(3)).text == "becomes a voter in 1 s if it keeps up"
     assert looks(pilot, [10], voters(3)).promote
 
 
-def test_it_may_be_one_look_behind_but_not_more() -> None:
-    assert looks(Autopilot(7), range(11), voters(3), behind=99).promote is False  # it was behind at the first look
+def test_learner_may_lag_by_at_most_one_poll_to_be_promoted() -> None:
+    # The first poll counts the learner as lagging
+    assert looks(Autopilot(7), range(11), voters(3), behind=99).promote is False
     assert looks(Autopilot(7), range(12), voters(3), behind=99).promote
     plan = looks(Autopilot(7), range(100), voters(3), behind=101)
     assert plan.text == "stays a learner: it is catching up and 101 log entries behind"
 
 
-def test_who_falls_behind_or_silent_begins_anew() -> None:
+def test_waiting_time_restarts_if_a_learner_lags_or_is_unreachable() -> None:
     pilot = Autopilot(7)
     looks(pilot, range(10), voters(3))
     looks(pilot, [10], voters(3), behind=500)
@@ -49,13 +50,13 @@ def test_who_falls_behind_or_silent_begins_anew() -> None:
     assert "stays a learner: start it" in pilot.look(22, 2200, [*voters(3), learner(2200, answers=False)])[0].text
 
 
-def test_a_leader_that_was_suspended_has_seen_nothing() -> None:
+def test_waiting_time_restarts_after_the_leader_was_suspended() -> None:
     pilot = Autopilot(7)
     looks(pilot, range(5), voters(3))
     assert looks(pilot, [60], voters(3)).text == "becomes a voter in 10 s if it keeps up"
 
 
-def test_a_voter_that_others_reach_is_not_replaced() -> None:
+def test_voter_is_not_replaced_while_other_members_can_reach_it() -> None:
     pilot = Autopilot(7, replace_after=5.0)
     cut_off = replace(voters(1, silent=1)[0], is_reached=True)
     others = [cut_off, *voters(3)[1:]]
@@ -66,7 +67,7 @@ def test_a_voter_that_others_reach_is_not_replaced() -> None:
     assert looks(pilot, [106], [replace(cut_off, is_reached=False), *others[1:]]).replaces == 1
 
 
-def test_votes_are_spread_over_zones() -> None:
+def test_replacement_voter_is_chosen_from_a_zone_without_voters() -> None:
     zones = dict(zip((1, 2, 3), "aab", strict=True))
     others = [replace(one, zone=zones[one.id]) for one in voters(3, silent=1)]
     spares = [replace(learner(0, id_=id_), zone=zone) for id_, zone in ((7, "b"), (8, "c"), (9, "a"))]
@@ -79,7 +80,7 @@ def test_votes_are_spread_over_zones() -> None:
     assert "becomes a voter after the others" in [plan.text for plan in plans]
 
 
-def test_a_learner_that_does_not_ask_stays_one() -> None:
+def test_learner_without_automatic_promotion_is_never_promoted() -> None:
     pilot = Autopilot(7)
     for now in range(100):
         [plan] = pilot.look(now, 0, [*voters(3), learner(0, vote_after=0)])
@@ -90,20 +91,20 @@ def test_a_learner_that_does_not_ask_stays_one() -> None:
         )
 
 
-def test_no_further_voter_while_one_is_silent() -> None:
+def test_no_voter_is_added_while_another_voter_is_unreachable() -> None:
     for count, silent, promoted in ((1, 0, True), (2, 0, True), (3, 0, True), (3, 1, False), (5, 2, False)):
         plan = looks(Autopilot(7), range(11), voters(count, silent))
         assert plan.promote is promoted, (count, silent)
     assert plan.text == "stays a learner while m1 and m2 are unreachable"
 
 
-def test_a_silent_voter_is_left_to_the_operator() -> None:
+def test_unreachable_voter_is_not_replaced_by_default() -> None:
     [plan] = Autopilot(7).look(0, 0, voters(3, silent=1))
     assert plan.member == 1
     assert plan.text == "stays a voter: start it, or if it is gone for good, `kvctl member remove 1`"
 
 
-def test_a_learner_takes_the_vote_of_a_voter_that_is_silent_for_long() -> None:
+def test_learner_replaces_a_voter_that_stays_unreachable() -> None:
     pilot = Autopilot(3, replace_after=20.0)
     first = pilot.look(0, 0, [*voters(3, silent=1), learner(0)])
     assert "stays a voter for 20 s, then a learner that keeps up can take its vote" in first[0].text
@@ -112,11 +113,12 @@ def test_a_learner_takes_the_vote_of_a_voter_that_is_silent_for_long() -> None:
     plan = looks(pilot, [20], voters(3, silent=1))
     assert (plan.promote, plan.replaces) == (True, 1)
     assert plan.text == "takes the vote of m1, which has been unreachable for 20 s"
-    plan = looks(pilot, [90], voters(3, silent=1))  # it was suspended: nobody knows who was silent meanwhile
+    # The leader was suspended, so it cannot tell for how long the voter was unreachable
+    plan = looks(pilot, [90], voters(3, silent=1))
     assert plan.promote is False
 
 
-def test_one_at_a_time_and_no_more_than_wanted() -> None:
+def test_learners_are_promoted_one_at_a_time_up_to_voters_max() -> None:
     pilot = Autopilot(4)
     for now in range(11):
         plans = pilot.look(now, 0, [*voters(3), learner(0), learner(0, id_=10)])
@@ -125,17 +127,17 @@ def test_one_at_a_time_and_no_more_than_wanted() -> None:
 
 
 def steady(pilot: Autopilot, seconds: int, members: list[Seen], wanted: int = 3) -> list[Plan]:
-    """The plans of the last of these looks, one a second."""
+    """Poll the autopilot once a second for `seconds`, and return the plans of the last poll."""
     plans = [pilot.look(now, 0, members, wanted) for now in range(seconds + 1)]
     return plans[-1]
 
 
 def serving(count: int, silent: int = 0) -> list[Seen]:
-    """Voters that would serve clients as learners, too. The last one leads."""
+    """Return voters that would forward client requests if they were demoted. The last voter is the leader."""
     return [replace(one, forwards=True, leads=one.id == count) for one in voters(count, silent)]
 
 
-def test_voters_that_nobody_wants_become_learners_one_at_a_time() -> None:
+def test_surplus_voters_are_demoted_one_at_a_time() -> None:
     assert [plan.demote for plan in steady(Autopilot(7), 2, serving(5))] == [False]
     assert steady(Autopilot(7), 3, serving(5)) == [
         Plan(member=1, demote=True, text="becomes a learner: there are 5 voters, and 3 are wanted")
@@ -144,18 +146,18 @@ def test_voters_that_nobody_wants_become_learners_one_at_a_time() -> None:
     assert steady(Autopilot(7), 3, serving(5), wanted=0) == []
 
 
-def test_the_zone_with_the_most_voters_gives_one_away() -> None:
+def test_demoted_voter_is_chosen_from_the_zone_with_the_most_voters() -> None:
     zones = ["a", "b", "c", "b", "c"]
     members = [replace(one, zone=zone) for one, zone in zip(serving(5), zones, strict=True)]
     [plan] = steady(Autopilot(7), 3, members)
     assert (plan.member, plan.demote) == (2, True)
     assert plan.text.endswith("; zone b has 2 of them")
     left = [one for one in members if one.id != 2]
-    assert [plan.member for plan in steady(Autopilot(7), 3, left)] == [3]  # not 5, which leads
+    assert [plan.member for plan in steady(Autopilot(7), 3, left)] == [3]  # member 5 is the leader, so it is not chosen
 
 
 def when_back(members: list[Seen]) -> tuple[str, int]:
-    """The zones of the voters a minute after zone c is back, and how many changes that took."""
+    """Return the voters' zones a minute after zone c has recovered, and the number of promotions and demotions."""
     pilot, changes = Autopilot(7), 0
     for now in range(70):
         for plan in pilot.look(now, 0, [replace(one, answers=one.zone != "c" or now > 9) for one in members], 3):
@@ -165,16 +167,16 @@ def when_back(members: list[Seen]) -> tuple[str, int]:
     return "".join(sorted(one.zone for one in members if not one.is_learner)), changes
 
 
-def test_a_zone_that_is_back_gets_a_vote_again() -> None:
+def test_recovered_zone_gets_a_voter_again() -> None:
     members = [replace(one, zone=zone, vote_after=1.0) for one, zone in zip(serving(5), "bbacc", strict=True)]
     members = [replace(one, is_learner=one.zone == "c", leads=one.id == 1) for one in members]
     assert when_back(members) == ("abc", 2)
-    # Nobody else of that zone could give its vote away, and nobody begins what would never end.
+    # No voter of zone b can be demoted, so the autopilot does not start a swap that it could not finish.
     assert when_back([replace(one, forwards=one.id != 2) for one in members]) == ("abb", 0)
     assert when_back([replace(one, zone="") for one in members]) == ("", 0)
 
 
-def test_those_who_answer_keep_their_votes_while_one_is_silent() -> None:
+def test_reachable_voters_are_not_demoted_while_a_voter_is_unreachable() -> None:
     pilot = Autopilot(7, replace_after=20.0)
     [plan] = steady(pilot, 19, serving(5, silent=1), wanted=4)
     text = "stays a voter for 1 s, then becomes a learner, as there are 5 voters, and 4 are wanted: start it"
@@ -191,7 +193,7 @@ def test_those_who_answer_keep_their_votes_while_one_is_silent() -> None:
     ]
 
 
-def test_a_voter_that_is_behind_goes_first_and_two_of_them_keep_all_others() -> None:
+def test_lagging_voter_is_demoted_first_and_two_lagging_voters_block_demotion() -> None:
     pilot = Autopilot(7)
     for now in range(20):
         behind = (3,) if now < 10 else (2, 3)
@@ -201,7 +203,7 @@ def test_a_voter_that_is_behind_goes_first_and_two_of_them_keep_all_others() -> 
     assert "when m3 can be relied on" in plan.text
 
 
-def test_who_would_refuse_its_clients_stays_a_voter() -> None:
+def test_voter_that_would_not_forward_requests_is_not_demoted() -> None:
     members = [replace(one, forwards=one.id == 2) for one in serving(4)]
     assert [plan.member for plan in steady(Autopilot(7), 3, members)] == [2]
     [plan] = steady(Autopilot(7), 3, [replace(one, forwards=False) for one in members])
@@ -213,12 +215,12 @@ REPLACE_AFTER = 20.0
 
 
 class World:
-    """A leader and its members, who come and go at random. What it knows is compared with what the autopilot does."""
+    """Simulates a cluster whose members fail and recover at random, and checks each decision of the autopilot."""
 
     def __init__(self, seed: int) -> None:
         self.chance = Random(seed)
         self.now = 0
-        self.began = 0  # when this leader began to look, or went on after a pause
+        self.began = 0  # when this leader started polling, or resumed after a pause
         self.last_index = 0
         self.members = {
             one: Seen(
@@ -228,12 +230,12 @@ class World:
         }
         self.wanted = 0
         self.demoted = 0
-        self.behind_since: dict[int, int] = {}  # when a learner last lacked what the log had at the look before
+        self.behind_since: dict[int, int] = {}  # when each member last lagged by more than one poll
         self.pilot = Autopilot(5, REPLACE_AFTER)
-        self.silent_since = dict.fromkeys(self.members, 0)  # as long as it answers: now
+        self.silent_since = dict.fromkeys(self.members, 0)  # when each member was last reachable
 
     def play(self, seconds: int = 200) -> int:
-        """How many were promoted. Raises AssertionError if one of them should not have been."""
+        """Run the simulation and return the number of promotions. Raises AssertionError on a wrong decision."""
         promoted = 0
         for _ in range(seconds):
             self._live()
@@ -259,7 +261,7 @@ class World:
 
     def _live(self) -> None:
         self.now += 1
-        if self.chance.random() < 0.02:  # another leader, or this one was suspended
+        if self.chance.random() < 0.02:  # the leader changes or is suspended
             self.now += 60
             self.began = self.now
             if self.chance.random() < 0.5:
@@ -267,7 +269,7 @@ class World:
         if self.chance.random() < 0.02:
             self.wanted = self.chance.choice([0, 1, 3, 4])
         one = self.chance.choice(list(self.members))
-        if one != 1 and self.chance.random() < 0.1:  # 1 leads
+        if one != 1 and self.chance.random() < 0.1:  # member 1 is the leader
             self.members[one] = replace(self.members[one], answers=not self.members[one].answers)
         if len(self.members) < 9 and self.chance.random() < 0.05:
             new = len(self.members) + 1
@@ -305,12 +307,12 @@ class World:
 
 
 def changes() -> tuple[int, int]:
-    """How many members got a vote, and how many lost theirs because there were too many."""
+    """Run 60 simulations, and return the numbers of promotions and of demotions of surplus voters."""
     worlds = [World(seed) for seed in range(60)]
     return sum([world.play() for world in worlds]), sum([world.demoted for world in worlds])
 
 
-def test_whoever_comes_and_goes_only_the_right_ones_get_or_lose_a_vote() -> None:
+def test_promotions_and_demotions_are_safe_under_random_failures() -> None:
     promoted, demoted = changes()
     assert promoted > 30
     assert demoted > 30
@@ -325,7 +327,7 @@ def test_whoever_comes_and_goes_only_the_right_ones_get_or_lose_a_vote() -> None
         ({"_one_at_a_time": lambda plans: plans}, "two at once"),
     ],
 )
-def test_that_world_notices_what_goes_wrong(
+def test_simulation_detects_bugs_injected_into_the_autopilot(
     bug: dict[str, Any], reported: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in bug.items():

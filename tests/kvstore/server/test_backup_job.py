@@ -1,4 +1,4 @@
-"""The built-in job `backup`: no failure and no other cluster costs a good backup."""
+"""Tests the built-in `backup` job. Neither a failure nor another cluster may cause a good backup to be deleted."""
 
 import os
 from collections.abc import AsyncIterator, Callable
@@ -45,7 +45,7 @@ def failing(error: Exception) -> Callable:
 
 
 @pytest.mark.parametrize("step", ["key", "trial", "copy"])
-async def test_failed_jobs_cost_no_backup(member: LiveMember, tmp_path: Path, step: str) -> None:
+async def test_failed_jobs_do_not_prune_good_backups(member: LiveMember, tmp_path: Path, step: str) -> None:
     good = [Path((await back_up(member))["file"]).name for _ in range(2)]
     target = {"key": (codec, "read_key"), "trial": (backup_job, "_try_restore"), "copy": (Bucket, "upload")}[step]
     with pytest.MonkeyPatch.context() as patch:
@@ -63,20 +63,22 @@ async def test_failed_jobs_cost_no_backup(member: LiveMember, tmp_path: Path, st
     assert archive.is_encrypted
 
 
-async def test_the_attempts_of_one_job_count_once(member: LiveMember, tmp_path: Path) -> None:
+async def test_all_attempts_of_a_job_count_as_one_backup_for_retention(member: LiveMember, tmp_path: Path) -> None:
     first = await back_up(member, "monday", keep=2)
     for attempt in (1, 2, 3):
         last = await back_up(member, "tuesday", attempt, keep=2)
     assert names(tmp_path / "remote") == {Path(one["file"]).name for one in (first, last)}
 
 
-async def test_a_failure_to_prune_is_a_warning(member: LiveMember, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_job_succeeds_with_a_warning_if_pruning_fails(
+    member: LiveMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await back_up(member)
     monkeypatch.setattr(Bucket, "delete", failing(BackupError("locked")))
     assert (await back_up(member, keep=1))["warning"] == "could not delete old backups: locked"
 
 
-async def test_a_member_without_the_key_adds_no_plaintext(member: LiveMember, tmp_path: Path) -> None:
+async def test_member_without_the_key_refuses_to_add_an_unencrypted_backup(member: LiveMember, tmp_path: Path) -> None:
     await back_up(member)
     member.server.config = replace(member.config, backup_key_file=None)
     with pytest.raises(BackupError, match="this member has no --backup-key-file"):
@@ -84,7 +86,7 @@ async def test_a_member_without_the_key_adds_no_plaintext(member: LiveMember, tm
     assert len(names(tmp_path / "remote")) == 1
 
 
-async def test_the_trial_of_an_encrypted_backup_stays_in_the_data_directory(
+async def test_trial_restore_of_an_encrypted_backup_stays_in_the_data_directory(
     member: LiveMember, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def note(folder) -> None:
@@ -97,15 +99,15 @@ async def test_the_trial_of_an_encrypted_backup_stays_in_the_data_directory(
     assert scratch == [(member.config.data_dir, True), (member.config.data_dir, False)]
 
 
-def test_only_this_clusters_readable_and_earlier_files_are_pruned(tmp_path: Path) -> None:
+def test_pruning_deletes_only_older_readable_backups_of_this_cluster(tmp_path: Path) -> None:
     position = {"cluster_id": 1, "index": 1, "term": 1, "revision": 1, "compact_revision": 0}
     own = Header(**position, member="m", time_ns=30 * DAY, version="", is_current=True, files={})
     own = replace(own, timeline=new_name(1, 10 * DAY))
     kept = [
         own,
         replace(own, time_ns=99 * DAY),  # dated by a wrong clock
-        replace(own, time_ns=20 * DAY, timeline=new_name(1, 5 * DAY)),  # of a cluster with the same id
-        replace(own, time_ns=9 * DAY, timeline=""),  # of an earlier release, from before this cluster
+        replace(own, time_ns=20 * DAY, timeline=new_name(1, 5 * DAY)),  # from another cluster with the same ID
+        replace(own, time_ns=9 * DAY, timeline=""),  # written by an earlier release, before this cluster existed
         replace(own, time_ns=21 * DAY, timeline="", cluster_id=2),
     ]
     pruned = [replace(own, time_ns=22 * DAY), replace(own, time_ns=11 * DAY, timeline="")]

@@ -58,7 +58,7 @@ def checkpoints(member: LiveMember) -> list[Path]:
     return list(member.config.data_dir.glob("snapshot-*"))
 
 
-async def test_a_backup_has_every_row(member: LiveMember, kvctl: Kvctl) -> None:
+async def test_backup_contains_every_row_of_the_store(member: LiveMember, kvctl: Kvctl) -> None:
     code, out, err = await kvctl("backup", "create", "a.db", "--key-file=key", "-w", "json")
     assert (code, err) == (0, "")
     made = json.loads(out)
@@ -85,7 +85,7 @@ async def test_a_backup_has_every_row(member: LiveMember, kvctl: Kvctl) -> None:
         assert (code, err.startswith("Error: a.db is truncated")) == (1, True)
 
 
-async def test_only_a_regular_file_other_than_the_key_is_replaced(member: LiveMember, kvctl: Kvctl) -> None:
+async def test_backup_refuses_to_overwrite_the_key_file_or_a_special_file(member: LiveMember, kvctl: Kvctl) -> None:
     key = Path("key").read_bytes()
     code, _, err = await kvctl("backup", "create", "./key", "--key-file=key")
     assert (code, "is the key file" in err, Path("key").read_bytes()) == (2, True, key)
@@ -98,13 +98,13 @@ async def test_only_a_regular_file_other_than_the_key_is_replaced(member: LiveMe
     assert Path("pipe").is_fifo()
 
 
-async def test_an_empty_list_says_so(tmp_path: Path, kvctl: Kvctl) -> None:
+async def test_backup_list_reports_a_folder_without_backups(tmp_path: Path, kvctl: Kvctl) -> None:
     assert await kvctl("backup", "list", str(tmp_path)) == (0, "", f"{tmp_path} has no backup files\n")
     (tmp_path / "log").mkdir()
     assert "reads its shipped log" in (await kvctl("backup", "list", str(tmp_path)))[2]
 
 
-async def test_a_deep_verification_finds_a_store_that_was_corrupt(member: LiveMember, kvctl: Kvctl) -> None:
+async def test_deep_verification_detects_that_the_source_store_was_corrupt(member: LiveMember, kvctl: Kvctl) -> None:
     await member.server.store.flush()
     (blob,) = member.server.store.engine.path.glob("*.blob")
     with blob.open("r+b") as file:
@@ -115,7 +115,7 @@ async def test_a_deep_verification_finds_a_store_that_was_corrupt(member: LiveMe
     assert (code, "the store in a.db was corrupt when it was backed up" in err) == (1, True), err
 
 
-async def test_a_failed_backup_leaves_the_good_one(
+async def test_failed_backup_does_not_overwrite_the_existing_file(
     member: LiveMember, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def unreadable(*_: object) -> bytes:
@@ -130,7 +130,7 @@ async def test_a_failed_backup_leaves_the_good_one(
 
 
 @pytest.mark.parametrize("cause", ["not enough disk space", "nothing was read"])
-async def test_a_stalled_reader_does_not_hold_the_disk(
+async def test_checkpoint_of_a_stalled_backup_is_released(
     member: LiveMember, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     monkeypatch.setattr(backups, "CHECK_SECONDS", 0.01)
@@ -154,7 +154,7 @@ async def test_a_stalled_reader_does_not_hold_the_disk(
             _ = [part async for part in first]
 
 
-async def test_the_last_member_can_be_backed_up_and_says_so(
+async def test_backup_without_a_quorum_succeeds_with_a_warning(
     tmp_path: Path, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backups, "CONFIRM_SECONDS", 0.05)

@@ -1,4 +1,4 @@
-"""The batcher: one entry per pull, at most once, every caller answered exactly once."""
+"""The batcher builds one entry per pull, proposes a request at most once, and responds to each caller exactly once."""
 
 import asyncio
 from collections.abc import Callable
@@ -24,7 +24,7 @@ LIMIT = 512 * 1024
 
 
 class Caller:
-    """Makes proposals and keeps their answers. A second answer is an error."""
+    """Creates proposals and records their results. A second result for the same proposal fails the test."""
 
     def __init__(self) -> None:
         self.answers: dict[bytes, Result] = {}
@@ -62,7 +62,7 @@ class World:
             timeout_error=lambda since: errors.TIMEOUT,
             linger=BatchLinger(self._later, self._wake),
         )
-        self.wait_is_over: Callable[[], None] | None = None  # the callback of the wait's timer
+        self.wait_is_over: Callable[[], None] | None = None  # the callback of the linger timer
         self.woken = 0
 
     def _later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
@@ -101,7 +101,7 @@ def forwarded(*sequences: int, member: int = OTHER, boot: int = 1) -> bytes:
     return encode_batch(0, requests)
 
 
-def test_everything_that_waits_becomes_one_entry_in_order_with_a_time(world: World) -> None:
+def test_queued_requests_become_one_timestamped_entry_in_order(world: World) -> None:
     world.add(b"a", b"b")
     world.add(b"c")
     batch = world.take()
@@ -112,7 +112,7 @@ def test_everything_that_waits_becomes_one_entry_in_order_with_a_time(world: Wor
     assert world.take() is None
 
 
-def test_results_answer_by_sequence_and_once(world: World) -> None:
+def test_results_are_matched_by_sequence_number_and_delivered_once(world: World) -> None:
     world.add(b"a", b"b")
     world.take()
     ok = AppliedResult(2, b"")
@@ -121,7 +121,7 @@ def test_results_answer_by_sequence_and_once(world: World) -> None:
     assert world.batcher.waiting == 0
 
 
-def test_an_entry_is_cut_at_its_bound_and_a_larger_request_goes_alone() -> None:
+def test_entries_are_split_at_the_size_limit_and_a_larger_request_gets_its_own() -> None:
     world = World(request_bytes_max=2 * LIMIT)
     big = bytes(300 * 1024)
     world.batcher.add([world.caller.put(b"%d" % number, big) for number in range(3)], 0.0)
@@ -129,7 +129,7 @@ def test_an_entry_is_cut_at_its_bound_and_a_larger_request_goes_alone() -> None:
     assert [keys(world.take()) for _ in range(5)] == [[b"0"], [b"1"], [b"2"], [b"huge"], []]
 
 
-def test_a_too_large_request_is_refused_and_leaves_no_gap(world: World) -> None:
+def test_oversized_request_is_rejected_without_using_a_sequence_number(world: World) -> None:
     world.batcher.add([world.caller.put(b"big", bytes(2000)), world.caller.put(b"small")], 0.0)
     assert world.caller.answers == {b"big": errors.REQUEST_TOO_LARGE}
     batch = world.take()
@@ -144,7 +144,7 @@ def test_too_many_requests_are_refused_before_anything_is_proposed(
     world.add(b"a", b"b", b"c")
     assert world.caller.answers == {b"c": errors.TOO_MANY_REQUESTS}
     assert keys(world.take()) == [b"a", b"b"]
-    world.add(b"d")  # a and b still wait for their answers
+    world.add(b"d")  # a and b still wait for their results
     assert world.caller.answers[b"d"] == errors.TOO_MANY_REQUESTS
 
 
@@ -157,7 +157,7 @@ def test_queued_bytes_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch)
     assert keys(world.take()) == [b"c"]
 
 
-def test_a_follower_hands_its_requests_out_once_without_a_time(world: World) -> None:
+def test_follower_forwards_its_requests_once_and_without_a_timestamp(world: World) -> None:
     world.add(b"a")
     batch = world.take(leading=False)
     assert keys(batch) == [b"a"]
@@ -168,18 +168,18 @@ def test_a_follower_hands_its_requests_out_once_without_a_time(world: World) -> 
     assert world.take(leading=False) is None
 
 
-def test_what_was_returned_goes_out_again_first_and_in_order(world: World) -> None:
+def test_requests_returned_by_raft_are_resent_first_and_in_order(world: World) -> None:
     world.add(b"a", b"b")
     data = world.batcher.take(LIMIT, True)
     world.add(b"c")
     world.batcher.returned(data, NotLeader("lost it"))
     world.term = 2
     assert keys(world.take(leading=False)) == [b"a", b"b", b"c"]
-    world.batcher.applied(2)  # they were handed out in term 2, not in 1
+    world.batcher.applied(2)  # the requests were last sent in term 2, so they do not fail with term 1
     assert world.caller.answers == {}
 
 
-def test_what_was_returned_is_not_lost_with_the_old_term(world: World) -> None:
+def test_requests_returned_by_raft_survive_a_term_change(world: World) -> None:
     world.add(b"a")
     world.batcher.returned(world.batcher.take(LIMIT, True), NotLeader("lost it"))
     world.batcher.applied(2)
@@ -187,13 +187,13 @@ def test_what_was_returned_is_not_lost_with_the_old_term(world: World) -> None:
     assert keys(world.take()) == [b"a"]
 
 
-def test_a_leader_merges_what_followers_forward(world: World) -> None:
+def test_leader_merges_forwarded_requests_with_its_own(world: World) -> None:
     world.add(b"own")
     world.batcher.receive(OTHER, [forwarded(1, 2), forwarded(3)])
     assert keys(world.take()) == [b"own", b"f1", b"f2", b"f3"]
 
 
-def test_a_third_entry_waits_until_it_cannot_grow() -> None:
+def test_third_entry_in_flight_is_proposed_only_when_full() -> None:
     world = World(request_bytes_max=LIMIT)
     world.unapplied = 2
     world.batcher.add([world.caller.put(b"big", bytes(300 * 1024))], 0.0)
@@ -205,14 +205,15 @@ def test_a_third_entry_waits_until_it_cannot_grow() -> None:
     assert keys(world.take()) == [b"more"]
 
 
-def test_a_leader_waits_for_its_last_entry_unless_the_next_is_full() -> None:
+def test_leader_waits_for_the_entry_in_flight_unless_the_next_entry_is_full() -> None:
     world = World(request_bytes_max=LIMIT)
     world.unapplied = 1
     world.add(b"a")
     world.batcher.receive(OTHER, [forwarded(1)])
     assert world.take() is None
     world.batcher.add([world.caller.put(b"big", bytes(300 * 1024))], 0.0)
-    assert keys(world.take()) == [b"a", b"f1"]  # beside a forward, `big` is over our half
+    # The leader's own requests get half of the entry, and `big` does not fit
+    assert keys(world.take()) == [b"a", b"f1"]
     assert keys(world.take()) == [b"big"]
     world.batcher.add([world.caller.put(b"more", bytes(100 * 1024))], 0.0)
     assert world.take() is None
@@ -220,14 +221,14 @@ def test_a_leader_waits_for_its_last_entry_unless_the_next_is_full() -> None:
     assert keys(world.take()) == [b"more"]
 
 
-def test_a_follower_does_not_wait(world: World) -> None:
+def test_follower_forwards_without_waiting_for_the_entry_in_flight(world: World) -> None:
     world.unapplied = 1
     world.add(b"a")
     assert keys(world.take(leading=False)) == [b"a"]
 
 
 @pytest.mark.parametrize("leading", [True, False])
-def test_an_entry_or_a_forward_waits_for_those_who_were_just_answered(world: World, leading: bool) -> None:
+def test_batch_lingers_for_callers_that_just_got_a_response(world: World, leading: bool) -> None:
     world.add(b"a", b"b")
     world.take(leading)
     world.batcher.results([(1, AppliedResult(2, b"")), (2, AppliedResult(3, b""))])
@@ -237,7 +238,7 @@ def test_an_entry_or_a_forward_waits_for_those_who_were_just_answered(world: Wor
     assert keys(world.take(leading)) == [b"c", b"d"]
 
 
-def test_it_leaves_without_them_when_they_do_not_come(world: World) -> None:
+def test_incomplete_batch_is_sent_when_the_linger_timer_fires(world: World) -> None:
     world.add(b"a", b"b")
     world.take()
     world.batcher.results([(1, AppliedResult(2, b"")), (2, AppliedResult(3, b""))])
@@ -249,7 +250,7 @@ def test_it_leaves_without_them_when_they_do_not_come(world: World) -> None:
     assert keys(world.take()) == [b"c"]
 
 
-def test_requests_that_cannot_leave_yet_wake_nobody(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_is_not_woken_until_the_batch_can_be_sent(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.server.requests.batcher.ENTRY_REQUESTS_MAX", 4)
     assert world.add(b"a", b"b"), "nothing is on its way"
     world.take()
@@ -277,26 +278,27 @@ def test_neither_own_nor_forwarded_requests_starve() -> None:
     assert b"f1" in keys(world.take())
 
 
-def test_an_entry_holds_only_so_many_requests_however_small(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_requests_per_entry_is_limited(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.server.requests.batcher.ENTRY_REQUESTS_MAX", 4)
     world.unapplied = 1
     world.add(b"a", b"b")
     world.batcher.receive(OTHER, [forwarded(1)])
     assert world.take() is None
     world.add(b"c", b"d")
-    assert keys(world.take()) == [b"a", b"b", b"f1"]  # a full entry does not wait, and each side has half of it
+    # A full entry does not wait, and own and forwarded requests get half of it each
+    assert keys(world.take()) == [b"a", b"b", b"f1"]
     world.unapplied = 0
     world.add(*[b"%d" % number for number in range(5)])
     assert keys(world.take()) == [b"c", b"d", b"0", b"1"]
     assert keys(world.take()) == [b"2", b"3", b"4"]
 
 
-def test_a_forward_that_comes_twice_is_taken_once(world: World) -> None:
+def test_duplicate_forwarded_requests_are_proposed_once(world: World) -> None:
     world.batcher.receive(OTHER, [forwarded(1, 2)])
     world.batcher.receive(OTHER, [forwarded(1, 2, 3)])
     assert keys(world.take()) == [b"f1", b"f2", b"f3"]
-    world.batcher.receive(OTHER, [forwarded(1, boot=2)])  # it was started again, so its sequence numbers begin anew
-    world.batcher.receive(OTHER, [forwarded(4, boot=1)])  # it comes late, from before the restart
+    world.batcher.receive(OTHER, [forwarded(1, boot=2)])  # the follower restarted, so its sequence numbers start again
+    world.batcher.receive(OTHER, [forwarded(4, boot=1)])  # a delayed forward from before the restart
     assert keys(world.take()) == [b"f1"]
 
 
@@ -311,18 +313,18 @@ def test_a_forward_that_comes_twice_is_taken_once(world: World) -> None:
     ],
     ids=["garbage", "unknown format", "no operation", "in our name", "in another's name"],
 )
-def test_a_wrong_forward_is_dropped(world: World, data: bytes) -> None:
+def test_invalid_forward_is_dropped(world: World, data: bytes) -> None:
     world.batcher.receive(OTHER, [data, forwarded(2)])
     assert keys(world.take()) == [b"f2"]
 
 
-def test_forwards_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_queued_forwarded_requests_is_limited(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batching, "FORWARDED_REQUESTS_MAX", 2)
     world.batcher.receive(OTHER, [forwarded(1, 2, 3)])
     assert keys(world.take()) == [b"f1", b"f2"]
 
 
-def test_a_forward_to_a_leader_that_lost_it_is_dropped_and_not_passed_on(world: World) -> None:
+def test_former_leader_drops_forwarded_requests_instead_of_passing_them_on(world: World) -> None:
     world.batcher.receive(OTHER, [forwarded(1)])
     world.add(b"own")
     assert keys(world.take(leading=False)) == [b"own"]
@@ -330,7 +332,7 @@ def test_a_forward_to_a_leader_that_lost_it_is_dropped_and_not_passed_on(world: 
     assert keys(world.take(leading=True)) == [b"next"]
 
 
-def test_a_deadline_answers_timeout_and_a_late_result_reaches_nobody(world: World) -> None:
+def test_request_times_out_at_its_deadline_and_a_late_result_is_ignored(world: World) -> None:
     world.add(b"a", now=10.1)
     world.take()
     world.batcher.expire(17.05)
@@ -347,7 +349,7 @@ def test_a_request_that_timed_out_in_the_queue_is_never_proposed(world: World) -
     assert keys(world.take()) == [b"b"]
 
 
-def test_after_an_entry_of_a_newer_term_the_older_terms_requests_are_unknown(world: World) -> None:
+def test_requests_of_an_older_term_fail_once_an_entry_of_a_newer_term_is_applied(world: World) -> None:
     world.add(b"old")
     world.take(leading=False)
     world.add(b"waiting")
@@ -360,8 +362,8 @@ def test_after_an_entry_of_a_newer_term_the_older_terms_requests_are_unknown(wor
     assert keys(world.take()) == [b"waiting", b"new"]
 
 
-def test_requests_that_a_snapshot_holds_are_unknown_and_the_others_wait_on(world: World) -> None:
-    """Their entries are never applied here, so nobody can say whether they were carried out."""
+def test_requests_covered_by_a_snapshot_time_out_and_the_others_keep_waiting(world: World) -> None:
+    """This member never applies the entries that the snapshot covers, so the outcome of their requests is unknown."""
     world.add(b"a")
     world.add(b"b")
     world.take(leading=False)
@@ -379,7 +381,7 @@ def test_requests_that_a_snapshot_holds_are_unknown_and_the_others_wait_on(world
     assert keys(world.take()) == [b"waiting"]
 
 
-def test_a_stop_answers_everybody_and_refuses_more(world: World) -> None:
+def test_stop_fails_pending_and_new_requests(world: World) -> None:
     world.add(b"a")
     world.take()
     world.add(b"b")
@@ -388,14 +390,16 @@ def test_a_stop_answers_everybody_and_refuses_more(world: World) -> None:
     assert world.caller.answers == dict.fromkeys((b"a", b"b", b"c"), errors.STOPPED)
 
 
-def test_no_answer_is_a_definite_failure_once_a_request_was_handed_out() -> None:
-    """Clients repeat a request that has certainly failed, so an unknown outcome must not look like that."""
+def test_errors_with_an_unknown_outcome_have_the_code_unavailable() -> None:
+    """Clients retry a request that has certainly failed, so an unknown outcome must not look like a certain failure."""
     for error in (errors.TIMEOUT, errors.LEADER_CHANGED, errors.STOPPED):
         assert isinstance(error, KvError)
         assert error.code is errors.Code.UNAVAILABLE
 
 
-def test_how_long_requests_took_is_measured_once_for_each_list(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_latency_is_recorded_once_for_requests_that_were_added_together(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     measured: list[tuple[float, int]] = []
     monkeypatch.setattr(Histogram, "observe", lambda _, seconds, count=1: measured.append((seconds, count)))
     clock = iter([1.0, 2.0, 10.0, 11.0, 12.0])

@@ -1,4 +1,4 @@
-"""The data directory: created completely or again, and never used by the wrong member."""
+"""A data directory is either created completely or created again, and is never used by the wrong member."""
 
 import json
 import stat
@@ -48,7 +48,7 @@ async def test_a_new_directory_has_its_members_and_is_private(config: ServerConf
     close(member)
 
 
-async def test_every_start_has_a_boot_number_of_its_own_and_the_instance_stays(config: ServerConfig) -> None:
+async def test_restart_increments_the_boot_number_and_keeps_the_instance_id(config: ServerConfig) -> None:
     first = await open_member(config)
     close(first)
     second = await open_member(config)
@@ -57,8 +57,8 @@ async def test_every_start_has_a_boot_number_of_its_own_and_the_instance_stays(c
     assert first.identity.instance == second.identity.instance != 0
 
 
-async def test_a_crash_in_the_middle_of_the_first_start_begins_again(config: ServerConfig) -> None:
-    """At any point, since nothing was promised to anybody before `bootstrapped`."""
+async def test_bootstrap_is_redone_after_a_crash_during_the_first_start(config: ServerConfig) -> None:
+    """Redoing it is safe at any point, because the member makes no promises to others before `bootstrapped` is set."""
     close(await open_member(config))
     fields = identity(config)
     (config.data_dir / "member.json").write_text(json.dumps(fields | {"bootstrapped": False}))
@@ -69,7 +69,7 @@ async def test_a_crash_in_the_middle_of_the_first_start_begins_again(config: Ser
     close(member)
 
 
-async def test_one_process_at_a_time(config: ServerConfig) -> None:
+async def test_data_directory_can_be_opened_by_only_one_process(config: ServerConfig) -> None:
     member = await open_member(config)
     with pytest.raises(BootstrapError, match="in use by another process"):
         await open_member(config)
@@ -81,7 +81,7 @@ async def test_the_directory_of_another_member_is_refused(config: ServerConfig) 
     close(await open_member(config))
     with pytest.raises(BootstrapError, match="belongs to member 'a', not to --name=b"):
         await open_member(replace(config, name="b"))
-    close(await open_member(config))  # and nothing was changed
+    close(await open_member(config))  # the refused start changed nothing
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ async def test_initial_settings_do_not_change_a_member_that_has_data(
     close(member)
 
 
-async def test_a_list_of_members_that_has_changed_since_is_no_obstacle(config: ServerConfig) -> None:
+async def test_member_restarts_with_a_changed_initial_cluster(config: ServerConfig) -> None:
     """Helm charts and operators change --initial-cluster when a cluster grows."""
     close(await open_member(config))
     member = await open_member(replace(config, initial_cluster=(*CLUSTER, ("d", ("http://127.0.0.1:9",)))))
@@ -109,7 +109,7 @@ async def test_a_list_of_members_that_has_changed_since_is_no_obstacle(config: S
     close(member)
 
 
-async def test_settings_that_were_not_given_are_not_compared(config: ServerConfig) -> None:
+async def test_member_restarts_without_initial_cluster_and_keeps_its_members(config: ServerConfig) -> None:
     close(await open_member(config))
     alone = replace(config, initial_cluster=CLUSTER[:1], initial_cluster_given=False)
     member = await open_member(alone)
@@ -117,7 +117,7 @@ async def test_settings_that_were_not_given_are_not_compared(config: ServerConfi
     close(member)
 
 
-async def test_joining_asks_the_others_without_data_and_nobody_with_it(config: ServerConfig) -> None:
+async def test_joining_member_contacts_its_peers_only_if_it_has_no_data(config: ServerConfig) -> None:
     existing = replace(config, initial_cluster_state="existing")
     nowhere = (*CLUSTER[:1], ("b", ("http://127.0.0.1:1",)))
     asking = replace(existing, initial_cluster=nowhere, initial_advertise_peer_urls=CLUSTER[0][1])
@@ -131,7 +131,7 @@ async def test_joining_asks_the_others_without_data_and_nobody_with_it(config: S
 
 
 async def test_a_log_that_is_behind_the_store_is_refused(config: ServerConfig) -> None:
-    """As if somebody had put an old copy of log/ beside a newer state/."""
+    """This happens if an old copy of log/ is put beside a newer state/."""
     member = await open_member(config)
     member.storage.save(HardState(1, 0, 0), [Entry(index, 1, b"") for index in (1, 2, 3)], True)
     state = member.store.state

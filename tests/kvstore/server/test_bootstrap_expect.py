@@ -1,4 +1,4 @@
-"""--bootstrap-expect: all of the founders found one cluster, or nobody does."""
+"""With --bootstrap-expect, either all initial members bootstrap the same cluster, or none of them does."""
 
 import asyncio
 import shutil
@@ -29,7 +29,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Founders:
-    """Three that look at each other. `down`: who cannot be seen."""
+    """Three initial members that poll each other. `down` holds the URLs of the unreachable members."""
 
     def __init__(self) -> None:
         self.all = {url: Founder(name=url[7], addresses=URLS, token="t") for url in URLS}
@@ -48,7 +48,7 @@ class Founders:
 
 
 @pytest.mark.parametrize("order", list(permutations(URLS)))
-def test_they_found_it_when_all_have_promised(order: tuple[str, ...]) -> None:
+def test_cluster_is_bootstrapped_once_all_members_have_promised(order: tuple[str, ...]) -> None:
     founders = Founders()
     assert [founders.look(url).action for url in order] == [Action.PROMISE] * 3
     steps = [founders.look(url) for url in order]
@@ -57,7 +57,7 @@ def test_they_found_it_when_all_have_promised(order: tuple[str, ...]) -> None:
     }
 
 
-def test_without_one_of_them_nobody_does_anything() -> None:
+def test_bootstrap_waits_while_a_member_is_unreachable_or_has_not_promised() -> None:
     founders = Founders()
     founders.down = {URLS[2]}
     assert [founders.look(url).text for url in URLS[:2]] == ["no member is reachable at http://c:1"] * 2
@@ -66,7 +66,7 @@ def test_without_one_of_them_nobody_does_anything() -> None:
     assert "not promised yet by b at http://b:1, c at http://c:1" in founders.look(URLS[0]).text
 
 
-def test_what_does_not_fit_is_named() -> None:
+def test_mismatched_join_lists_and_duplicate_names_are_reported() -> None:
     founders = Founders()
     founders.all[URLS[1]].addresses[:] = [URLS[0], URLS[1], "http://d:1"]
     assert "http://b:1 was started with another --join" in founders.look(URLS[0]).text
@@ -90,7 +90,7 @@ async def start(live: Live, config: ServerConfig) -> LiveMember:
     return member
 
 
-async def test_three_found_a_cluster_and_a_fourth_and_a_lost_one_join_it(tmp_path: Path) -> None:
+async def test_three_members_bootstrap_a_fourth_joins_and_a_wiped_member_is_refused(tmp_path: Path) -> None:
     async with Live(tmp_path, 0) as live:
         first, second, third = configs(live, "m1", "m2", "m3")
         halves = [asyncio.create_task(start(live, one)) for one in (first, second)]
@@ -99,21 +99,23 @@ async def test_three_found_a_cluster_and_a_fourth_and_a_lost_one_join_it(tmp_pat
         await asyncio.gather(*halves, start(live, third))
         await until(live.all_published, "all published")
         assert len({one.server.cluster_id for one in live.running}) == 1
-        # The same command on another machine.
+        # A fourth member starts with the same flags.
         [fourth] = configs(live, "m4")
         url = fourth.listen_peer_urls[0]
         fourth = live.config("m4", url, join=first.join, bootstrap_expect=3, initial_advertise_peer_urls=())
         new = await start(live, fourth)
         assert new.server.cluster_id == live.members["m1"].server.cluster_id
         assert new.server.is_learner
-        # A founder that comes back without its disk is not a founder any more.
+        # An initial member that has lost its data must not bootstrap again.
         await live.members["m3"].stop()
         shutil.rmtree(third.data_dir)
         with pytest.raises(BootstrapError, match="kvctl member remove"):
             await start(live, third)
 
 
-async def test_a_founder_that_ended_after_its_promise_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_that_crashed_after_its_promise_completes_the_bootstrap(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write, ended = bootstrap._write_promise, []
 
     def write_and_end(path: Path, promise: str) -> None:
@@ -133,13 +135,13 @@ async def test_a_founder_that_ended_after_its_promise_goes_on(tmp_path: Path, mo
         assert len({one.server.cluster_id for one in live.running}) == 1
 
 
-def test_a_promise_is_for_ever() -> None:
+def test_member_never_promises_to_bootstrap_a_second_cluster() -> None:
     founders = Founders()
     founders.all[URLS[0]].promise = "a=http://a:1,old=http://old:1"
     assert "already promised to bootstrap a=http://a:1,old=http://old:1" in founders.look(URLS[0]).text
 
 
-def test_one_cluster_or_none_whoever_sees_whom() -> None:
+def test_no_member_bootstraps_two_clusters_under_random_partitions() -> None:
     histories = {seed: play(Random(seed)) for seed in range(100)}
     for seed, clusters in histories.items():
         assert sum(map(len, clusters)) == len(set[str]().union(*clusters)), f"seed {seed}: {clusters} share a member"
@@ -147,16 +149,19 @@ def test_one_cluster_or_none_whoever_sees_whom() -> None:
 
 
 def play(chance: Random) -> list[set[str]]:
-    """The clusters of some who were told different founders, restart, and see only a part of the others at a time."""
+    """Simulate members that have different --join lists, restart, and reach only some of their peers at a time.
+
+    Returns the members of each cluster that was bootstrapped.
+    """
     every = [f"http://{name}:1" for name in "abcde"]
     logged = [sorted(chance.sample(every, 3)) for _ in range(2)]
     addresses = {url: chance.choice(logged) for url in every}
-    disks: dict[str, str] = {}  # the promises
-    founded: dict[str, str] = {}  # by member: the list that it has founded a cluster with
+    disks: dict[str, str] = {}  # the promise that each member has saved
+    founded: dict[str, str] = {}  # the member list with which each member has bootstrapped
     for _ in range(100):
         at = chance.choice(every)
         if chance.random() < 0.2:
-            addresses[at] = chance.choice(logged)  # it restarts
+            addresses[at] = chance.choice(logged)  # the member restarts, possibly with another --join list
         own = Founder(name=at[7], addresses=addresses[at], token="t", promise=disks.get(at, ""))
         seen = {url: MemberView(cluster_id=identity(founded[url])) for url in own.addresses if url in founded}
         for url in own.addresses:

@@ -1,4 +1,4 @@
-"""Starts after the process ended while a snapshot was being taken, received or installed."""
+"""Tests restarts after a crash while a snapshot was being taken, received or installed."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def close(member: OpenMember) -> None:
 
 
 async def with_log(config: ServerConfig, terms: list[int], vote: HardState) -> Configuration:
-    """A data directory whose log has entries of these terms."""
+    """Create a data directory whose log has one entry for each item of `terms`."""
     member = await open_member(config)
     member.storage.save(vote, [Entry(at + 1, term, b"x") for at, term in enumerate(terms)], True)
     close(member)
@@ -36,7 +36,7 @@ async def with_log(config: ServerConfig, terms: list[int], vote: HardState) -> C
 
 
 async def install(config: ServerConfig, index: int, term: int, configuration: bytes = b"") -> None:
-    """CURRENT names the snapshot, but the log has not been reset to it."""
+    """Install a snapshot halfway: CURRENT names the snapshot, but the log has not been reset to it."""
     folders = StateFolders(config.data_dir)
     folders.find()
     store = MvccStore.open(folders.state(index))
@@ -50,8 +50,8 @@ async def install(config: ServerConfig, index: int, term: int, configuration: by
     folders.swing(index)
 
 
-async def test_a_snapshot_beyond_the_log_starts_the_log_anew_behind_it(config: ServerConfig) -> None:
-    """S-25: the process ended between installing the snapshot and resetting the log."""
+async def test_log_is_reset_to_a_snapshot_that_is_beyond_its_end(config: ServerConfig) -> None:
+    """S-25: the process exited between installing the snapshot and resetting the log."""
     configuration = await with_log(config, [1, 1, 2], HardState(5, 7, 2))
     await install(config, 9, 4)
     member = await open_member(config)
@@ -59,12 +59,12 @@ async def test_a_snapshot_beyond_the_log_starts_the_log_anew_behind_it(config: S
     assert member.storage.term_at(9) == 4
     assert (member.loaded.hard_state, member.loaded.configuration) == (HardState(5, 7, 9), configuration)
     close(member)
-    again = await open_member(config)  # and it is durable
+    again = await open_member(config)  # the reset survives another restart
     assert (again.storage.first_index, again.loaded.hard_state) == (10, HardState(5, 7, 9))
     close(again)
 
 
-async def test_a_snapshot_newer_than_our_term_takes_the_term_along(config: ServerConfig) -> None:
+async def test_member_adopts_the_newer_term_of_a_snapshot(config: ServerConfig) -> None:
     await with_log(config, [1, 1], HardState(1, 7, 1))
     await install(config, 9, 4)
     member = await open_member(config)
@@ -73,7 +73,7 @@ async def test_a_snapshot_newer_than_our_term_takes_the_term_along(config: Serve
 
 
 async def test_a_log_that_conflicts_with_the_snapshot_is_discarded(config: ServerConfig) -> None:
-    """S-22, S-23: entries after one of another term belong to another history and must not come back."""
+    """S-22, S-23: entries that follow a conflicting entry belong to another history and must not reappear."""
     await with_log(config, [1, 1, 1, 1, 1], HardState(3, 0, 2))
     await install(config, 4, 2)
     member = await open_member(config)
@@ -84,7 +84,7 @@ async def test_a_log_that_conflicts_with_the_snapshot_is_discarded(config: Serve
     close(member)
 
 
-async def test_a_log_that_agrees_with_the_snapshot_stays(config: ServerConfig) -> None:
+async def test_log_that_matches_the_snapshot_is_kept(config: ServerConfig) -> None:
     """S-26: entries after the snapshot may have been acknowledged."""
     await with_log(config, [1, 1, 2, 2, 3], HardState(3, 0, 2))
     await install(config, 4, 2)
@@ -93,8 +93,8 @@ async def test_a_log_that_agrees_with_the_snapshot_stays(config: ServerConfig) -
     close(member)
 
 
-async def test_the_configuration_is_the_snapshots_not_the_flags(config: ServerConfig) -> None:
-    """S-26, S-34: the state says who votes, also while a change is under way."""
+async def test_configuration_comes_from_the_snapshot_rather_than_the_flags(config: ServerConfig) -> None:
+    """S-26, S-34: the snapshot's state determines the voters, even during a membership change."""
     await with_log(config, [1], HardState(1, 0, 1))
     joint = Configuration((11, 12, 14), (15,), (11, 12, 13))
     await install(config, 9, 4, encode_configuration(joint, b"who asked"))
@@ -103,7 +103,7 @@ async def test_the_configuration_is_the_snapshots_not_the_flags(config: ServerCo
     close(member)
 
 
-async def test_a_state_that_has_applied_more_than_its_snapshot_cannot_lack_its_log(config: ServerConfig) -> None:
+async def test_start_fails_if_the_log_lacks_entries_applied_after_the_snapshot(config: ServerConfig) -> None:
     await with_log(config, [1], HardState(1, 0, 1))
     await install(config, 9, 4)
     member = await open_member(config)
@@ -114,7 +114,7 @@ async def test_a_state_that_has_applied_more_than_its_snapshot_cannot_lack_its_l
         await open_member(config)
 
 
-async def test_a_lost_log_is_not_taken_for_an_interrupted_snapshot(config: ServerConfig) -> None:
+async def test_lost_log_is_not_mistaken_for_an_interrupted_snapshot(config: ServerConfig) -> None:
     await with_log(config, [1], HardState(1, 0, 1))
     await install(config, 9, 4)
     for segment in (config.data_dir / "log").glob("*.log"):
@@ -123,8 +123,8 @@ async def test_a_lost_log_is_not_taken_for_an_interrupted_snapshot(config: Serve
         await open_member(config)
 
 
-async def test_what_an_interrupted_snapshot_left_is_removed_once_the_state_was_found_good(config: ServerConfig) -> None:
-    """S-51"""
+async def test_leftovers_of_an_interrupted_snapshot_are_removed_at_start(config: ServerConfig) -> None:
+    """S-51: leftovers are removed only after the current state has been opened successfully."""
     close(await open_member(config))
     data = config.data_dir
     for name in ("state-7", "state-9.part", "snapshot-1", "snapshot-2.tmp"):
@@ -140,11 +140,11 @@ async def test_what_an_interrupted_snapshot_left_is_removed_once_the_state_was_f
         "member.json",
         "state-0",
         "state-9.part",
-    ]  # the next transfer goes on with this part
+    ]  # the next transfer resumes from state-9.part
     assert sorted(path.name for path in data.iterdir()) == kept
 
 
-async def test_a_state_that_cannot_be_opened_leaves_everything_as_it_is(config: ServerConfig) -> None:
+async def test_leftovers_are_kept_if_the_current_state_cannot_be_opened(config: ServerConfig) -> None:
     close(await open_member(config))
     data = config.data_dir
     (data / "state-7").mkdir()
@@ -154,7 +154,7 @@ async def test_a_state_that_cannot_be_opened_leaves_everything_as_it_is(config: 
     assert (data / "state-7").exists()
 
 
-async def test_the_directory_of_an_older_version_is_read(config: ServerConfig) -> None:
+async def test_data_directory_of_an_older_version_is_migrated(config: ServerConfig) -> None:
     member = await open_member(config)
     member.storage.save(HardState(1, 0, 0), [Entry(1, 1, b"")], True)
     member.store.commit(member.store.engine.batch(), member.store.state._replace(applied_index=1, applied_term=1))
@@ -169,7 +169,7 @@ async def test_the_directory_of_an_older_version_is_read(config: ServerConfig) -
     close(member)
 
 
-async def test_a_directory_without_current_is_refused(config: ServerConfig) -> None:
+async def test_directory_without_a_current_file_is_refused(config: ServerConfig) -> None:
     close(await open_member(config))
     (config.data_dir / "CURRENT").unlink()
     with pytest.raises(BootstrapError, match="has state-0 but no CURRENT"):

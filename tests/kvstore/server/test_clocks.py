@@ -40,20 +40,20 @@ async def lead(live: Live, member: LiveMember) -> None:
 
 
 async def hours_ahead(member: LiveMember) -> int:
-    """Make a change, and return by how many hours its date is ahead of the true time."""
+    """Put a key, and return how many hours the timestamp of that change is ahead of the true time."""
     async with Client(member.url) as client, asyncio.timeout(30):
         while True:
             try:
                 await client.put("key", "value")
                 break
-            except ClientError:  # an election may come in between
+            except ClientError:  # the put may fail during an election
                 await asyncio.sleep(0.01)
     store = member.server.store
     return round((time_of(store, store.current_revision) - time.time_ns()) / HOUR)
 
 
 async def restart(live: Live, skews: dict[str, int]) -> None:
-    """Stop all members, and start those that are named with these clocks."""
+    """Stop all members, then start the members named in `skews` with those clock skews."""
     await published(live)
     await asyncio.gather(*[member.stop() for member in live.running])
     for name, skew in skews.items():
@@ -67,7 +67,7 @@ async def published(live: Live) -> None:
 
 
 @pytest.mark.parametrize("skew", [FAR, -FAR])
-async def test_a_leader_with_a_wrong_clock_does_not_move_the_time(tmp_path: Path, skew: int) -> None:
+async def test_leader_with_a_wrong_clock_does_not_move_cluster_time(tmp_path: Path, skew: int) -> None:
     live = Live(tmp_path, 3, **CALM)
     live.skews_ns = {"m3": skew}
     with capture_logs() as logged:
@@ -92,7 +92,9 @@ async def test_a_leader_with_a_wrong_clock_does_not_move_the_time(tmp_path: Path
 
 
 @pytest.mark.parametrize("skews", [(0, 0, FAR), (0, FAR), (0, -FAR)], ids=str)
-async def test_the_first_entries_after_a_night_have_the_right_time(tmp_path: Path, skews: tuple[int, ...]) -> None:
+async def test_first_entries_after_hours_of_downtime_have_the_right_time(
+    tmp_path: Path, skews: tuple[int, ...]
+) -> None:
     live = Live(tmp_path, 3)
     live.skews_ns = dict.fromkeys(("m1", "m2", "m3"), -8 * HOUR)
     async with live:
@@ -100,7 +102,7 @@ async def test_the_first_entries_after_a_night_have_the_right_time(tmp_path: Pat
         assert abs(live.members["m1"].server.store.last_entry_time - time.time_ns()) < HOUR
 
 
-async def test_a_wrong_leader_among_members_of_an_earlier_version_keeps_the_time(
+async def test_leader_with_a_wrong_clock_keeps_cluster_time_if_peers_do_not_report_their_clocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Live(tmp_path, 3, **CALM) as live:
@@ -118,7 +120,7 @@ async def test_a_wrong_leader_among_members_of_an_earlier_version_keeps_the_time
                 await client.correct_time()
 
 
-async def test_a_time_that_has_run_ahead_is_corrected(tmp_path: Path) -> None:
+async def test_cluster_time_that_has_run_ahead_can_be_corrected(tmp_path: Path) -> None:
     def from_now(time_ms: int) -> int:
         return round((time_ms * 10**6 - time.time_ns()) / HOUR)
 
@@ -173,13 +175,13 @@ async def test_schedules_that_an_earlier_version_has_left_stuck_fire_again(tmp_p
         await until(lambda: all((read_schedule(rows, name) or schedule).last_id for name in stuck), "all have fired")
 
 
-def test_dates_grow_with_revisions_across_corrections() -> None:
+def test_timestamps_never_decrease_with_revisions_across_time_corrections() -> None:
     corrections = [TimeCorrection(revision=3, time=500, offset=500), TimeCorrection(revision=5, time=30, offset=1000)]
     log_times = {2: 10, 3: 990, 4: 1010, 5: 1020, 6: 1040}
     assert [date_of(corrections, revision, at) for revision, at in log_times.items()] == [10, 30, 30, 30, 40]
 
 
-async def test_a_backup_has_the_correction_that_its_timers_need(tmp_path: Path) -> None:
+async def test_time_correction_survives_backup_and_restore(tmp_path: Path) -> None:
     async with Live(tmp_path, 1, backup_dir=tmp_path) as live:
         member = live.members["m1"]
         await restart(live, {"m1": FAR})

@@ -1,4 +1,4 @@
-"""Members that come back changed: from an older copy of their data, twice, at another address, or without a vote."""
+"""Tests members that return with an older copy of their data, as a clone, at another address, or as a learner."""
 
 import logging
 import shutil
@@ -28,7 +28,7 @@ async def restart(member: LiveMember) -> None:
 
 
 async def reset_to_older_copy(member: LiveMember, copy: Path) -> None:
-    """Stop the member, with a data directory that lacks its last start and a write that it has acknowledged."""
+    """Stop the member, and roll its data directory back to before its last start and an acknowledged write."""
     await member.stop()
     shutil.copytree(member.config.data_dir, copy)
     await restart(member)
@@ -38,7 +38,7 @@ async def reset_to_older_copy(member: LiveMember, copy: Path) -> None:
     copy.rename(member.config.data_dir)
 
 
-async def test_a_member_that_has_lost_acknowledged_entries_exits_and_stays_out(tmp_path: Path) -> None:
+async def test_member_that_lost_acknowledged_entries_exits_and_refuses_to_restart(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader, member = await live.leader(), await live.follower()
         await reset_to_older_copy(member, tmp_path / "copy")
@@ -51,7 +51,7 @@ async def test_a_member_that_has_lost_acknowledged_entries_exits_and_stays_out(t
         await leader.kv.Put(pb.PutRequest(key=b"the others go on"))
 
 
-async def test_an_older_copy_that_a_new_leader_brings_up_to_date_takes_a_new_boot_number(tmp_path: Path) -> None:
+async def test_rolled_back_member_caught_up_by_a_new_leader_exits_once_and_then_works(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader, member = await live.leader(), await live.follower()
         await reset_to_older_copy(member, tmp_path / "copy")
@@ -60,14 +60,15 @@ async def test_an_older_copy_that_a_new_leader_brings_up_to_date_takes_a_new_boo
         await until(lambda: member.failed is not None, "it exits")
         assert isinstance(member.failed, RolledBack)
         assert "start it again" in str(member.failed)
-        assert not member.server.published.is_set()  # the result of the forgotten start is not taken for its own
+        # The member does not mistake the publish entry of the lost start for its own
+        assert not member.server.published.is_set()
         await member.stop()
         await restart(member)
         await member.kv.Put(pb.PutRequest(key=b"new"))
         assert (await member.kv.Range(pb.RangeRequest(key=b"a", range_end=b"z"))).count == 2
 
 
-async def test_a_clone_is_named_in_the_log_and_a_restart_is_not(
+async def test_cloned_member_is_logged_as_running_twice_but_a_restarted_member_is_not(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.ERROR, "raft.transport")
@@ -96,7 +97,7 @@ async def test_a_member_that_was_moved_while_it_was_down_starts_at_its_new_addre
         await member.kv.Put(pb.PutRequest(key=b"moved"))
 
 
-async def test_an_outdated_member_list_is_an_error_only_without_data(tmp_path: Path) -> None:
+async def test_outdated_initial_cluster_is_an_error_only_for_a_member_without_data(tmp_path: Path) -> None:
     flags = {"name": "m1", "data-dir": str(tmp_path / "m1"), "initial-cluster": f"m1={free_url()}"}
     flags["initial-advertise-peer-urls"] = free_url()
     with pytest.raises(SettingsError, match="both must be the same"):
@@ -105,7 +106,7 @@ async def test_an_outdated_member_list_is_an_error_only_without_data(tmp_path: P
         assert resolve(flags, {}).name == "m1"
 
 
-async def test_a_learner_forwards_only_once_it_has_been_a_voter(tmp_path: Path) -> None:
+async def test_learner_forwards_requests_only_if_it_was_a_voter_before(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         added = await live.add("m2", learner=True)

@@ -1,4 +1,4 @@
-"""Automatic compaction: when it is due, with a simulated clock, and that the leader of a real cluster does it."""
+"""Tests when automatic compaction is due, with a simulated clock, and that the leader of a real cluster runs it."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,9 @@ HOUR = 3600.0
 
 
 def play(chosen: Any, ticks: int, revisions_per_tick: int = 1, begin: int = 1) -> list[tuple[float, int]]:
-    """The (hour, revision) of each compaction; all succeed. The revision grows by revisions_per_tick at each tick."""
+    """Tick the policy while the revision grows, and return (hour, revision) for each compaction. All of them
+    succeed.
+    """
     found = []
     for tick in range(ticks):
         now = tick * chosen.seconds
@@ -29,8 +31,8 @@ def play(chosen: Any, ticks: int, revisions_per_tick: int = 1, begin: int = 1) -
     return found
 
 
-def test_periodic_keeps_a_period() -> None:
-    """After five hours, and then every hour, it compacts to the revision that was newest five hours before."""
+def test_periodic_compaction_retains_the_configured_period() -> None:
+    """After five hours, and then every hour, the store is compacted to the newest revision of five hours before."""
     assert Periodic(5 * HOUR, 0.0).seconds == 360
     assert play(Periodic(5 * HOUR, 0.0), 81) == [(5.0, 1), (6.0, 10), (7.0, 20), (8.0, 30)]
 
@@ -41,24 +43,24 @@ def test_a_short_period_is_sampled_more_often() -> None:
     assert [revision for _, revision in play(short, 41)] == [1, 10, 20, 30]
 
 
-def test_periodic_does_nothing_twice() -> None:
+def test_periodic_compaction_is_not_repeated_for_the_same_revision() -> None:
     assert play(Periodic(HOUR, 0.0), 100, revisions_per_tick=0, begin=7) == [(1.0, 7)]
 
 
-def test_what_fails_is_tried_at_the_next_tick() -> None:
+def test_failed_compaction_is_retried_at_the_next_tick() -> None:
     chosen = Periodic(HOUR, 0.0)
     due = [chosen.tick(tick * 360.0, tick + 1) for tick in range(13)]
     assert due == [0] * 10 + [1, 1, 2]
 
 
-def test_revisions() -> None:
+def test_revision_mode_retains_the_configured_number_of_revisions() -> None:
     assert Newest(1000).seconds == 300
     assert [revision for _, revision in play(Newest(1000), 5, revisions_per_tick=600)] == [201, 801, 1401]
     assert play(Newest(10), 5, revisions_per_tick=0, begin=11) == [(0.0, 1)]
     assert not play(Newest(10), 5, revisions_per_tick=0, begin=10)
 
 
-def test_it_is_off_unless_asked_for() -> None:
+def test_automatic_compaction_is_off_by_default() -> None:
     assert policy(ServerConfig(), 0.0) is None
     assert isinstance(policy(ServerConfig(auto_compaction_retention=60.0), 0.0), Periodic)
     assert isinstance(policy(ServerConfig(auto_compaction_mode="revision", auto_compaction_retention=9), 0.0), Newest)
@@ -79,7 +81,7 @@ class FakeReplica:
             raise error
 
 
-async def test_what_another_one_compacted_is_done() -> None:
+async def test_already_compacted_revision_counts_as_success() -> None:
     replica, chosen = FakeReplica([TIMEOUT, COMPACTED, None]), Newest(1)
     for _ in range(2):
         due = chosen.tick(0.0, 10)
@@ -89,7 +91,7 @@ async def test_what_another_one_compacted_is_done() -> None:
 
 
 @pytest.mark.parametrize("retention", ["1s"])
-def test_the_leader_compacts(tmp_path: Path, retention: str) -> None:
+def test_only_the_leader_runs_automatic_compaction(tmp_path: Path, retention: str) -> None:
     with Cluster(3, tmp_path, flags=[f"--auto-compaction-retention={retention}"]) as cluster:
         leader = cluster.wait_leader()
         kv = cluster.kv()

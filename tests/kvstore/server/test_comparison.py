@@ -1,4 +1,4 @@
-"""A comparison of the members' keys, while the channel to one member is not connected."""
+"""Tests the comparison of the members' keys while the channel to one member is disconnected."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -17,7 +17,7 @@ DAMAGED = 2
 
 
 class Members:
-    """Three members. The first `failures` calls to the damaged one fail, as they do during a channel's back-off."""
+    """Three members. The first `failures` calls to the corrupt member fail, as they do during a channel's back-off."""
 
     def __init__(self, states: dict[int, State]) -> None:
         self.failures = 0
@@ -44,13 +44,13 @@ async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         state.store.close()
 
 
-async def test_a_member_that_has_just_restarted_is_compared(members: Members) -> None:
+async def test_comparison_retries_until_a_restarted_member_is_connected(members: Members) -> None:
     members.failures = 6
     found = await members.first.part(b"", 0)
     assert (found.wrong, found.errors) == ({DAMAGED: [b"k"]}, {})
 
 
-async def test_a_member_that_is_down_is_reported_and_delays_only_the_first_part(members: Members) -> None:
+async def test_unreachable_member_is_reported_and_retried_only_for_the_first_key_range(members: Members) -> None:
     members.failures = 1000
     assert (await members.first.part(b"", 0)).errors == {DAMAGED: TIMEOUT_CONNECTION_LOST}
     members.failures = 1000

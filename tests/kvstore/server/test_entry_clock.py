@@ -1,4 +1,4 @@
-"""Times of entries never go back, follow only a majority of the clocks, and jump only for a new leader."""
+"""Entry timestamps never go back, follow only a majority of the clocks, and jump only when a leader is new."""
 
 import pytest
 
@@ -9,7 +9,7 @@ NOW, FAR = 10_000 * SECOND, 5000 * SECOND
 
 
 class Member:
-    """An entry clock, and the skews of those of three voters that answer."""
+    """An entry clock in a cluster of three voters. `skews` holds the clock skews of the reachable voters."""
 
     def __init__(self, *skews: int) -> None:
         self.skews = skews
@@ -17,7 +17,7 @@ class Member:
         self.clock = EntryClock(lambda: 5 * SECOND + self.passed)
 
     def error(self, term: int, seconds: int = 0, applied_time: int = 0) -> int:
-        """Let time pass, and return by how much a stamp is then ahead of the true time."""
+        """Let `seconds` pass, and return how many seconds a new timestamp is ahead of the true time."""
         self.clock.stamp(applied_time)
         for step in [0, *[SECOND] * seconds]:
             self.passed += step
@@ -35,32 +35,32 @@ def test_a_new_leader_starts_at_the_time_of_the_majority(skews: tuple[int, ...])
 
 
 @pytest.mark.parametrize("skews", [(0, FAR), (-FAR, 0), (FAR,), (-FAR,), (0, 0, FAR), (-FAR, 0, 0)], ids=str)
-def test_one_wrong_clock_does_not_move_a_running_time(skews: tuple[int, ...]) -> None:
+def test_one_wrong_clock_does_not_move_an_established_cluster_time(skews: tuple[int, ...]) -> None:
     member = Member(*skews)
     assert member.error(0, seconds=100, applied_time=NOW) == 0
     assert member.error(2, seconds=100) == 0
 
 
 @pytest.mark.parametrize(("skew", "error"), [(FAR, 10), (-FAR, -10)])
-def test_clocks_that_are_all_set_during_a_leadership_are_approached_slowly(skew: int, error: int) -> None:
+def test_time_adjusts_gradually_if_all_clocks_jump_during_a_term(skew: int, error: int) -> None:
     member = Member(0, 0, 0)
     member.error(1)
     member.skews = (skew,) * 3
     assert member.error(1, seconds=100) == error
 
 
-def test_a_leader_still_jumps_when_the_majority_agrees_late() -> None:
+def test_new_leader_jumps_to_the_majority_time_even_if_the_majority_forms_late() -> None:
     member = Member(-FAR, 0)
     assert member.error(1) == -FAR // SECOND
     member.skews = (-FAR, 0, 0)
     assert member.error(1) == 0
 
 
-def test_a_follower_never_jumps() -> None:
+def test_entry_clock_of_a_follower_never_jumps() -> None:
     assert Member(FAR, FAR, FAR).error(0, seconds=10, applied_time=NOW) == 1
 
 
-def test_stamps_grow_while_the_clock_is_slowed_down() -> None:
+def test_timestamps_increase_while_the_clock_is_slowed_down() -> None:
     member = Member(0, 0, 0)
     member.passed = SECOND
     before = member.clock.stamp(NOW + FAR)

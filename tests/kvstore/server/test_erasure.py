@@ -1,4 +1,4 @@
-"""An erasure in a cluster of real members: nothing keeps the values, and everything else goes on working."""
+"""Tests erasure in a cluster of real members: no copy of the values remains, and everything else keeps working."""
 
 import asyncio
 import secrets
@@ -45,7 +45,7 @@ async def finished(members: list[LiveMember], number: int = 1) -> None:
         assert rows_with(member.server.store.engine, SECRET) == []
 
 
-async def test_no_file_and_no_query_has_the_value_and_all_else_works(tmp_path: Path) -> None:
+async def test_erased_value_is_in_no_file_or_response_and_other_data_is_intact(tmp_path: Path) -> None:
     async with Live(tmp_path, 3, log_segment_bytes=16 << 10) as live, Client(live.running[0].url) as client:
         leader = await live.leader(healthy=False)
         async with client.watch("s/", prefix=True):  # so that the member caches the events
@@ -99,12 +99,12 @@ async def test_a_member_that_was_down_erases_when_it_returns(
                 [pending] = (await client.erasures()).pending(1)
                 assert (pending.name, pending.problem[:11]) == (down.config.name, "unreachable")
             assert files_with(down.config.data_dir, SECRET)
-            await down.start()  # its hash is from before the erasure, which must not count as corruption
+            await down.start()  # the member's hash predates the erasure, which must not count as corruption
             await finished(live.running)
             assert bool(down.member.folders.installed_index) == by_snapshot
 
 
-async def test_it_waits_for_disk_space_a_checkpoint_and_a_reader(
+async def test_erasure_waits_for_disk_space_open_reads_and_checkpoints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
@@ -120,7 +120,8 @@ async def test_it_waits_for_disk_space_a_checkpoint_and_a_reader(
             patch.setattr(room, "free_disk_bytes", lambda _: 1000)
             with pytest.raises(errors.ClientError, match=r"not enough disk space to erase history.*on member m1"):
                 await client.erase_history("s/", prefix=True)
-            patch.setattr(erasure.Eraser, "check_possible", lambda _: asyncio.sleep(0))  # it fills up afterwards
+            # Simulates a disk that fills up after the check
+            patch.setattr(erasure.Eraser, "check_possible", lambda _: asyncio.sleep(0))
             await client.erase_history("s/", prefix=True)
             await until(lambda: reports("not enough disk space"))
             assert rows_with(server.store.engine, SECRET) == []
@@ -148,7 +149,7 @@ async def test_an_erased_message_is_not_delivered(tmp_path: Path) -> None:
             assert (await anext(aiter(changes))).event.kv.value == b"second"
 
 
-async def test_bad_requests_erase_nothing(tmp_path: Path) -> None:
+async def test_invalid_requests_erase_nothing(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
         for wrong in ({"key": "b", "range_end": "a"}, {"key": "k" * 4097}, {"key": "k", "revision": -1}):
             with pytest.raises(errors.InvalidRequest):

@@ -1,4 +1,4 @@
-"""Idempotency keys through the services of real members, and through everything that may happen to a cluster."""
+"""Tests idempotency keys on real members, including across leader changes, restarts, snapshots and restores."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ INCREMENT = keys_pb2.IncrementRequest(key=b"counter", by=1)
 
 
 class Caller:
-    """Calls any unary method, such as "KV/Put", and returns the response without what differs between members."""
+    """Calls any unary method, such as "KV/Put", and strips the member-specific header fields from the response."""
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel
@@ -81,12 +81,12 @@ async def member(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterato
         yield running
 
 
-def test_the_methods_that_honour_a_key_exist() -> None:
+def test_every_method_listed_as_accepting_idempotency_keys_exists() -> None:
     for path in KEYED_METHODS:
         assert POOL.FindMethodByName(path[1:].replace("/", "."))
 
 
-async def test_both_fronts_and_http(member: RunningMember) -> None:
+async def test_idempotency_keys_work_on_both_grpc_servers_and_over_http(member: RunningMember) -> None:
     async with grpc.aio.insecure_channel(member.url.removeprefix("http://")) as channel:
         call = Caller(channel)
         first = await call("KV/Put", PUT, "k")
@@ -107,7 +107,7 @@ async def test_both_fronts_and_http(member: RunningMember) -> None:
     assert member.server.store.current_revision == 2
 
 
-async def test_every_kind_of_write(call: Caller) -> None:
+async def test_every_kind_of_write_returns_its_first_response_when_repeated(call: Caller) -> None:
     schedule = tasks_pb2.TaskSchedule(name="daily", cron="0 3 * * *", task=tasks_pb2.Task(name="clean"))
     writes = [
         ("Keys/Increment", INCREMENT),
@@ -131,14 +131,14 @@ async def test_every_kind_of_write(call: Caller) -> None:
     assert await refused(call("KV/Put", pb.PutRequest(key=b"counter"), "k0")) == KEY_REUSED
 
 
-async def test_a_lock_does_not_pass_the_key_on_to_its_inner_requests(call: Caller) -> None:
+async def test_lock_does_not_pass_its_idempotency_key_to_its_inner_requests(call: Caller) -> None:
     lease = (await call("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=60))).ID
     held = await call("Lock/Lock", v3lock_pb2.LockRequest(name=b"lock", lease=lease), "k")
     await call("Lock/Unlock", v3lock_pb2.UnlockRequest(key=held.key), "k")
     assert not (await call("KV/Range", pb.RangeRequest(key=held.key))).kvs
 
 
-async def test_passwords_and_permissions(member: RunningMember) -> None:
+async def test_repeated_request_is_checked_against_the_password_and_current_permissions(member: RunningMember) -> None:
     channel = grpc.aio.insecure_channel(member.url.removeprefix("http://"))
     root, ann = Caller(channel), Caller(channel)
     for name in ("root", "ann"):
@@ -166,7 +166,7 @@ async def test_passwords_and_permissions(member: RunningMember) -> None:
     await channel.close()
 
 
-async def test_a_key_outlasts_leaders_restarts_snapshots_and_backups(tmp_path: Path) -> None:
+async def test_idempotency_key_survives_leader_changes_restarts_snapshots_and_restores(tmp_path: Path) -> None:
     async def check(member: LiveMember) -> None:
         assert [
             await caller(member)("KV/Put", PUT, "put"),
@@ -194,13 +194,13 @@ async def test_a_key_outlasts_leaders_restarts_snapshots_and_backups(tmp_path: P
     try:
         await start(founder)
         await check(founder)
-        added = await restored.add("m2")  # the log begins after the backup's state, so it gets a snapshot
+        added = await restored.add("m2")  # the log starts after the backup's state, so the new member gets a snapshot
         await check(added)
     finally:
         await restored.__aexit__()
 
 
-async def test_keys_need_the_feature_level_and_the_handshake_does_not_raise_it(tmp_path: Path) -> None:
+async def test_idempotency_keys_need_the_feature_level_and_the_features_call_does_not_raise_it(tmp_path: Path) -> None:
     live = Live(tmp_path, 2)
     first, second = live.create()
     try:
@@ -209,7 +209,7 @@ async def test_keys_need_the_feature_level_and_the_handshake_does_not_raise_it(t
         await start(first, second)
 
         async def final_refusal() -> KvError | None:
-            """Until the members have connected, the first cannot ask the second for its version."""
+            """Return None while the members are not connected, since the first cannot query the second's version."""
             error = await refused(caller(first)("KV/Put", PUT, "k"))
             return None if error.code is Code.UNAVAILABLE else error
 
@@ -227,7 +227,7 @@ async def test_keys_need_the_feature_level_and_the_handshake_does_not_raise_it(t
         await live.__aexit__()
 
 
-async def test_remembered_responses_cannot_fill_a_store_and_a_full_one_answers_repeats(tmp_path: Path) -> None:
+async def test_stored_responses_cannot_exhaust_the_quota_and_a_full_store_still_serves_repeats(tmp_path: Path) -> None:
     quota = 4 << 20
     async with Live(tmp_path, 1, quota_backend_bytes=quota, auto_compaction_at_quota=False) as live:
         [member] = live.running
@@ -246,7 +246,7 @@ async def test_remembered_responses_cannot_fill_a_store_and_a_full_one_answers_r
 
 
 @pytest.mark.long
-async def test_an_erased_value_is_in_no_file(tmp_path: Path) -> None:
+async def test_erasure_removes_a_value_from_stored_responses(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         [member] = live.running
         call, secret = caller(member), b"7f3a9c1e5b2d8046"

@@ -1,4 +1,4 @@
-"""Fixtures of the tests of log shipping."""
+"""Fixtures for the log shipping tests."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Members inside the test's process, and restores through the real command."""
+"""Helpers that run members in the test's process and restore them with the real `kvstore restore` command."""
 
 import shutil
 from collections.abc import Iterator
@@ -44,7 +44,7 @@ class Outcome:
 
 
 def restore(scratch: Path, source: Path | str, *options: str) -> Outcome:
-    """Run `kvstore restore` for a member that `running` can start."""
+    """Run `kvstore restore` into a new data directory, which `running` can then start."""
     data_dir = Path(mkdtemp(dir=scratch)) / "data"
     arguments = ["restore", f"--from={source}", f"--data-dir={data_dir}", *ALONE, *options]
     result = CliRunner().invoke(app, arguments, catch_exceptions=False)
@@ -58,7 +58,7 @@ def running(data_dir: Path, **settings: str) -> Iterator[SyncClient]:
 
 
 def as_after_a_crash(data_dir: Path, copy: Path) -> Path:
-    """Copy the directory of an idle member. Its store lacks what was applied since the last flush."""
+    """Copy the data directory of an idle member. As after a crash, the copy's store lacks all unflushed writes."""
     return shutil.copytree(data_dir, copy)
 
 

@@ -1,4 +1,4 @@
-"""What a member concludes from a listing of its timeline."""
+"""Tests how a member derives the restorable range of its log from the files in its timeline."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from kvstore.server.recovery.coverage import Coverage
 async def test_shipping_resumes_after_the_last_part_however_many_base_backups_follow(
     tmp_path: Path, bases: list[int], parts: list[tuple[int, int]], expected: int
 ) -> None:
-    """Otherwise the moments between those base backups could never be restored."""
+    """If shipping resumed after the newest base backup, no state between the base backups could be restored."""
     bucket = Bucket(tmp_path)
     for file in [Base(last, 1, 1) for last in bases] + [Part(last, first, 1, 1) for first, last in parts]:
         bucket.put(file.name, b"contents")

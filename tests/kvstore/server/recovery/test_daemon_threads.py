@@ -1,4 +1,4 @@
-"""Shipping keeps to few threads, since each of them retains the memory of its largest buffers."""
+"""Log shipping uses few threads, because each thread retains the memory of its largest buffers."""
 
 import asyncio
 import threading
@@ -8,7 +8,7 @@ import pytest
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
 
-async def test_calls_that_follow_each_other_share_a_thread() -> None:
+async def test_consecutive_calls_share_a_thread() -> None:
     first = await in_daemon_thread(threading.current_thread)
     with pytest.raises(ZeroDivisionError):
         await in_daemon_thread(lambda: 1 / 0)
@@ -16,7 +16,7 @@ async def test_calls_that_follow_each_other_share_a_thread() -> None:
     assert first.daemon
 
 
-async def test_a_call_that_hangs_holds_up_no_other() -> None:
+async def test_hanging_call_does_not_block_other_calls() -> None:
     resumed = threading.Event()
     hanging = asyncio.create_task(in_daemon_thread(resumed.wait))
     await asyncio.sleep(0)

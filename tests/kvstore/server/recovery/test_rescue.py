@@ -1,4 +1,4 @@
-"""A new cluster from the data directory of a stopped member, and --force-new-cluster."""
+"""Tests creating a new cluster from a stopped member's data directory, by a restore or by --force-new-cluster."""
 
 import asyncio
 import re
@@ -60,7 +60,10 @@ def put(key: str, sequence: int) -> bytes:
 
 
 def append(source: Path, *data: bytes, committed: int) -> int:
-    """Add two more voters to the log and then these entries. Returns the index of the first of them."""
+    """Append a configuration with two more voters to the log, then one entry for each item of `data`.
+
+    Returns the index of the first data entry.
+    """
     storage = SegmentedStorage(source / "log", segment_bytes=4096)
     loaded = storage.load()
     term, first = loaded.hard_state.term, storage.last_index + 2
@@ -72,7 +75,7 @@ def append(source: Path, *data: bytes, committed: int) -> int:
     return first
 
 
-def test_the_log_completes_the_store_and_the_source_is_unchanged(source: Path, tmp_path: Path) -> None:
+def test_restore_replays_the_log_and_leaves_the_source_unchanged(source: Path, tmp_path: Path) -> None:
     before = files_of(source)
     done = restore(tmp_path, source)
     assert done.keys() == first_keys(20)
@@ -81,7 +84,7 @@ def test_the_log_completes_the_store_and_the_source_is_unchanged(source: Path, t
     assert files_of(source) == before
 
 
-def test_the_last_entries_are_kept_unless_their_leader_gave_up(source: Path, tmp_path: Path) -> None:
+def test_uncommitted_entries_are_restored_unless_the_source_was_their_leader(source: Path, tmp_path: Path) -> None:
     first = append(source, put("sure", 1), put("unsure", 2), committed=1)
     done = restore(tmp_path, source)
     assert done.keys() == [*first_keys(20), "sure", "unsure"]
@@ -96,7 +99,7 @@ def test_the_last_entries_are_kept_unless_their_leader_gave_up(source: Path, tmp
     assert f"left out entries {first + 1} to {first + 1}, which this leader could not commit" in done.said
 
 
-def test_an_entry_that_stops_members(source: Path, tmp_path: Path) -> None:
+def test_before_index_leaves_out_an_entry_that_cannot_be_applied(source: Path, tmp_path: Path) -> None:
     index = append(source, put("x", 1), b"\x08\x63", put("y", 2), committed=3) + 1
     assert f"`kvstore restore --before-index {index}`" in restore(tmp_path, source).refusal()
     done = restore(tmp_path, source, f"--before-index={index}")
@@ -105,7 +108,7 @@ def test_an_entry_that_stops_members(source: Path, tmp_path: Path) -> None:
     assert "has already applied entry" in restore(tmp_path, source, "--before-index=2").refusal()
 
 
-def test_a_corrupt_log_is_used_up_to_the_damage(source: Path, tmp_path: Path) -> None:
+def test_corrupt_log_is_replayed_up_to_the_corrupt_record(source: Path, tmp_path: Path) -> None:
     record = next(one for one in read_log(source / "log").records() if b"k10" in one.body)
     flip_byte(record.path, record.offset + 60)
     done = restore(tmp_path, source)
@@ -113,7 +116,7 @@ def test_a_corrupt_log_is_used_up_to_the_damage(source: Path, tmp_path: Path) ->
     assert f"the log is damaged, so later writes may be missing: {record.path.name}: corrupt at byte" in done.said
 
 
-def test_entries_that_a_lost_record_replaced_are_not_restored(source: Path, tmp_path: Path) -> None:
+def test_overwritten_entries_are_not_restored_if_the_truncate_record_is_corrupt(source: Path, tmp_path: Path) -> None:
     first = append(source, put("overwritten", 1), committed=0)
     storage = SegmentedStorage(source / "log", segment_bytes=1 << 20)
     term = storage.load().hard_state.term + 1
@@ -130,7 +133,9 @@ def test_entries_that_a_lost_record_replaced_are_not_restored(source: Path, tmp_
 
 
 @pytest.mark.parametrize("content", [None, b"", b"noise" * 100])
-def test_the_store_alone(source: Path, tmp_path: Path, content: bytes | None) -> None:
+def test_only_the_store_is_restored_if_all_log_segments_are_unusable(
+    source: Path, tmp_path: Path, content: bytes | None
+) -> None:
     for segment in (source / "log").glob("*.log"):
         segment.unlink() if content is None else segment.write_bytes(content)
     done = restore(tmp_path, source)
@@ -155,7 +160,7 @@ def test_the_store_is_used_when_the_whole_log_folder_is_gone(source: Path, tmp_p
     assert "later writes may be missing" in done.said
 
 
-def test_wrong_sources_and_options(source: Path, tmp_path: Path) -> None:
+def test_restore_rejects_invalid_sources_and_options(source: Path, tmp_path: Path) -> None:
     with running(source):
         assert "a member is running on" in restore(tmp_path, source).refusal()
     assert "is never changed" in restore(tmp_path, source, f"--data-dir={source}/new").refusal()
@@ -164,7 +169,7 @@ def test_wrong_sources_and_options(source: Path, tmp_path: Path) -> None:
     assert "is not a data directory and has no shipped log" in restore(tmp_path, source / "log").refusal()
 
 
-def test_rows_of_an_unfinished_write_do_not_become_history(source: Path, tmp_path: Path) -> None:
+def test_rows_of_an_unfinished_write_do_not_appear_in_the_restored_history(source: Path, tmp_path: Path) -> None:
     store = MvccStore.open(state_directory(source))
     revision, batch = store.current_revision + 1, store.engine.batch()
     batch.put(schema.event_row(revision, 7), delete_event(b"flushed", varint(revision)))
@@ -180,7 +185,7 @@ def test_rows_of_an_unfinished_write_do_not_become_history(source: Path, tmp_pat
         assert client.get("flushed", revision=revision).kvs
 
 
-def test_members_begin_alike_and_only_the_same_state_makes_the_same_cluster(source: Path, tmp_path: Path) -> None:
+def test_restored_members_form_one_cluster_only_if_restored_to_the_same_index(source: Path, tmp_path: Path) -> None:
     def restored(name: str, before: int) -> tuple[int, str]:
         members = tuple((one, (f"http://{one}:2380",)) for one in "abc")
         config = ServerConfig(name=name, data_dir=tmp_path / name, initial_cluster=members)
@@ -230,7 +235,9 @@ def test_a_bumped_revision_keeps_history_tasks_and_unread_messages(tmp_path: Pat
         assert read(client, 4) == ([b"2", b"3", b"4", b"5"],) * 2
 
 
-def test_force_new_cluster_survives_a_crash_at_its_switch(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_force_new_cluster_survives_a_crash_while_switching_state_folders(
+    source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     append(source, put("x", 1), put("y", 2), committed=1)
     swing = StateFolders.swing
 
@@ -251,8 +258,8 @@ def test_force_new_cluster_survives_a_crash_at_its_switch(source: Path, monkeypa
 
 
 @pytest.mark.parametrize("remedy", ["start without the flag", "delete the file"])
-def test_a_flag_that_was_left_set_removes_no_members(source: Path, remedy: str) -> None:
-    """The members that were added since may hold the only copies of acknowledged writes."""
+def test_force_new_cluster_left_set_does_not_remove_members_added_later(source: Path, remedy: str) -> None:
+    """Members added after the forced start may hold the only copies of acknowledged writes."""
 
     def members(**settings: str) -> int:
         with running(source, **settings) as client:
@@ -270,6 +277,6 @@ def test_a_flag_that_was_left_set_removes_no_members(source: Path, remedy: str) 
     assert members(force_new_cluster="true") == 1, "while the member is alone, the flag does no harm"
 
 
-def test_a_member_that_had_lost_entries_is_named(source: Path, tmp_path: Path) -> None:
+def test_restore_warns_if_the_source_had_lost_acknowledged_writes(source: Path, tmp_path: Path) -> None:
     (source / "lost-entries").touch()
     assert "this member had lost acknowledged writes" in restore(tmp_path, source).said

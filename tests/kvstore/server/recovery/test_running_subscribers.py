@@ -16,7 +16,7 @@ BUMP = ("--bump-revision=1000000", "--mark-compacted")
     [("backup", BUMP, True, 1), ("snapshot", BUMP, True, 0), ("backup", BUMP, False, 0), ("snapshot", (), False, 1)],
 )
 async def test_a_subscriber_continues_at_the_restored_offset(tmp_path, kind, options, is_idle, saved):
-    """saved: how many messages are done before the backup."""
+    """`saved` is the number of messages that are acknowledged before the backup is taken."""
 
     async def done(change):
         return await orders.done(change, [txn.put(b"done/" + change.event.kv.value, "")])

@@ -1,4 +1,4 @@
-"""Log shipping to a folder, and restores from it. tests/e2e/test_disaster.py has several members and S3."""
+"""Tests log shipping to a folder, and restores from it. tests/e2e/test_disaster.py covers several members and S3."""
 
 import asyncio
 import re
@@ -48,7 +48,7 @@ def at(time_ns: int) -> str:
 
 @pytest.fixture(scope="module")
 def shipped(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
-    """A folder with the keys a to d, of which a is in the base backup and each other one in a part of its own."""
+    """A backup folder with the keys a to d. Key a is in the base backup, and each other key is in its own log part."""
     path = tmp_path_factory.mktemp("shipped")
     with running(path / "data") as client:
         client.put("a", "v")
@@ -64,7 +64,7 @@ def folder(shipped: SimpleNamespace, tmp_path: Path) -> Path:
     return shutil.copytree(shipped.folder, tmp_path / "backups")
 
 
-def test_a_time_a_revision_an_entry_or_the_latest(shipped: SimpleNamespace, tmp_path: Path) -> None:
+def test_restore_stops_at_the_given_time_revision_or_index(shipped: SimpleNamespace, tmp_path: Path) -> None:
     def restored(*options: str) -> Outcome:
         return restore(tmp_path, shipped.folder, *options)
 
@@ -82,7 +82,9 @@ def test_a_time_a_revision_an_entry_or_the_latest(shipped: SimpleNamespace, tmp_
 
 
 @pytest.mark.parametrize("fault", ["truncated", "changed", "empty", "missing", "swapped"])
-def test_a_faulty_part_is_named(shipped: SimpleNamespace, folder: Path, tmp_path: Path, fault: str) -> None:
+def test_restore_error_names_the_corrupt_or_missing_log_part(
+    shipped: SimpleNamespace, folder: Path, tmp_path: Path, fault: str
+) -> None:
     (timeline,), index = timelines(folder), shipped.changes[2].index
     *_, part, last = [Path(timeline.bucket.url(one.name)) for one in timeline.parts()]
     {
@@ -99,7 +101,7 @@ def test_a_faulty_part_is_named(shipped: SimpleNamespace, folder: Path, tmp_path
     assert restore(tmp_path, folder, f"--before-index={index}").keys() == list("ab")
 
 
-def test_a_revision_in_the_middle_of_an_entry(tmp_path: Path) -> None:
+def test_restore_can_stop_at_a_revision_in_the_middle_of_an_entry(tmp_path: Path) -> None:
     async def put_many(address: str) -> None:
         async with Client(address) as client:
             await asyncio.gather(*[client.put(f"k{number}", "v") for number in range(30)])
@@ -115,7 +117,7 @@ def test_a_revision_in_the_middle_of_an_entry(tmp_path: Path) -> None:
     assert len(restore(tmp_path, folder).keys()) == 31, "a member ships its last entries when it stops"
 
 
-def test_encryption(tmp_path: Path) -> None:
+def test_encrypted_log_has_no_plaintext_and_needs_the_key_to_restore(tmp_path: Path) -> None:
     folder, key = tmp_path / "backups", tmp_path / "key"
     key.write_text("ab" * 32)
     with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
@@ -127,14 +129,16 @@ def test_encryption(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["restored", "reset to an earlier copy"])
-def test_a_new_history_gets_a_new_timeline(shipped: SimpleNamespace, folder: Path, tmp_path: Path, how: str) -> None:
-    if how == "restored":  # with the same token, and so with the same member id
+def test_restored_or_rolled_back_cluster_starts_a_new_timeline(
+    shipped: SimpleNamespace, folder: Path, tmp_path: Path, how: str
+) -> None:
+    if how == "restored":  # the restore uses the same cluster token, so the member ID is the same
         data = restore(tmp_path, folder).data_dir
     else:
         data, ahead = (shutil.copytree(shipped.data, tmp_path / name) for name in ("data", "ahead"))
         with running(ahead, backup_dir=str(folder)) as client:
             put_shipped(client, folder, "lost")
-        with running(data) as client:  # it passes the end of the timeline before it ships again
+        with running(data) as client:  # the log grows past the end of the timeline before shipping resumes
             client.put("x", "v")
             client.delete("x")
     before = files_of(folder)
@@ -164,7 +168,9 @@ def test_clusters_that_share_a_folder_are_kept_apart(tmp_path: Path) -> None:
     ]
 
 
-def test_the_parts_of_a_copied_cluster_are_not_mixed_in(shipped: SimpleNamespace, folder: Path, tmp_path: Path) -> None:
+def test_restore_rejects_a_log_part_from_a_copy_of_the_cluster(
+    shipped: SimpleNamespace, folder: Path, tmp_path: Path
+) -> None:
     other = shutil.copytree(folder, tmp_path / "other")
     for name, place in (("original", folder), ("copy", other)):
         with running(shutil.copytree(shipped.data, tmp_path / name), backup_dir=str(place)) as client:
@@ -176,8 +182,12 @@ def test_the_parts_of_a_copied_cluster_are_not_mixed_in(shipped: SimpleNamespace
 
 
 @pytest.mark.parametrize("is_long", [False, True])
-def test_an_outage_of_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_long: bool) -> None:
-    """The log is kept for a while. If that is not enough, a new base backup follows the hole."""
+def test_shipping_recovers_after_an_outage_of_the_destination(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_long: bool
+) -> None:
+    """The member retains unshipped entries up to a limit. Beyond it, the shipped log has a gap and a new base
+    backup.
+    """
     folder, is_up, real_put = tmp_path / "backups", threading.Event(), Bucket.put
 
     def put(bucket: Bucket, name: str, *data: object) -> None:
@@ -233,7 +243,7 @@ def test_base_backups_are_renewed_and_old_ones_pruned(tmp_path: Path, monkeypatc
         (0, 0, [40]),
     ],
 )
-def test_what_pruning_keeps(
+def test_pruning_keeps_base_backups_according_to_retention_and_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, since: int, free: int, kept: list[int]
 ) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**6, free=free))
@@ -260,7 +270,7 @@ def test_shipping_pauses_before_the_disk_is_full(tmp_path: Path, monkeypatch: py
         wait_shipped(client, folder)
 
 
-def test_a_retention_needs_a_unit_and_zero_turns_shipping_off(tmp_path: Path) -> None:
+def test_log_retention_needs_a_unit_and_zero_disables_shipping(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="7 has no unit"):
         resolve({"backup-log-retention": "7"}, {})
     with Member(backup_dir=str(tmp_path / "b"), backup_log_retention="0") as member, SyncClient(member.address) as one:
@@ -270,7 +280,7 @@ def test_a_retention_needs_a_unit_and_zero_turns_shipping_off(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("when", ["running", "stopped"])
-def test_a_new_key_gets_a_new_base_backup(tmp_path: Path, when: str) -> None:
+def test_changing_the_encryption_key_triggers_a_new_base_backup(tmp_path: Path, when: str) -> None:
     folder, key = tmp_path / "backups", tmp_path / "key"
     key.write_text("ab" * 32)
     with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
@@ -290,16 +300,19 @@ def test_a_new_key_gets_a_new_base_backup(tmp_path: Path, when: str) -> None:
     assert restore(tmp_path, folder, f"--key-file={key}").keys() == list("abc")
 
 
-def test_an_upgraded_cluster_begins_to_ship(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_upgraded_from_feature_level_0_starts_shipping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(FeatureGate, "first_request", lambda _: b"")  # it stays at level 0, as in an older release
+        # The cluster stays at feature level 0, as in an older release
+        patch.setattr(FeatureGate, "first_request", lambda _: b"")
         with running(tmp_path / "data") as client:
             client.put("a", "v")
     with running(tmp_path / "data", backup_dir=str(tmp_path / "backups")) as client:
         wait_shipped(client, tmp_path / "backups")
 
 
-def test_no_parts_pile_up_while_no_base_backup_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_log_parts_are_shipped_while_the_base_backup_does_not_fit_on_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = tmp_path / "backups"
     monkeypatch.setattr(Engine, "size_bytes", lambda _: 1 << 60)
     monkeypatch.setattr(pruning, "reserve_bytes", lambda *_: 0)
@@ -314,7 +327,9 @@ def test_no_parts_pile_up_while_no_base_backup_fits(tmp_path: Path, monkeypatch:
     assert restore(tmp_path, folder).keys() == list("ab")
 
 
-def test_an_erasure_replaces_the_log_in_the_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_erasure_removes_the_value_from_the_local_backup_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(erasure, "ROOM_POLL_SECONDS", 0.01)
     folder, secret = tmp_path / "backups", secrets.token_bytes(24)
     with running(tmp_path / "data") as client:

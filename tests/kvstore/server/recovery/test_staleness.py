@@ -1,4 +1,4 @@
-"""What members and `kvctl backup` report is what can really be restored, whatever happens in the store."""
+"""Members and `kvctl backup` report only what can really be restored, even if the destination loses files or fails."""
 
 import json
 import shutil
@@ -70,7 +70,7 @@ def test_lost_files_raise_the_lag_until_a_base_backup_replaces_them(
         assert restore(tmp_path, URL).keys() == list("abc")
 
 
-def test_a_store_that_hangs_causes_a_warning(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_destination_causes_a_staleness_warning(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shipper, "STALE_SECONDS", 0.1)
     monkeypatch.setattr(shipper, "WARN_SECONDS", 0.1)
     monkeypatch.setattr(shipper, "STOP_SECONDS", 0)
@@ -79,7 +79,7 @@ def test_a_store_that_hangs_causes_a_warning(s3: FaultyS3, monkeypatch: pytest.M
         wait_for(lambda: any("the shipped log is stale" in line["event"] for line in logs), "the warning")
 
 
-def test_a_store_that_cannot_be_listed_raises_the_lag(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lag_grows_if_the_destination_cannot_be_listed(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shipper, "STALE_SECONDS", 0.1)
     with Member(backup_url=URL) as member:
         wait_for(lambda: metric(member, "lag_seconds") == 0, "everything is restorable")
@@ -97,7 +97,7 @@ def test_a_member_without_the_key_does_not_continue_an_encrypted_log(tmp_path: P
     assert files_of(folder) == before
 
 
-def test_a_base_backup_that_hangs_holds_up_no_part(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_base_backup_upload_does_not_block_log_parts(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (600, 600))
     monkeypatch.setattr(writer, "RENEW_PARTS", 1)
     with Member(backup_url=URL) as member, SyncClient(member.address) as client:
@@ -107,7 +107,7 @@ def test_a_base_backup_that_hangs_holds_up_no_part(s3: FaultyS3, monkeypatch: py
             put_shipped(client, URL, key)
 
 
-def test_write_only_credentials_ship_the_log(s3: FaultyS3, tmp_path: Path) -> None:
+def test_shipping_works_with_write_only_credentials(s3: FaultyS3, tmp_path: Path) -> None:
     s3.forbid("GET", "DELETE")
     for key in "ab":
         with Member(tmp_path / "data", backup_url=URL) as member, SyncClient(member.address) as client:
@@ -118,7 +118,7 @@ def test_write_only_credentials_ship_the_log(s3: FaultyS3, tmp_path: Path) -> No
     assert restore(tmp_path, URL).keys() == list("ab")
 
 
-def test_a_refusal_to_delete_is_reported_also_after_the_start(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delete_refused_during_pruning_is_logged(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "RENEW_PARTS", 1)
     s3.fault = lambda request: request.verb == "DELETE" and request.key in s3.files and request.refuse(403, "Locked")
     with Member(backup_url=URL, backup_log_retention="1ms") as member, SyncClient(member.address) as client:
@@ -131,13 +131,13 @@ def test_a_refusal_to_delete_is_reported_also_after_the_start(s3: FaultyS3, monk
             wait_for(is_reported, "the warning")
 
 
-def test_status_fails_if_no_member_ships() -> None:
+def test_backup_status_fails_if_no_member_ships_its_log() -> None:
     with Member() as member:
         code, said = kvctl("backup", "status", f"--endpoints={member.address}")
     assert (code, "no member reports that it ships the log" in said) == (1, True)
 
 
-def test_every_revision_around_a_change_of_key_needs_one_key(tmp_path: Path) -> None:
+def test_each_revision_around_a_key_rotation_is_restorable_with_a_single_key(tmp_path: Path) -> None:
     folder, key = tmp_path / "backups", tmp_path / "key"
     for name, text in {"old": "ab" * 32, "new": "cd" * 32, "both": f"{'cd' * 32}\n{'ab' * 32}\n"}.items():
         (tmp_path / name).write_text(text)

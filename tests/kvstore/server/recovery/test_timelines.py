@@ -1,4 +1,4 @@
-"""A destination with several timelines: which one a restore takes, and what a member without data does."""
+"""Tests which timeline a restore chooses if a destination has several, and how a member without data starts."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ ASKS = "lacks writes that another one has"
 
 @pytest.fixture(scope="module")
 def lost(tmp_path_factory: pytest.TempPathFactory, quick: None) -> Path:
-    """A cluster that has shipped the keys a, b and c."""
+    """The directory of a stopped cluster that has shipped the keys a, b and c."""
     path = tmp_path_factory.mktemp("lost")
     with running(path / "data", backup_dir=str(path / "backups")) as client:
         for key in "abc":
@@ -38,13 +38,13 @@ def folder(lost: Path, tmp_path: Path) -> Path:
 
 
 def ship(data: Path, folder: Path, key: str, **settings: str) -> None:
-    """Run a cluster that begins a timeline, and put one key."""
+    """Run a cluster that starts a new timeline, and put one key."""
     number = len(timelines(folder)) + 1
     with running(data, backup_dir=str(folder), **settings) as client:
         put_shipped(client, folder, key, number)
 
 
-def test_a_restore_asks_once_about_a_cluster_that_restarted_empty(folder: Path, tmp_path: Path) -> None:
+def test_restore_requires_a_timeline_choice_once_after_a_cluster_restarted_empty(folder: Path, tmp_path: Path) -> None:
     before = files_of(folder)
     ship(tmp_path / "empty", folder, "stray", backup_log_retention="1ms")
     assert before.items() <= files_of(folder).items()
@@ -62,14 +62,18 @@ def test_a_restore_asks_once_about_a_cluster_that_restarted_empty(folder: Path, 
     assert [(one["parent"], one["keys"]) for one in listed] == [("", 3), ("", 1), (old, 4)]
 
 
-def test_ancestors_need_no_choice_even_if_one_between_is_deleted(folder: Path, tmp_path: Path) -> None:
+def test_restore_picks_the_newest_descendant_even_if_an_intermediate_timeline_is_deleted(
+    folder: Path, tmp_path: Path
+) -> None:
     for key in "de":
         ship(restore(tmp_path, folder).data_dir, folder, key)
     shutil.rmtree(timelines(folder)[1].bucket.location)
     assert restore(tmp_path, folder).keys() == list("abcde")
 
 
-def test_a_parent_that_went_on_after_the_restore_needs_a_choice(lost: Path, folder: Path, tmp_path: Path) -> None:
+def test_restore_requires_a_timeline_choice_if_the_parent_cluster_kept_writing(
+    lost: Path, folder: Path, tmp_path: Path
+) -> None:
     copy = restore(tmp_path, folder).data_dir
     with running(shutil.copytree(lost / "data", tmp_path / "original"), backup_dir=str(folder)) as client:
         put_shipped(client, folder, "later")
@@ -78,7 +82,7 @@ def test_a_parent_that_went_on_after_the_restore_needs_a_choice(lost: Path, fold
     assert "a restore needs --timeline" in kvctl("backup", "verify", str(folder))[1]
 
 
-def test_a_timeline_without_a_base_backup_is_not_left_behind(folder: Path, tmp_path: Path) -> None:
+def test_restore_fails_if_the_newest_timeline_has_no_base_backup(folder: Path, tmp_path: Path) -> None:
     data = restore(tmp_path, folder).data_dir
     with running(data, backup_dir=str(folder)) as client:
         for key in "de":
@@ -87,12 +91,16 @@ def test_a_timeline_without_a_base_backup_is_not_left_behind(folder: Path, tmp_p
     assert "no base backup" in restore(tmp_path, folder).refusal()
 
 
-def test_a_rescued_data_directory_continues_its_timeline(lost: Path, folder: Path, tmp_path: Path) -> None:
+def test_cluster_restored_from_a_data_directory_descends_from_its_timeline(
+    lost: Path, folder: Path, tmp_path: Path
+) -> None:
     ship(restore(tmp_path, lost / "data").data_dir, folder, "d")
     assert restore(tmp_path, folder).keys() == list("abcd")
 
 
-def test_a_backup_file_that_is_newer_than_the_log_needs_a_choice(lost: Path, folder: Path, tmp_path: Path) -> None:
+def test_restore_requires_a_choice_if_a_backup_file_is_newer_than_the_shipped_log(
+    lost: Path, folder: Path, tmp_path: Path
+) -> None:
     data = shutil.copytree(lost / "data", tmp_path / "data")
     with Member(data, backup_dir=str(folder), backup_log_retention="0") as member, SyncClient(member.address) as client:
         client.put("unshipped", "v")
@@ -105,7 +113,9 @@ def test_a_backup_file_that_is_newer_than_the_log_needs_a_choice(lost: Path, fol
 
 
 @pytest.mark.parametrize("is_named", [True, False], ids=["this release", "0.2"])
-def test_a_backup_file_of_a_lost_cluster_needs_a_choice(tmp_path: Path, monkeypatch, is_named: bool) -> None:
+def test_restore_requires_a_choice_if_a_backup_file_is_from_another_cluster(
+    tmp_path: Path, monkeypatch, is_named: bool
+) -> None:
     if not is_named:
         monkeypatch.setattr(LogShipper, "name_timeline", lambda _: asyncio.sleep(0))
     file = tmp_path / "backups/kvstore-2026-01-01T00-00-00Z-9.db"
@@ -119,14 +129,16 @@ def test_a_backup_file_of_a_lost_cluster_needs_a_choice(tmp_path: Path, monkeypa
     assert f"the backup {file} has writes" in restore(tmp_path, file.parent).refusal()
 
 
-def test_entries_of_a_later_term_are_not_settled() -> None:
+def test_lineage_does_not_cover_parent_entries_of_a_later_term() -> None:
     lineage = Lineage.decode(Lineage().branch("old", Position(105, 2), {}).encode())
     assert lineage.settles("old", Position(103, 2))
     assert not lineage.settles("old", Position(103, 3))
     assert Lineage.decode('{"settled": [1]}') == Lineage()
 
 
-def test_a_member_refuses_to_bootstrap_beside_backups(folder: Path, tmp_path: Path) -> None:
+def test_refuse_mode_prevents_bootstrap_if_backups_exist_or_their_folder_is_missing(
+    folder: Path, tmp_path: Path
+) -> None:
     def start(url: str) -> None:
         with running(tmp_path / "data", backup_url=url, backup_on_bootstrap="refuse") as client:
             client.put("k", "v")
@@ -137,10 +149,10 @@ def test_a_member_refuses_to_bootstrap_beside_backups(folder: Path, tmp_path: Pa
         start((tmp_path / "unmounted").as_uri())
     (tmp_path / "unmounted").mkdir()
     start((tmp_path / "unmounted").as_uri())
-    start((tmp_path / "unmounted").as_uri())  # it has data now
+    start((tmp_path / "unmounted").as_uri())  # the member has data, so it does not bootstrap again
 
 
-def test_a_member_restores_by_itself_after_each_loss(folder: Path, tmp_path: Path) -> None:
+def test_member_restores_automatically_after_each_loss_of_its_data(folder: Path, tmp_path: Path) -> None:
     for key in "de":
         ship(tmp_path / key, folder, key, backup_on_bootstrap="restore")
     with running(tmp_path / "e") as client:
@@ -165,13 +177,13 @@ def test_a_restore_fills_an_existing_directory(folder: Path, tmp_path: Path, mon
         assert client.get("", prefix=True).count == 3
 
 
-def test_a_member_says_early_that_it_could_not_restore_by_itself(folder: Path, tmp_path: Path) -> None:
+def test_running_member_warns_if_an_automatic_restore_would_fail(folder: Path, tmp_path: Path) -> None:
     ship(tmp_path / "empty", folder, "stray")
     with capture_logs() as logs, running(tmp_path / "empty", backup_dir=str(folder), backup_on_bootstrap="restore"):
         wait_for(lambda: any(ASKS in line.get("reason", "") for line in logs), "the warning")
 
 
-def test_a_restore_at_the_start_survives_a_crash(folder: Path, tmp_path: Path) -> None:
+def test_member_finishes_an_automatic_restore_that_a_crash_interrupted(folder: Path, tmp_path: Path) -> None:
     restored = tmp_path / "data" / directory.RESTORED_DIRECTORY
     shutil.copytree(restore(tmp_path, folder).data_dir, restored)
     (restored / "log").rename(tmp_path / "data/log")

@@ -1,4 +1,4 @@
-"""`kvstore restore` says what a source is when it cannot be used."""
+"""`kvstore restore` explains why it cannot use a source."""
 
 import gzip
 from pathlib import Path
@@ -10,11 +10,11 @@ from tests.kvstore.server.recovery.support import restore
 
 
 @pytest.mark.parametrize(("content", "cause"), [(b"", "is empty"), (gzip.compress(b"backup"), "packed with gzip")])
-def test_a_file_that_is_no_snapshot(tmp_path: Path, content: bytes, cause: str) -> None:
+def test_restore_explains_that_a_file_is_empty_or_gzipped(tmp_path: Path, content: bytes, cause: str) -> None:
     (tmp_path / "a.db").write_bytes(content)
     assert cause in restore(tmp_path, tmp_path / "a.db").refusal()
 
 
-def test_the_folder_of_the_timelines(tmp_path: Path) -> None:
+def test_restore_from_the_log_subfolder_suggests_the_parent_folder(tmp_path: Path) -> None:
     (tmp_path / "backups/log" / new_name(1, 0)).mkdir(parents=True)
     assert f"give --from {tmp_path}/backups\n" in restore(tmp_path, f"{tmp_path}/backups/log/").refusal()
