@@ -1,4 +1,4 @@
-"""Gossip between real members: who is reached by others, who is of an older version, and who is left out."""
+"""Tests gossip between real members, including unreachable members, removed members and older versions."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -16,13 +16,13 @@ from tests.support.waiting import until
 
 
 def known(member: LiveMember) -> dict[int, State]:
-    """Of whom it has heard."""
+    """Return the gossip state of each peer that the member has heard from."""
     records = member.server.failure_detector._gossip.records
     return {one: record.state for one, record in records.items() if record.incarnation}
 
 
 def cut(one: LiveMember, other: LiveMember) -> None:
-    """The calls from one to the other get lost, and it sees no connection."""
+    """Drop the calls from `one` to `other`, and make `one` see no connection to `other`."""
     calls, ask = one.server.leader_calls, one.server.leader_calls.ask
 
     async def asking(member: int, *rest: Any) -> bytes:
@@ -35,7 +35,7 @@ def cut(one: LiveMember, other: LiveMember) -> None:
     one.server.peers.connected_since = lambda member: None if member == other.id else since(member)  # type: ignore[method-assign]
 
 
-async def test_whom_others_reach_is_not_silent(tmp_path: Path) -> None:
+async def test_member_counts_as_reachable_while_any_peer_reaches_it(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         one, lost, other = live.running
         await until(lambda: all(len(known(member)) == 2 for member in live.running), "all have heard of all")
@@ -47,7 +47,7 @@ async def test_whom_others_reach_is_not_silent(tmp_path: Path) -> None:
         await until(lambda: not one.server.failure_detector.is_reached(lost.id), "nobody reaches it")
 
 
-async def test_a_removed_member_never_comes_back_by_gossip(tmp_path: Path) -> None:
+async def test_gossip_cannot_bring_back_a_removed_member(tmp_path: Path) -> None:
     async with Live(tmp_path, 3, strict_reconfig_check=False) as live:
         removed, asked, teller = live.running
         await until(lambda: removed.id in known(asked), "they have heard of each other")
@@ -62,7 +62,7 @@ async def test_a_removed_member_never_comes_back_by_gossip(tmp_path: Path) -> No
         assert removed.id not in [one.id for one in asked.server.peers.table()]
 
 
-async def test_a_member_without_gossip_is_judged_by_the_connection(tmp_path: Path) -> None:
+async def test_liveness_of_a_member_without_gossip_follows_its_connection(tmp_path: Path) -> None:
     async with Live(tmp_path, 2) as live:
         older, newer = live.running
         del older.server.leader_calls.methods[GOSSIP]

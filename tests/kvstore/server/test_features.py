@@ -1,4 +1,4 @@
-"""A new cluster has the feature level from its first entry. A cluster of an older release gets it only when needed."""
+"""A new cluster sets its feature level in its first entry. An older cluster raises the level only when needed."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -50,12 +50,12 @@ def levels(live: Live) -> set[int]:
 
 
 async def submit(member: LiveMember) -> None:
-    """Without the client, which would retry a refusal."""
+    """Submit a task through the stub, because the client would retry a refused request."""
     await TasksStub(member._channel).Submit(TaskSubmitRequest(tasks=[Task()]))
 
 
 def report_without(member: LiveMember, *fields: str) -> None:
-    """Make the member describe itself as an older release does."""
+    """Make the member omit `fields` when it describes itself, as an older release does."""
 
     def prepare(server: KvServer) -> None:
         async def answer(_: bytes) -> bytes:
@@ -75,7 +75,7 @@ async def create_as_older_release(live: Live) -> None:
         (member.config.data_dir / FEATURES_FILE).unlink()
 
 
-async def test_first_task_with_a_member_that_never_started(live: Live) -> None:
+async def test_first_task_is_accepted_although_a_member_has_never_started(live: Live) -> None:
     first, second, late = live.members.values()
     await start(first, second)
     assert levels(live) == {schema.LEVEL_NEWEST}
@@ -84,7 +84,7 @@ async def test_first_task_with_a_member_that_never_started(live: Live) -> None:
     assert levels(live) == {schema.LEVEL_NEWEST}
 
 
-async def test_first_use_of_each_feature_with_a_member_down(live: Live) -> None:
+async def test_each_feature_can_be_first_used_while_a_member_is_down(live: Live) -> None:
     await start(*live.members.values())
     await (await live.follower()).stop()
     member = await live.leader(healthy=False)
@@ -103,7 +103,7 @@ async def test_a_task_that_arrives_before_the_first_entry_waits_for_it(live: Liv
     await submitted
 
 
-async def test_a_single_member_has_the_level_at_revision_1(tmp_path: Path) -> None:
+async def test_single_member_has_the_newest_feature_level_at_revision_1(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         [member] = live.running
         await member.server.published.wait()
@@ -112,7 +112,9 @@ async def test_a_single_member_has_the_level_at_revision_1(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("all_restart", [False, True])
-async def test_the_level_survives_the_loss_of_the_first_leader(live: Live, all_restart: bool) -> None:
+async def test_feature_level_is_set_even_if_the_first_leader_stops_before_proposing_it(
+    live: Live, all_restart: bool
+) -> None:
     def hold_first_entry(server: KvServer) -> None:
         server._batcher.first_request = lambda: None
 
@@ -134,13 +136,13 @@ async def test_the_level_survives_the_loss_of_the_first_leader(live: Live, all_r
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
 
 
-async def test_a_bootstrap_with_an_older_member_stays_at_level_0(live: Live) -> None:
+async def test_cluster_bootstrapped_with_an_older_member_stays_at_feature_level_0(live: Live) -> None:
     first, second, _ = live.members.values()
     report_without(first, "feature_level")
-    report_without(second, "feature_level")  # whichever leads sees an older member
+    report_without(second, "feature_level")  # whichever member leads sees an older peer
     await start(first, second)
     assert levels(live) == {0}
-    for member in (first, second):  # upgrading it changes nothing
+    for member in (first, second):  # upgrading the members does not raise the level
         await member.stop()
         member.prepare = lambda _: None
     await start(*live.members.values())
@@ -148,7 +150,7 @@ async def test_a_bootstrap_with_an_older_member_stays_at_level_0(live: Live) -> 
     assert levels(live) == {0}
 
 
-async def test_a_cluster_of_an_older_release_is_raised_by_its_first_task(live: Live) -> None:
+async def test_first_task_raises_the_feature_level_of_an_upgraded_cluster(live: Live) -> None:
     await create_as_older_release(live)
     await start(*live.members.values())
     leader, down = await live.leader(), await live.follower()
@@ -163,7 +165,7 @@ async def test_a_cluster_of_an_older_release_is_raised_by_its_first_task(live: L
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
 
 
-async def test_tasks_work_at_level_0_among_older_members_that_have_them(live: Live) -> None:
+async def test_tasks_work_at_feature_level_0_if_the_older_members_support_them(live: Live) -> None:
     for member in live.members.values():
         report_without(member, "feature_level")
     await start(*live.members.values())
@@ -171,7 +173,7 @@ async def test_tasks_work_at_level_0_among_older_members_that_have_them(live: Li
     assert levels(live) == {0}
 
 
-async def test_a_target_number_of_voters_needs_all_reachable_members(live: Live) -> None:
+async def test_set_voters_is_refused_if_a_reachable_member_runs_an_older_release(live: Live) -> None:
     await create_as_older_release(live)
     for member in live.members.values():
         report_without(member, "feature_level", "learner_forwards")
@@ -181,7 +183,7 @@ async def test_a_target_number_of_voters_needs_all_reachable_members(live: Live)
     assert "runs an older release" in error.message
 
 
-async def test_a_restored_cluster_is_a_new_one(live: Live, file: Path) -> None:  # noqa: F811
+async def test_restored_cluster_starts_at_the_newest_feature_level(live: Live, file: Path) -> None:  # noqa: F811
     first, second, _ = live.members.values()
     for member in (first, second):
         await asyncio.to_thread(restore, member.config, file)
@@ -191,8 +193,10 @@ async def test_a_restored_cluster_is_a_new_one(live: Live, file: Path) -> None: 
 
 
 @pytest.mark.parametrize("has_older_member", [False, True])
-async def test_bootstrap_expect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_older_member: bool) -> None:
-    """An older member counts even if it is only seen while the initial members agree on their list."""
+async def test_bootstrap_expect_sets_the_feature_level_unless_a_member_is_older(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_older_member: bool
+) -> None:
+    """An older member prevents the level even if it is seen only while the initial members agree on the member list."""
     if has_older_member:
         monkeypatch.setattr(auto_join, "schema", OLDER_SCHEMA)
     async with Live(tmp_path, 0) as live:
@@ -211,8 +215,8 @@ async def test_an_older_release_cannot_join(tmp_path: Path, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("was_listed", [True, False], ids=["had not started", "was not a member"])
-async def test_a_member_that_starts_during_the_query_prevents_the_level(was_listed: bool) -> None:
-    """The query has not reached it, so it may run an older release."""
+async def test_feature_level_is_not_raised_if_a_member_starts_during_the_version_query(was_listed: bool) -> None:
+    """The query did not reach the new member, so that member may run an older release."""
     table = {number: SimpleNamespace(id=number, name=f"m{number}") for number in (1, 2)}
     if was_listed:
         table[3] = SimpleNamespace(id=3, name="")

@@ -1,4 +1,4 @@
-"""The feature level of a new cluster, with processes of the earlier releases."""
+"""Tests the feature level of a new cluster in which some members run real earlier releases."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -39,7 +39,7 @@ def start(*members: Member) -> None:
         member.wait_ready()
 
 
-def test_a_late_member_of_an_older_release_exits_and_names_the_cause(cluster: Cluster, older: list[str]) -> None:
+def test_older_member_that_starts_late_exits_and_requests_an_upgrade(cluster: Cluster, older: list[str]) -> None:
     *early, late = cluster.members
     start(*early)
     late.wrapper = older

@@ -1,4 +1,4 @@
-"""A state from several members at once: files that several have come from all, and whoever breaks is replaced."""
+"""Tests fetching a state from several members at once: they share the common files, and a failed source is replaced."""
 
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -25,7 +25,7 @@ FIRST, SECOND, STRANGER, NEW = 5, 6, 7, 8
 
 @final
 class Sources:
-    """Members that give their states. `given`: bytes of pieces, by member."""
+    """Members that serve their states. `given` counts the bytes that each member has sent."""
 
     def __init__(self, sides: dict[int, Side]) -> None:
         self.given: Counter[int] = Counter()
@@ -51,7 +51,7 @@ class Sources:
         return answer
 
     def break_after(self, member: int, pieces: int) -> None:
-        """The member is lost when it has given so many pieces."""
+        """Make the member unreachable after it has sent this number of pieces."""
         read = self.answers[member][READ_STATE]
         left = pieces
 
@@ -67,7 +67,7 @@ class Sources:
 
 @pytest.fixture
 async def sides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[int, Side]]:
-    """FIRST and SECOND have a large file in common; STRANGER has the same rows in files of its own."""
+    """FIRST and SECOND share a large file. STRANGER has the same rows, but in different files."""
     monkeypatch.setattr(fetching, "TRIES", 1)
     made = {member: Side(tmp_path / str(member)) for member in (FIRST, SECOND, STRANGER)}
     for member in (FIRST, STRANGER):
@@ -95,7 +95,7 @@ async def take(sources: Sources, members: list[int], new: Side) -> None:
         source.stop()
 
 
-async def test_files_that_both_have_come_from_both(sides: dict[int, Side], new: Side) -> None:
+async def test_files_that_two_members_share_are_fetched_from_both(sides: dict[int, Side], new: Side) -> None:
     sources = Sources(sides)
     await take(sources, [FIRST, STRANGER, SECOND], new)
     assert state_hash(new.store) == state_hash(sides[FIRST].store)
@@ -103,7 +103,7 @@ async def test_files_that_both_have_come_from_both(sides: dict[int, Side], new: 
     assert sources.given[STRANGER] == 0
 
 
-async def test_another_one_takes_over_and_what_has_arrived_is_not_sent_again(sides: dict[int, Side], new: Side) -> None:
+async def test_second_source_takes_over_without_resending_received_data(sides: dict[int, Side], new: Side) -> None:
     sources = Sources(sides)
     sources.break_after(FIRST, 4)
     size = sum([path.stat().st_size for path in sides[SECOND].folders.current.glob("*.sst")])
@@ -115,7 +115,9 @@ async def test_another_one_takes_over_and_what_has_arrived_is_not_sent_again(sid
     assert sources.given[SECOND] < 1.5 * size
 
 
-async def test_a_wrong_file_of_a_helper_is_had_from_the_first(sides: dict[int, Side], new: Side) -> None:
+async def test_corrupt_file_from_a_secondary_source_is_fetched_again_from_the_first(
+    sides: dict[int, Side], new: Side
+) -> None:
     sources = Sources(sides)
     read = sources.answers[SECOND][READ_STATE]
 
@@ -131,7 +133,7 @@ async def test_a_wrong_file_of_a_helper_is_had_from_the_first(sides: dict[int, S
     assert state_hash(new.store) == state_hash(sides[FIRST].store)
 
 
-async def test_nobody_can_help(sides: dict[int, Side], new: Side) -> None:
+async def test_fetch_fails_if_all_sources_are_unreachable(sides: dict[int, Side], new: Side) -> None:
     sources = Sources(sides)
     for member in (FIRST, SECOND):
         sources.break_after(member, 0)
@@ -143,7 +145,7 @@ async def test_nobody_can_help(sides: dict[int, Side], new: Side) -> None:
 
 
 @pytest.mark.parametrize("name", ["../CURRENT", "CURRENT", "/etc/passwd", "1.sst/..", "1.sst\n", "MANIFEST-000005"])
-async def test_only_files_that_never_change_are_given_by_name(sides: dict[int, Side], name: str) -> None:
+async def test_only_immutable_store_files_can_be_requested_by_name(sides: dict[int, Side], name: str) -> None:
     sources = Sources(sides)
     request = ReadStateRequest(name=name, size=12).SerializeToString()
     with pytest.raises(KvError, match="snapshot file does not exist"):

@@ -1,4 +1,4 @@
-"""The folder of the state: the file CURRENT names it, and all others are removed."""
+"""Tests the state folders: the file CURRENT names the folder in use, and all other state folders are removed."""
 
 from pathlib import Path
 
@@ -16,10 +16,10 @@ def test_a_new_directory_begins_with_state_0(tmp_path: Path) -> None:
     assert folders.find() == tmp_path / "state-0"
     assert (tmp_path / "CURRENT").read_text() == "1 state-0\n"
     assert folders.installed_index == 0
-    assert not folders.current.exists()  # the store creates it
+    assert not folders.current.exists()  # the store creates the folder later
 
 
-def test_a_directory_without_current_keeps_its_state(tmp_path: Path) -> None:
+def test_legacy_state_folder_is_renamed_to_state_0(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "state" / "row").touch()
     assert StateFolders(tmp_path).find() == tmp_path / "state-0"
@@ -27,14 +27,14 @@ def test_a_directory_without_current_keeps_its_state(tmp_path: Path) -> None:
     assert (tmp_path / "state-0" / "row").exists()
 
 
-def test_a_kill_before_the_old_folder_was_renamed_harms_nothing(tmp_path: Path) -> None:
+def test_rename_of_the_legacy_state_folder_is_finished_after_a_crash(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "CURRENT").write_text("1 state-0\n")
     assert StateFolders(tmp_path).find() == tmp_path / "state-0"
     assert found(tmp_path) == ["CURRENT", "state-0"]
 
 
-def test_another_state_counts_once_current_names_it(tmp_path: Path) -> None:
+def test_new_state_folder_is_used_only_once_the_current_file_names_it(tmp_path: Path) -> None:
     folders = StateFolders(tmp_path)
     folders.find().mkdir()
     folders.state(120).mkdir()
@@ -47,7 +47,7 @@ def test_another_state_counts_once_current_names_it(tmp_path: Path) -> None:
     assert again.installed_index == 120
 
 
-def test_orphans_are_what_snapshots_make_and_nothing_else(tmp_path: Path) -> None:
+def test_remove_orphans_deletes_only_leftovers_of_snapshots(tmp_path: Path) -> None:
     folders = StateFolders(tmp_path)
     folders.find().mkdir()
     folders.state(7).mkdir()
@@ -72,20 +72,20 @@ def test_orphans_are_what_snapshots_make_and_nothing_else(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("text", ["", "1", "1 state-", "1 state-007", "1 ../state-1", "1 log", "\0\0\0\0", "state-0"])
-def test_a_damaged_current_is_refused(tmp_path: Path, text: str) -> None:
+def test_corrupt_current_file_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "CURRENT").write_text(text)
     with pytest.raises(FolderError, match="is corrupt"):
         StateFolders(tmp_path).find()
 
 
-def test_a_newer_format_is_refused(tmp_path: Path) -> None:
+def test_current_file_of_a_newer_format_is_refused(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("2 state-0 and more\n")
     with pytest.raises(FolderError, match="has format 2, but this version supports 1"):
         StateFolders(tmp_path).find()
 
 
-def test_states_without_current_are_damage_and_stay(tmp_path: Path) -> None:
-    """CURRENT is written before any of them, so somebody has removed it, and nobody knows which one was in use."""
+def test_state_folders_without_a_current_file_are_refused_and_kept(tmp_path: Path) -> None:
+    """CURRENT is written before any state folder, so it must have been deleted, and the folder in use is unknown."""
     (tmp_path / "state-0").mkdir()
     (tmp_path / "state-31").mkdir()
     with pytest.raises(FolderError, match="has state-0, state-31 but no CURRENT"):

@@ -1,4 +1,4 @@
-"""A transfer can end while a thread is completing its snapshot, which nobody will then install."""
+"""Tests transfers that are aborted while a thread is finishing the snapshot, so the snapshot is never installed."""
 
 import asyncio
 import threading
@@ -25,7 +25,7 @@ async def send(sender, reader, begin):
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["replaced", "cancelled"])
-async def test_the_same_snapshot_can_be_sent_again(tmp_path, is_cancelled):
+async def test_snapshot_can_be_sent_again_after_an_aborted_transfer(tmp_path, is_cancelled):
     sender, receiver = Side(tmp_path / "sender"), Side(tmp_path / "receiver")
     await sender.fill(range(3))
     writer, has_begun, may_end = receiver.snapshots.incoming(), threading.Event(), threading.Event()
@@ -71,7 +71,7 @@ async def test_a_repair_that_stopped_before_using_its_snapshot_can_be_repeated(t
     await sender.close()
 
 
-async def test_a_repair_says_that_it_waits_for_a_write_if_its_snapshot_is_the_state_in_use(tmp_path):
+async def test_snapshot_at_the_index_of_the_state_in_use_is_refused_until_the_next_write(tmp_path):
     sender, receiver = Side(tmp_path / "sender"), Side(tmp_path / "receiver")
     await sender.fill(range(3))
     with closing(await sender.snapshots.take()) as reader:

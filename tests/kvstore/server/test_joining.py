@@ -1,4 +1,4 @@
-"""--join on real members: one address is enough, and whoever may not join is told why."""
+"""Tests --join on real members: one address is enough, and a member that may not join gets the reason."""
 
 import asyncio
 import shutil
@@ -44,7 +44,7 @@ def peer_url(member: LiveMember) -> str:
 
 
 async def why_not(config: ServerConfig) -> str:
-    """The reason for which this member does not start."""
+    """Open a member that must fail to start, and return the error message."""
     member = LiveMember(config)
     with pytest.raises(BootstrapError) as caught:
         await member.open()
@@ -64,7 +64,7 @@ async def joined(live: Live, config: ServerConfig) -> LiveMember:
 
 
 async def answered(call: Callable[[], Any]) -> None:
-    """Ask again while the leader changes."""
+    """Make the call, and retry it while it fails with UNAVAILABLE, as it does during a leader change."""
     async with asyncio.timeout(30):
         while True:
             try:
@@ -87,11 +87,12 @@ async def has(member: LiveMember, key: bytes) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_any_member_lets_a_new_one_in_and_it_needs_none_to_come_back(tmp_path: Path) -> None:
+async def test_member_joins_through_a_follower_and_restarts_without_the_join_address(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         follower = await live.follower()
         await follower.kv.Put(pb.PutRequest(key=b"before"))
-        config = joining(live, "m4", peer_url(follower), initial_advertise_peer_urls=())  # it finds out its own
+        # The new member detects its own peer URL
+        config = joining(live, "m4", peer_url(follower), initial_advertise_peer_urls=())
         new = await joined(live, config)
         assert new.server.is_learner
         assert new.server.cluster_id == follower.server.cluster_id
@@ -114,7 +115,7 @@ async def test_several_learners_join_while_a_voter_is_down(tmp_path: Path) -> No
         assert sum([one.is_learner for one in leader.server.cluster.members()]) == 3
 
 
-async def test_who_asks_again_before_its_start_stays_the_same_member(tmp_path: Path) -> None:
+async def test_repeated_join_before_the_first_start_gets_the_same_member_id(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         config = joining(live, "m2", peer_url(leader))
@@ -126,12 +127,12 @@ async def test_who_asks_again_before_its_start_stays_the_same_member(tmp_path: P
             member.member.storage.close()
             member.member.store.close()
             member.member.release()
-            shutil.rmtree(config.data_dir)  # as if it had been killed before it knew the answer
+            shutil.rmtree(config.data_dir)  # as if the member had been killed before it got the response
         assert len(ids) == 1
         await joined(live, config)
 
 
-async def test_a_wrong_address_is_named(tmp_path: Path) -> None:
+async def test_join_error_explains_each_kind_of_wrong_address(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         assert "this is a client address" in await why_not(joining(live, "m2", leader.url))
@@ -161,7 +162,7 @@ async def test_a_member_of_another_cluster_or_without_its_data_is_refused(tmp_pa
         assert f"kvctl member remove {new.id:x}" in await why_not(new.config)
 
 
-async def test_a_removed_member_does_not_come_back(tmp_path: Path) -> None:
+async def test_removed_member_cannot_rejoin_with_its_old_data(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         config = joining(live, "m2", peer_url(leader))
@@ -177,7 +178,7 @@ async def test_a_removed_member_does_not_come_back(tmp_path: Path) -> None:
         assert [one.id for one in leader.server.cluster.members()] == [leader.id]
 
 
-async def test_a_leader_or_a_member_of_an_older_version(tmp_path: Path) -> None:
+async def test_join_error_names_a_leader_or_peer_whose_release_lacks_join(tmp_path: Path) -> None:
     async with Live(tmp_path, 2) as live:
         leader, follower = await live.leader(), await live.follower()
         del leader.server.leader_calls.methods[JOIN]
@@ -194,7 +195,7 @@ async def test_with_authentication_a_newcomer_needs_a_certificate_or_a_token(tmp
         leader.server.store.auth.enabled = False
 
 
-async def test_a_token_lets_one_member_in(tmp_path: Path) -> None:
+async def test_join_token_admits_only_one_member_and_expires(tmp_path: Path) -> None:
     async with Live(tmp_path, 2) as live:
         asked = await live.follower()
         tokens = [(await PeersStub(asked._channel).Invite(InviteRequest(seconds=60))).token for _ in range(2)]
@@ -221,7 +222,7 @@ async def test_a_token_lets_one_member_in(tmp_path: Path) -> None:
                 one.server.store.auth.enabled = False
 
 
-async def test_a_voter_that_was_added_by_hand_starts_as_such(tmp_path: Path) -> None:
+async def test_join_is_refused_for_a_member_that_was_added_manually_as_a_voter(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
         config = joining(live, "m4", peer_url(leader))
@@ -229,7 +230,7 @@ async def test_a_voter_that_was_added_by_hand_starts_as_such(tmp_path: Path) -> 
         assert "was added as a voter" in await why_not(config)
 
 
-async def test_by_hand_one_learner_at_a_time_as_with_etcd(tmp_path: Path) -> None:
+async def test_member_add_allows_only_one_learner_as_in_etcd(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         await joined(live, joining(live, "m2", peer_url(leader)))
@@ -237,7 +238,7 @@ async def test_by_hand_one_learner_at_a_time_as_with_etcd(tmp_path: Path) -> Non
         assert (await refused(leader.cluster.MemberAdd(by_hand))).code is Code.FAILED_PRECONDITION
 
 
-async def test_learners_that_ask_for_it_get_a_vote_and_others_do_not(
+async def test_only_learners_with_vote_after_are_promoted_automatically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
@@ -253,17 +254,17 @@ async def test_learners_that_ask_for_it_get_a_vote_and_others_do_not(
         assert "automatic promotion is off" in plan.text
 
 
-async def test_the_autopilot_can_be_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disabled_autopilot_promotes_no_learner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     async with Live(tmp_path, 1, autopilot=False) as live:
         leader = await live.leader()
         new = await joined(live, joining(live, "m2", peer_url(leader), vote_after=0.1))
         await until(lambda: any(plan.promote for plan in leader.server.autopilot.plans), "it would promote m2")
-        await asyncio.sleep(0.2)  # some looks more
+        await asyncio.sleep(0.2)  # lets the autopilot poll a few more times
         assert new.server.is_learner
 
 
-async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_standby_learner_replaces_an_unreachable_voter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     async with Live(tmp_path, 3, voters_max=3, replace_after=1.0) as live:
         leader, lost = await live.leader(), await live.follower()
@@ -275,7 +276,7 @@ async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypa
         await lost.stop()
         await until(lambda: not spare.server.is_learner, "the spare has the vote")
         assert [one.id for one in leader.server.peers.table() if one.is_learner] == [lost.id]
-        # With the old votes, the next one to go would take the quorum along.
+        # Without the replacement, stopping a second member would lose the quorum.
         other = next(one for one in live.running if one not in (leader, spare))
         await other.stop()
         await leader.kv.Put(pb.PutRequest(key=b"two of three"))
@@ -286,13 +287,13 @@ async def test_a_spare_takes_the_vote_of_a_silent_voter(tmp_path: Path, monkeypa
         await until(lambda: leader.server.peers.connected_since(lost.id) is not None, "it is back")
         await lost.server.published.wait()
         await lost.kv.Put(pb.PutRequest(key=b"its clients still have its address"))
-        # By hand it gets a vote again.
+        # The demoted member can be promoted again manually.
         await caught_up(live, lost)
         await leader.cluster.MemberPromote(pb.MemberPromoteRequest(ID=lost.id))
         await until(lambda: not lost.server.is_learner, "it votes again")
 
 
-async def test_of_too_many_voters_some_become_spares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_surplus_voter_becomes_a_standby_learner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     monkeypatch.setattr(autopilot, "STEADY_SECONDS", 0.2)
     async with Live(tmp_path, 1, replace_after=1.0, election_timeout=3000) as live:
@@ -305,14 +306,14 @@ async def test_of_too_many_voters_some_become_spares(tmp_path: Path, monkeypatch
         await until(lambda: len(first.server.peers.voters()) == 3, "one is a standby learner")
         [one] = [one for one in first.server.peers.table() if one.is_learner]
         spare = live.members[one.name]
-        await answered(lambda: spare.kv.Put(pb.PutRequest(key=b"k")))  # it serves its clients as before
+        await answered(lambda: spare.kv.Put(pb.PutRequest(key=b"k")))  # the demoted member still serves its clients
         lost = next(one for one in live.running if one not in (first, spare) and not one.leads)
         await lost.stop()
         await until(lambda: not spare.server.is_learner, "the spare has the vote of a lost one")
         await until(
             lambda: [one.id for one in first.server.peers.table() if one.is_learner] == [lost.id], "one vote each"
         )
-        # The number is known wherever somebody asks, and can be taken back.
+        # Any member reports the target number of voters, and the target can be cleared.
         assert (await PeersStub(spare._channel).List(ListPeersRequest())).voters_wanted == 3
         peers = PeersStub(first._channel)
         await answered(lambda: peers.SetVoters(SetVotersRequest()))
@@ -320,7 +321,9 @@ async def test_of_too_many_voters_some_become_spares(tmp_path: Path, monkeypatch
         assert "at most 100 voters" in (await refused(peers.SetVoters(SetVotersRequest(voters=101)))).message
 
 
-async def test_the_longest_silent_learner_makes_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unreachable_learner_is_removed_to_admit_a_new_one_at_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(membership, "JOINED_LEARNERS_MAX", 2)
     monkeypatch.setattr(auto_join, "WAIT_SECONDS", 60.0)
     async with Live(tmp_path, 1, replace_after=0.001) as live:

@@ -9,7 +9,7 @@ from tests.kvstore.server.live import Live, drop_entries, refused
 from tests.support.ports import free_ports
 
 
-async def test_calls_that_apply_does_not_authorize_wait_for_the_newest_permissions(tmp_path: Path) -> None:
+async def test_calls_authorized_outside_the_log_wait_for_the_newest_permissions(tmp_path: Path) -> None:
     async with Live(tmp_path, 3, heartbeat_interval=100, election_timeout=1000) as live:
         leader, lagging = await live.leader(), await live.follower()
         lease = (await lagging.stub_lease.LeaseGrant(pb.LeaseGrantRequest(TTL=600))).ID
@@ -29,7 +29,7 @@ async def test_calls_that_apply_does_not_authorize_wait_for_the_newest_permissio
             peer_pb2_grpc.PeersStub(lagging._channel).Invite(peer_pb2.InviteRequest()),
             peer_pb2_grpc.PeersStub(lagging._channel).Repair(peer_pb2.RepairRequest(member=leader.id)),
         ]
-        await lagging.cluster.MemberList(pb.MemberListRequest())  # the calls have arrived when this one is answered
+        await lagging.cluster.MemberList(pb.MemberListRequest())  # once this call returns, the calls above have arrived
         assert not lagging.server.auth.is_on
         heal()
         assert [await refused(call) for call in calls] == [errors.USER_EMPTY] * len(calls)

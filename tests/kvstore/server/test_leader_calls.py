@@ -1,4 +1,4 @@
-"""Calls between members: errors arrive unchanged, there is one retry, and strangers are refused."""
+"""Tests calls between members: errors arrive unchanged, a call is retried once, and non-members are refused."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,7 +16,7 @@ CLUSTER = 0xC1
 
 
 class Host:
-    """The part of a replica that the calls use, and the methods that it answers."""
+    """A fake replica with only the attributes that leader calls use, and the methods that it serves."""
 
     def __init__(self, member_id: int) -> None:
         self.member_id = member_id
@@ -100,18 +100,19 @@ async def refused(call: Awaitable[bytes]) -> KvError:
     return caught.value
 
 
-async def test_the_leader_answers_and_its_errors_arrive_as_they_are(peers: Peers) -> None:
+async def test_responses_and_errors_of_the_leader_reach_the_caller_unchanged(peers: Peers) -> None:
     assert await refused(peers.calls[1].call(TIME_TO_LIVE, b"x", 5)) == NO_LEADER
     peers.lead(2)
     assert await peers.calls[1].call(TIME_TO_LIVE, b"x", 5) == b"2:x"
-    assert await peers.calls[2].call(TIME_TO_LIVE, b"y", 5) == b"2:y"  # the leader answers itself, without the network
+    # The leader serves its own call without the network
+    assert await peers.calls[2].call(TIME_TO_LIVE, b"y", 5) == b"2:y"
     assert await refused(peers.calls[1].call(TIME_TO_LIVE, b"bad", 5)) == LEASE_NOT_FOUND
     assert (await refused(peers.calls[1].call("KeepAliveLeases", b"", 5))).code is Code.UNIMPLEMENTED
     assert await refused(peers.calls[1].call(TIME_TO_LIVE, b"bug", 5)) == UNEXPECTED
 
 
-async def test_the_channel_to_a_removed_member_is_closed_once_it_has_answered(peers: Peers) -> None:
-    """Otherwise it would stay connected to each new member that takes over the address."""
+async def test_channel_to_a_removed_member_is_closed_after_its_last_response(peers: Peers) -> None:
+    """An open channel would stay connected to any new member that takes over the address."""
     calls, is_asked, may_answer = peers.calls[1], asyncio.Event(), asyncio.Event()
 
     async def late(request: bytes) -> bytes:
@@ -130,7 +131,7 @@ async def test_the_channel_to_a_removed_member_is_closed_once_it_has_answered(pe
     assert list(calls._channels._channels) == [3]
 
 
-async def test_once_more_when_another_leader_is_known_by_then(peers: Peers) -> None:
+async def test_call_is_retried_once_if_a_new_leader_is_known(peers: Peers) -> None:
     peers.lead(2, 1)
     peers.lead(3, 2, 3)
     assert await refused(peers.calls[1].call(TIME_TO_LIVE, b"x", 5)) == NOT_LEADER
@@ -138,7 +139,7 @@ async def test_once_more_when_another_leader_is_known_by_then(peers: Peers) -> N
     learn: Callable[[], None] = lambda: peers.lead(3)  # noqa: E731
 
     async def learning(method: str, request: bytes) -> bytes:
-        learn()  # the asking member learns of the election while its call is on the way
+        learn()  # the caller learns of the election while its call is in flight
         return await answer(method, request)
 
     peers.lead(2, 1)
@@ -147,16 +148,16 @@ async def test_once_more_when_another_leader_is_known_by_then(peers: Peers) -> N
     assert peers.hosts[2].answered == []
 
 
-async def test_no_answer_means_that_nobody_knows(peers: Peers) -> None:
+async def test_call_without_a_response_fails_with_a_timeout_error(peers: Peers) -> None:
     peers.lead(2)
     assert await refused(peers.calls[1].call(TIME_TO_LIVE, b"slow", 0.2)) == TIMEOUT
     peers.lead(4, 1)
     assert await refused(peers.calls[1].call(TIME_TO_LIVE, b"x", 5)) == TIMEOUT_CONNECTION_LOST
-    peers.lead(5, 1)  # its address is not known
+    peers.lead(5, 1)  # the address of member 5 is unknown
     assert await refused(peers.calls[1].call(TIME_TO_LIVE, b"x", 5)) == TIMEOUT_CONNECTION_LOST
 
 
-async def test_only_members_are_answered_but_about_the_members_everybody(peers: Peers) -> None:
+async def test_non_members_are_refused_except_when_listing_members(peers: Peers) -> None:
     peers.lead(2)
     stranger = peers.stranger(0xBAD)
     error = await refused(stranger.ask(2, TIME_TO_LIVE, b"x", 5))

@@ -1,4 +1,4 @@
-"""Leases of three members in one process: used through any member, kept over leader changes and restarts."""
+"""Tests leases on three members: any member serves them, and they survive leader changes and restarts."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 LEASES = 100
 PART = 25
-TTL = 10  # much longer than an election, so a lease only ends if it was forgotten
+TTL = 10  # much longer than an election, so a lease expires only if it is not renewed
 
 
 @pytest.fixture
@@ -51,8 +51,8 @@ async def test_every_member_serves_leases(live: Live) -> None:
                     await one.lease_keep_alive_once(lease)
 
 
-async def test_leases_outlive_their_leader(tmp_path: Path) -> None:
-    """After a planned change and a crash of the leader, leases that are kept alive stay and all others expire."""
+async def test_leases_survive_leader_changes(tmp_path: Path) -> None:
+    """After a leadership transfer and a leader crash, renewed leases remain and all others expire."""
     async with Live(tmp_path, 3, heartbeat_interval=100, election_timeout=1000) as live:
         await through_two_leader_changes(live)
 
@@ -87,8 +87,8 @@ async def through_two_leader_changes(live: Live) -> None:
         assert [kv.key for kv in found.kvs] == [f"k{at:05}".encode() for at in range(LEASES // 2)]
 
 
-async def test_ttls_in_the_middle_of_leader_changes(live: Live) -> None:
-    """S-59: the TTL is never above the granted one, never negative, and the lease never disappears."""
+async def test_remaining_ttl_stays_valid_during_leader_changes(live: Live) -> None:
+    """S-59: the remaining TTL is never negative or above the granted TTL, and the lease never disappears."""
     async with client(*live.running) as user:
         lease = (await user.lease_grant(60)).id
         moving = True
@@ -108,8 +108,8 @@ async def test_ttls_in_the_middle_of_leader_changes(live: Live) -> None:
         assert sum(await asyncio.gather(*asking)) > 0
 
 
-async def test_a_deposed_leader_revokes_nothing_through_its_successor(live: Live) -> None:
-    """S-58: it was stalled with a list of expired leases, and proposes them when another member leads."""
+async def test_revocation_proposed_by_a_deposed_leader_has_no_effect(live: Live) -> None:
+    """S-58: a leader stalls with a list of expired leases, and proposes their revocation after it was deposed."""
     old = await live.leader()
     term = old.server.raft_term
     async with client(*live.running) as user:
@@ -149,7 +149,7 @@ async def test_keep_alive_notices_a_lost_lease(live: Live) -> None:
                 pass
 
 
-async def test_a_leader_that_still_loads_the_leases_of_a_snapshot_knows_them_all(live: Live) -> None:
+async def test_lease_requests_wait_while_the_leader_loads_leases_from_a_snapshot(live: Live) -> None:
     leader = await live.leader()
     leases, may_load = leader.server.leases, asyncio.Event()
 
@@ -162,7 +162,7 @@ async def test_a_leader_that_still_loads_the_leases_of_a_snapshot_knows_them_all
         lease = (await one.lease_grant(60)).id
         leases._reload = asyncio.create_task(reload_slowly())
         asked = asyncio.gather(one.lease_keep_alive_once(lease), one.lease_time_to_live(lease))
-        await asyncio.wait([asked], timeout=0.5)  # the time in which a wrong answer would come
+        await asyncio.wait([asked], timeout=0.5)  # gives a premature response time to arrive
         may_load.set()
         renewed, found = await asked
     assert (renewed.ttl, found.granted_ttl) == (60, 60)

@@ -1,4 +1,4 @@
-"""The lessor with a simulated clock: which leases expire, and what a promotion changes."""
+"""Tests the lessor with a simulated clock: which leases expire, and what changes when a member becomes leader."""
 
 from random import Random
 
@@ -18,7 +18,7 @@ from kvstore.server.lessor import (
 )
 
 START = 1000.0  # a monotonic clock may start at any number
-EXTEND = 1.0  # an election timeout
+EXTEND = 1.0  # a new leader extends leases by one election timeout
 TERM = 7
 SLACK = 2 * SLOT_SECONDS
 
@@ -28,7 +28,7 @@ def granted(lease: int, ttl: int) -> LeaseChange:
 
 
 class Leader:
-    """A lessor that leads, with its time and proposals. Revocations are applied at once."""
+    """The lessor of a leader, with a simulated clock and a record of its proposals. Revocations apply at once."""
 
     def __init__(self, checkpoints: bool = False, leases: dict[int, int] | None = None) -> None:
         self.lessor = Lessor(EXTEND, checkpoints)
@@ -65,7 +65,7 @@ class Leader:
         return found
 
     def renew(self, lease: int) -> int:
-        """As a keep-alive does it: the checkpoint is cleared first."""
+        """Renew a lease as a keep-alive does, which first clears the lease's checkpoint."""
         ttl = self.lessor.renew(lease, self.now)
         if ttl == CHECKPOINTED:
             row = LeaseRow(self.lessor.time_to_live(lease, self.now)[1], 0)
@@ -74,7 +74,7 @@ class Leader:
         return ttl
 
     def settle(self) -> None:
-        """Let the time pass that the promotion has added."""
+        """Advance the clock past the extension that a new leader gives to all leases."""
         self.run(EXTEND)
 
 
@@ -86,14 +86,14 @@ def leader() -> Leader:
 
 
 @pytest.mark.parametrize("ttl", [2, 5, 59, 61, 600])
-def test_a_lease_ends_after_its_ttl_and_not_before(leader: Leader, ttl: int) -> None:
+def test_lease_expires_after_its_ttl_and_not_before(leader: Leader, ttl: int) -> None:
     leader.grant(1, ttl=ttl)
     at = leader.now
     leader.run(ttl + 1)
     assert ttl <= leader.revoked[1] - at <= ttl + SLACK
 
 
-def test_keeping_alive_moves_the_end(leader: Leader) -> None:
+def test_keep_alive_postpones_expiry(leader: Leader) -> None:
     leader.grant(1, 2, ttl=6)
     for _ in range(20):
         leader.run(2)
@@ -104,7 +104,7 @@ def test_keeping_alive_moves_the_end(leader: Leader) -> None:
     assert 6 <= leader.revoked[1] - last <= 6 + SLACK
 
 
-def test_unknown_leases(leader: Leader) -> None:
+def test_lease_is_unknown_until_it_is_granted(leader: Leader) -> None:
     assert leader.renew(5) == UNKNOWN
     assert leader.lessor.time_to_live(5, leader.now) is None
     leader.grant(-5, ttl=10)  # a client may choose a negative id
@@ -113,7 +113,8 @@ def test_unknown_leases(leader: Leader) -> None:
 
 def test_time_to_live_counts_down_and_never_shows_more_than_was_granted() -> None:
     leader = Leader(leases={1: 10})
-    assert leader.lessor.time_to_live(1, leader.now) == (10, 10)  # although it lives for 11 seconds
+    # Although the new leader extends the lease to 11 seconds
+    assert leader.lessor.time_to_live(1, leader.now) == (10, 10)
     leader.run(3.5)
     assert leader.lessor.time_to_live(1, leader.now) == (7, 10)
     leader.applies = False
@@ -129,7 +130,7 @@ def test_a_new_leader_gives_every_lease_its_full_ttl() -> None:
     assert leader.revoked
 
 
-def test_what_a_new_leader_grants_or_renews_gets_only_its_ttl() -> None:
+def test_leases_granted_or_renewed_by_a_new_leader_get_no_extension() -> None:
     leader = Leader(leases={1: 5})
     assert leader.renew(1) == 5
     leader.grant(2, ttl=5)
@@ -139,8 +140,8 @@ def test_what_a_new_leader_grants_or_renews_gets_only_its_ttl() -> None:
         assert seconds <= leader.revoked[lease] - START <= seconds + SLACK
 
 
-def test_leading_again_forgets_what_was_seen_before(leader: Leader) -> None:
-    """Another member led in between, and its keep-alives are not known here."""
+def test_reelected_leader_discards_its_old_expiry_times(leader: Leader) -> None:
+    """Another member was leader in between, and this member has not seen the keep-alives sent to it."""
     leader.grant(1, ttl=5)
     leader.run(2)
     leader.lessor.demote()
@@ -153,15 +154,15 @@ def test_leading_again_forgets_what_was_seen_before(leader: Leader) -> None:
     assert list(leader.revoked) == [1]
 
 
-def test_followers_keep_no_time() -> None:
+def test_followers_do_not_expire_leases() -> None:
     lessor = Lessor(EXTEND)
     lessor.changed([granted(1, 2)], START, TERM)
     assert not lessor.tick(START + 100).revokes
     assert lessor.ids() == [1]
 
 
-def test_no_more_than_the_rate_is_revoked(leader: Leader) -> None:
-    """S-59: thousands expire at the same moment. Those that wait for their revocation can still be kept alive."""
+def test_revocations_are_rate_limited(leader: Leader) -> None:
+    """S-59: thousands of leases expire at the same moment. A lease that waits to be revoked can still be renewed."""
     count = 5 * RATE
     leader.grant(*range(1, count + 1), ttl=2)
     leader.run(2 + SLACK)
@@ -178,7 +179,7 @@ def test_no_more_than_the_rate_is_revoked(leader: Leader) -> None:
     assert len(leader.revoked) == count
 
 
-def test_a_keep_alive_waits_for_a_revoke_under_way(leader: Leader) -> None:
+def test_keep_alive_waits_for_a_revocation_in_flight(leader: Leader) -> None:
     leader.applies = False
     leader.grant(1, 2, ttl=2)
     leader.run(3)
@@ -210,7 +211,7 @@ def test_a_revoke_that_fails_is_proposed_again(leader: Leader, unknown: bool) ->
     assert list(leader.revoked) == [1]
 
 
-def test_a_lease_granted_again_under_its_id_is_another_one(leader: Leader) -> None:
+def test_lease_granted_again_under_the_same_id_gets_the_new_ttl(leader: Leader) -> None:
     leader.grant(1, ttl=3)
     leader.run(2)
     leader.lessor.changed([LeaseChange(1, None, False), granted(1, 20)], leader.now, TERM)
@@ -221,16 +222,16 @@ def test_a_lease_granted_again_under_its_id_is_another_one(leader: Leader) -> No
     assert 20 <= leader.revoked[1] - at <= 20 + SLACK
 
 
-def test_gone_leases_leave_the_wheel(leader: Leader) -> None:
+def test_revoked_leases_are_removed_from_the_timer_wheel(leader: Leader) -> None:
     for _ in range(200):
         leader.grant(*range(100), ttl=9_000_000_000)
         leader.lessor.changed([LeaseChange(lease, None, False) for lease in range(100)], leader.now, TERM)
         leader.run(1)
-    assert sum(map(len, leader.lessor._slots.values())) <= 100 * 62  # of one minute
+    assert sum(map(len, leader.lessor._slots.values())) <= 100 * 62  # at most the leases of the last minute
     assert len(leader.lessor) == 0
 
 
-def test_a_stall_is_not_held_against_the_clients(leader: Leader) -> None:
+def test_leader_stall_does_not_expire_leases_at_once(leader: Leader) -> None:
     """After a pause longer than the TTL, keep-alives waiting in sockets are read before anything expires."""
     leader.grant(1, 2, ttl=3)
     leader.now += 10
@@ -241,7 +242,7 @@ def test_a_stall_is_not_held_against_the_clients(leader: Leader) -> None:
     assert list(leader.revoked) == [2]
 
 
-def test_checkpoints_of_long_leases_only() -> None:
+def test_only_long_leases_are_checkpointed() -> None:
     leader = Leader(checkpoints=True)
     leader.settle()
     leader.grant(1, ttl=300)
@@ -262,7 +263,7 @@ def test_checkpoints_of_long_leases_only() -> None:
 
 
 def test_checkpoints_survive_leader_changes() -> None:
-    """S-59: each of three leaders goes on from the checkpoint of the one before."""
+    """S-59: each of three leaders continues from the previous leader's checkpoint."""
     remaining = 1000
     for _ in range(3):
         leader = Leader(checkpoints=True)
@@ -280,8 +281,8 @@ def test_checkpoints_survive_leader_changes() -> None:
 
 
 @pytest.mark.parametrize("ttl", [10, 1000])
-def test_a_silent_holder_loses_its_lease_although_leaders_change(ttl: int) -> None:
-    """A leader that lives a little longer than half a TTL hands on what it has counted."""
+def test_unrenewed_lease_expires_despite_frequent_leader_changes(ttl: int) -> None:
+    """A leader that lasts a little longer than half the TTL checkpoints the remaining time for its successor."""
     row, began = LeaseRow(ttl, 0), START
     for term in range(4):
         leader = Leader(leases={})
@@ -310,8 +311,8 @@ def test_a_keep_alive_after_a_checkpoint_was_proposed_clears_it(leader: Leader) 
     assert leader.lessor.renew(1, leader.now) == CHECKPOINTED
 
 
-def test_no_checkpoint_follows_a_keep_alive_that_clears_one(leader: Leader) -> None:
-    """It would stand behind the clearing in the log, and a new leader would end the lease too early."""
+def test_no_checkpoint_is_proposed_while_a_keep_alive_clears_the_previous_one(leader: Leader) -> None:
+    """The new checkpoint would follow the clearing entry in the log, so a new leader would expire the lease early."""
     leader.grant(1, ttl=100)
     leader.applies = False
     leader.run(51)
@@ -332,11 +333,11 @@ def test_leases_are_listed_by_expiry(leader: Leader) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_random_lives(seed: int) -> None:
-    """Compared with a simple table: over leader changes, no lease expires early or much too late."""
+def test_expiry_times_match_a_model_under_random_operations(seed: int) -> None:
+    """Across leader changes, no lease expires early or much too late."""
     rng = Random(seed)
     leader = Leader()
-    ends: dict[int, float] = {}  # when it must expire at the latest, without the tolerance
+    ends: dict[int, float] = {}  # the latest allowed expiry of each lease, not counting SLACK
     earliest: dict[int, float] = {}
     alive: dict[int, int] = {}
     floor = START + EXTEND

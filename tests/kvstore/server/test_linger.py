@@ -1,4 +1,4 @@
-"""A batch waits a moment for clients that have just been answered, and rarely in vain."""
+"""A batch lingers briefly for clients that have just got a response, and backs off if they do not return."""
 
 import asyncio
 from collections.abc import Callable
@@ -40,7 +40,7 @@ class World:
             callback()
 
 
-def test_the_next_batch_waits_for_all_who_were_answered_beside_those_who_wait() -> None:
+def test_batch_lingers_until_the_served_clients_have_joined_the_queued_ones() -> None:
     world = World()
     assert not world.linger.should_wait(1), "nobody was answered yet"
     world.linger.answered(3, waiting=4)
@@ -54,7 +54,7 @@ def test_the_next_batch_waits_for_all_who_were_answered_beside_those_who_wait() 
     assert world.woken == 0
 
 
-def test_of_many_some_may_have_left() -> None:
+def test_batch_of_many_clients_does_not_wait_for_all_of_them() -> None:
     world = World()
     world.linger.answered(40, waiting=10)
     assert world.linger.should_wait(39)
@@ -62,21 +62,21 @@ def test_of_many_some_may_have_left() -> None:
     assert world.seconds == 2 * WAIT_SECONDS
 
 
-def test_a_large_batch_waits_for_nobody() -> None:
+def test_large_batch_does_not_linger() -> None:
     world = World()
     world.linger.answered(900, waiting=10)
     assert world.linger.should_wait(ENOUGH - 1)
     assert not world.linger.should_wait(ENOUGH)
 
 
-def test_who_is_alone_waits_for_nobody() -> None:
+def test_single_client_does_not_linger() -> None:
     world = World()
     world.linger.answered(1, waiting=0)
     assert not world.linger.should_wait(0)
     assert not world.timers
 
 
-def test_the_wait_ends_and_somebody_is_told() -> None:
+def test_linger_timeout_wakes_the_sender() -> None:
     world = World()
     world.linger.answered(2, waiting=0)
     assert world.linger.should_wait(1)
@@ -86,7 +86,7 @@ def test_the_wait_ends_and_somebody_is_told() -> None:
     assert not world.linger.is_filled(1)
 
 
-def test_after_each_wait_in_vain_more_batches_leave_at_once() -> None:
+def test_lingering_backs_off_exponentially_after_each_timeout() -> None:
     world = World()
     skipped = []
     for _ in range(9):
@@ -100,7 +100,7 @@ def test_after_each_wait_in_vain_more_batches_leave_at_once() -> None:
     assert skipped == [0, 1, 2, 4, 8, 16, 32, 64, SKIPPED_WAITS_MAX]
 
 
-def test_company_that_comes_is_waited_for_again() -> None:
+def test_lingering_resumes_when_clients_return_in_time() -> None:
     world = World()
     world.linger.answered(2, waiting=0)
     world.pass_time()
@@ -113,8 +113,8 @@ def test_company_that_comes_is_waited_for_again() -> None:
         assert not world.linger.should_wait(2)
 
 
-def test_while_some_are_waited_for_no_second_wait_begins() -> None:
-    """Meanwhile entries of other members are applied."""
+def test_no_second_linger_starts_while_one_is_running() -> None:
+    """More responses can go out during a linger, because entries of other members are applied meanwhile."""
     world = World()
     world.linger.answered(2, waiting=0)
     world.linger.answered(9, waiting=1)

@@ -1,4 +1,4 @@
-"""Changes of the membership on real members: what is allowed, what is refused, and how removed members end."""
+"""Tests membership changes on real members: which are allowed, which are refused, and how removed members exit."""
 
 import asyncio
 import shutil
@@ -35,7 +35,7 @@ async def caught_up(live: Live) -> None:
 
 async def test_a_learner_joins_is_promoted_and_the_leader_leaves(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        asked = await live.follower()  # a follower, which asks the leader
+        asked = await live.follower()  # the follower forwards the change to the leader
         await put(asked, b"before")
         new = await live.add("m4", learner=True, via=asked)
         assert await names(asked) == ["m1", "m2", "m3", "m4?"]
@@ -61,8 +61,8 @@ async def test_a_learner_joins_is_promoted_and_the_leader_leaves(tmp_path: Path)
             assert await names(member) == sorted(one.config.name for one in live.running)
 
 
-async def test_a_learner_knows_that_it_is_one_before_the_log_tells_it(tmp_path: Path) -> None:
-    """Otherwise it would serve like a voter until then."""
+async def test_new_learner_knows_its_role_before_it_has_applied_its_addition(tmp_path: Path) -> None:
+    """Otherwise the learner would serve requests like a voter until it applies that entry."""
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         peer_url = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -75,7 +75,7 @@ async def test_a_learner_knows_that_it_is_one_before_the_log_tells_it(tmp_path: 
         new.member.release()
 
 
-async def test_a_learner_answers_only_what_may_be_stale(tmp_path: Path) -> None:
+async def test_learner_serves_only_serializable_reads(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         await put(leader, b"k")
@@ -96,7 +96,7 @@ async def test_a_learner_answers_only_what_may_be_stale(tmp_path: Path) -> None:
         assert (await new.kv.Range(pb.RangeRequest(key=b"k"))).count == 1
 
 
-async def test_what_etcd_refuses(tmp_path: Path) -> None:
+async def test_invalid_membership_changes_fail_with_the_errors_of_etcd(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
         cluster = leader.cluster
@@ -120,7 +120,7 @@ async def test_what_etcd_refuses(tmp_path: Path) -> None:
         assert await refused(leader.maintenance.MoveLeader(pb.MoveLeaderRequest(targetID=1))) == (
             errors.BAD_LEADER_TRANSFEREE
         )
-        # With a learner that was added and never started.
+        # Add a learner that never starts.
         learner = (await cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[first], isLearner=True))).member.ID
         assert await refused(cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[second], isLearner=True))) == (
             errors.TOO_MANY_LEARNERS
@@ -132,7 +132,7 @@ async def test_what_etcd_refuses(tmp_path: Path) -> None:
         assert await refused(cluster.MemberPromote(pb.MemberPromoteRequest(ID=learner))) == errors.LEARNER_NOT_READY
         await cluster.MemberRemove(pb.MemberRemoveRequest(ID=learner))
         assert await refused(cluster.MemberRemove(pb.MemberRemoveRequest(ID=learner))) == errors.MEMBER_NOT_FOUND
-        # With voters that were added and never started: the three that run must stay a quorum.
+        # Add voters that never start. The three running members must remain a quorum.
         voters = [(await cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[url]))).member.ID for url in (second, third)]
         assert learner not in voters
         assert await refused(cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[first]))) == errors.NOT_ENOUGH_STARTED
@@ -142,7 +142,7 @@ async def test_what_etcd_refuses(tmp_path: Path) -> None:
 
 
 async def test_members_are_added_while_others_are_down(tmp_path: Path) -> None:
-    """It is allowed while the connected members are still a quorum of the new size."""
+    """An addition is allowed as long as the connected members are a quorum of the enlarged cluster."""
     async with Live(tmp_path, 5, max_learners=2) as live:
         leader = await live.leader()
 
@@ -174,7 +174,7 @@ async def test_members_are_added_while_others_are_down(tmp_path: Path) -> None:
         await put(leader, b"three of five")
 
 
-async def test_a_quorum_must_stay(tmp_path: Path) -> None:
+async def test_last_voter_cannot_be_removed(tmp_path: Path) -> None:
     async with Live(tmp_path, 2) as live:
         leader, follower = await live.leader(), await live.follower()
         away = pb.MemberRemoveRequest(ID=follower.id)
@@ -188,8 +188,8 @@ async def test_a_quorum_must_stay(tmp_path: Path) -> None:
         await put(leader, b"still writable")
 
 
-async def test_without_a_quorum_it_is_said_why(tmp_path: Path) -> None:
-    """No member can be added then, and without this check the caller would only see a timeout."""
+async def test_member_add_without_a_quorum_fails_with_a_specific_error(tmp_path: Path) -> None:
+    """No member can be added without a quorum, and without this check the caller would see only a timeout."""
     async with Live(tmp_path, 1) as live:
         alone = await live.leader()
         urls = [f"http://127.0.0.1:{port}" for port in free_ports(2)]
@@ -199,8 +199,8 @@ async def test_without_a_quorum_it_is_said_why(tmp_path: Path) -> None:
         assert await refused(alone.cluster.MemberAdd(learner)) == errors.UNHEALTHY
 
 
-async def test_one_member_becomes_two(tmp_path: Path) -> None:
-    """Only both together are a quorum, so the answer must come before the second one has started."""
+async def test_single_member_cluster_can_add_a_second_voter(tmp_path: Path) -> None:
+    """The new quorum needs both members, so MemberAdd must respond before the second member has started."""
     async with Live(tmp_path, 1) as live:
         first = await live.leader()
         await put(first, b"before")
@@ -213,7 +213,7 @@ async def test_one_member_becomes_two(tmp_path: Path) -> None:
         assert first.server.cluster.members() == third.server.cluster.members()
 
 
-async def test_who_was_added_to_one_member_is_listed_before_it_starts(tmp_path: Path) -> None:
+async def test_member_added_to_a_single_member_cluster_is_listed_before_it_starts(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         first = await live.leader()
         added = await first.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=["http://127.0.0.1:1"]))
@@ -222,7 +222,7 @@ async def test_who_was_added_to_one_member_is_listed_before_it_starts(tmp_path: 
         assert len(listed.members) == 2
 
 
-async def test_one_change_at_a_time_and_all_of_them(tmp_path: Path) -> None:
+async def test_concurrent_membership_changes_all_succeed_one_at_a_time(tmp_path: Path) -> None:
     async with Live(tmp_path, 3, max_learners=3) as live:
         asked = await live.follower()
         ports = free_ports(3)
@@ -237,8 +237,8 @@ async def test_one_change_at_a_time_and_all_of_them(tmp_path: Path) -> None:
         assert sorted(len(answer.members) for answer in answers) == [4, 5, 6]
 
 
-async def test_a_removed_member_hears_it_from_those_who_refuse_it(tmp_path: Path) -> None:
-    """It was down while it was removed, and nobody replicates to it any more."""
+async def test_member_removed_while_down_exits_when_its_peers_refuse_it(tmp_path: Path) -> None:
+    """No leader replicates to the removed member, so it cannot learn of its removal from the log."""
     async with Live(tmp_path, 3) as live:
         gone = await live.follower()
         leader = await live.leader()
@@ -254,11 +254,11 @@ async def test_a_removed_member_hears_it_from_those_who_refuse_it(tmp_path: Path
         term = leader.server.raft_term
         await again.stop()
         await put(await live.leader(), b"k")
-        assert leader.server.raft_term == term  # it has disturbed nobody
+        assert leader.server.raft_term == term  # the removed member caused no election
 
 
-async def test_who_is_far_behind_finds_a_leader_it_has_never_heard_of(tmp_path: Path) -> None:
-    """All members that it knows are gone, so the present ones must tell it their addresses (thesis 4.2.1)."""
+async def test_lagging_member_discovers_an_unknown_leader(tmp_path: Path) -> None:
+    """All peers that the member knows are gone, so the new members must send it their addresses (Raft thesis 4.2.1)."""
     async with Live(tmp_path, 3, strict_reconfig_check=False) as live:
         behind = await live.follower()
         await behind.stop()
@@ -282,7 +282,7 @@ async def test_who_is_far_behind_finds_a_leader_it_has_never_heard_of(tmp_path: 
         assert await names(again) == sorted(["m4", "m5", again.config.name])
 
 
-async def test_who_joins_after_the_log_was_compacted_gets_a_snapshot(tmp_path: Path) -> None:
+async def test_member_that_joins_after_log_compaction_gets_a_snapshot(tmp_path: Path) -> None:
     small: dict[str, int] = {
         "snapshot_count": 20,
         "snapshot_catchup_entries": 5,
@@ -309,7 +309,7 @@ async def test_who_joins_after_the_log_was_compacted_gets_a_snapshot(tmp_path: P
         assert len({answer.hash for answer in hashes if answer.header.revision == hashes[0].header.revision}) == 1
 
 
-async def test_who_may_not_join(tmp_path: Path) -> None:
+async def test_wiped_and_unknown_members_are_refused_with_instructions(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         wiped = await live.follower()
         await wiped.stop()
@@ -327,7 +327,7 @@ async def test_who_may_not_join(tmp_path: Path) -> None:
             f"kvctl member add {wiped.config.name} --peer-urls={peer_url} --endpoints={urls}; then start it with"
         ) in str(refusal.value)
         shutil.rmtree(wiped.config.data_dir, ignore_errors=True)
-        # It comes back as a new member with its old id, and the others notice.
+        # The wiped member bootstraps again with its old ID, and the others detect that it has lost its data.
         again = live.members[wiped.config.name] = LiveMember(wiped.config)
         starting = asyncio.create_task(again.start())
         await until(lambda: again.failed is not None, "the wiped member ends")
@@ -343,7 +343,7 @@ async def test_who_may_not_join(tmp_path: Path) -> None:
             await LiveMember(alone).start()
 
 
-async def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
+async def test_member_catches_up_after_its_peer_url_is_updated(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         moving = await live.follower()
         leader = await live.leader()
@@ -360,7 +360,7 @@ async def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_no_change_without_a_quorum(tmp_path: Path) -> None:
+async def test_membership_change_fails_without_a_quorum(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
         for member in live.running:
@@ -371,13 +371,13 @@ async def test_no_change_without_a_quorum(tmp_path: Path) -> None:
         assert error.code is Code.UNAVAILABLE, error
 
 
-async def test_who_looks_for_members_that_were_replaced_is_not_refused(tmp_path: Path) -> None:
-    """After a start its table is from the last flush, and more than half of the members may be new."""
+async def test_member_exits_on_cluster_id_mismatches_but_not_on_member_id_mismatches(tmp_path: Path) -> None:
+    """After a restart the member list dates from the last flush, so most peers may have been replaced since."""
     async with Live(tmp_path, 3) as live:
         member = await live.follower()
 
         def told_by_all(reason: str) -> bool:
-            """Whether the member must end."""
+            """Make every peer refuse the member for `reason`, and return whether the member decides to exit."""
             for other in live.running:
                 if other is not member:
                     where = f"{other.id:x} at {other.config.name}"
@@ -392,7 +392,7 @@ async def test_who_looks_for_members_that_were_replaced_is_not_refused(tmp_path:
         await member.stop()
 
 
-# The texts of older members, which search for them in the refusals of others.
+# The refusal messages of older releases, whose members search for these texts in the refusals that they receive.
 OLD_REMOVED = (
     "this member has been removed from the cluster, for ever; move its data directory away. To bring it back, add "
     "it as a new one (kvctl member add) and start it with an empty --data-dir and --initial-cluster-state=existing"
@@ -404,7 +404,7 @@ OLD_LOST_DATA = (
 
 
 @pytest.mark.parametrize(("old", "new"), [(OLD_REMOVED, REMOVED), (OLD_LOST_DATA, LOST_DATA)])
-async def test_members_of_two_versions_understand_a_refusal(tmp_path: Path, old: str, new: str) -> None:
+async def test_refusal_messages_are_recognised_across_releases(tmp_path: Path, old: str, new: str) -> None:
     assert old in new
     assert "kvctl member add NAME --peer-urls=URL" in new
     async with Live(tmp_path, 1) as live:

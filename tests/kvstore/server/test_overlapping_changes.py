@@ -24,14 +24,14 @@ async def live(tmp_path: Path) -> AsyncIterator[Live]:
 
 
 async def overlap(leader: LiveMember, abandoned: MemberChange, second: MemberChange) -> KvError:
-    """Give up on one change before it is committed, and ask for another. Return the error of the second."""
+    """Abandon one change before it is committed, and request another. Return the error of the second change."""
     heal, last_index = drop_entries(leader), leader.server.node.last_index
     first = asyncio.create_task(leader.server.membership.change(abandoned))
     await until(lambda: leader.server.node.last_index > last_index, "the first change is in the log")
     first.cancel()
     leader.skew_ns += 10**9  # a new member's ID depends on the second in which it is added
     later = asyncio.create_task(leader.server.membership.change(second))
-    for _ in range(3):  # the second change has passed its read barrier after these
+    for _ in range(3):  # after these reads, the second change has passed its read barrier
         await leader.server.linearizable()
     heal()
     with pytest.raises(KvError) as raised:
@@ -42,7 +42,7 @@ async def overlap(leader: LiveMember, abandoned: MemberChange, second: MemberCha
 async def test_a_learner_that_is_being_removed_is_not_promoted(live: Live) -> None:
     learner = pb.Member(ID=(await live.add("m4", learner=True)).id)
     leader = await live.leader()
-    for _ in range(20):  # a learner is ready when it has nine tenths of the log
+    for _ in range(20):  # a learner can be promoted once it has 90 % of the log
         await leader.kv.Put(pb.PutRequest(key=b"before"))
     await until(lambda: len({one.server.store.applied_index for one in live.running}) == 1, "it has caught up")
     removal, promotion = (MemberChange(op=op, member=learner) for op in (MemberChange.REMOVE, MemberChange.PROMOTE))
@@ -80,7 +80,7 @@ async def test_a_removed_member_that_an_earlier_release_has_promoted_can_be_remo
     assert len(leader.server.status().configuration.members()) == 3
 
 
-async def test_a_transfer_fails_if_another_member_takes_over(live: Live) -> None:
+async def test_leadership_transfer_fails_if_another_member_takes_over(live: Live) -> None:
     leader = await live.leader()
     lagging, other = [one for one in live.running if one is not leader]
     drop_entries(leader, lagging.id)

@@ -1,4 +1,4 @@
-"""What `kvctl peers` shows: who reaches whom, who lags, and what happens next."""
+"""Tests what `kvctl peers` shows: connectivity between members, lag, and the autopilot's next steps."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ async def look(asked: LiveMember) -> dict[str, peer.PeerStatus]:
     return {one.member.name: one for one in answer.peers}
 
 
-async def test_every_member_tells_whom_it_reaches_and_the_leader_what_comes_next(tmp_path: Path) -> None:
+async def test_peer_list_shows_the_links_of_each_member_and_the_autopilot_plan(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
         learner = await live.add("m4", learner=True)
@@ -35,7 +35,7 @@ async def test_every_member_tells_whom_it_reaches_and_the_leader_what_comes_next
             assert [link.member for link in links if not link.answers] == [gone.id]
 
 
-async def test_a_member_of_an_older_version_answers_and_says_nothing(tmp_path: Path) -> None:
+async def test_member_of_an_older_version_is_listed_as_reachable_without_details(tmp_path: Path) -> None:
     async with Live(tmp_path, 2) as live:
         older, asked = live.running
         del older.server.leader_calls.methods[LOOK]

@@ -1,4 +1,4 @@
-"""The read barrier: a round counts only for reads that came in before it began."""
+"""Tests the read barrier: a ReadIndex round serves only the reads that arrived before the round began."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from raft.errors import Stopped
 
 
 class FakeNode:
-    """A node whose read rounds the test confirms."""
+    """A fake Raft node whose ReadIndex rounds are completed by the test."""
 
     def __init__(self) -> None:
         self.rounds: list[asyncio.Future[int]] = []
@@ -48,7 +48,7 @@ class World:
             await asyncio.sleep(0)
 
     async def round(self, number: int) -> None:
-        """Wait until so many rounds have begun."""
+        """Wait until `number` rounds have begun."""
         async with asyncio.timeout(10):
             while len(self.node.rounds) < number:
                 await asyncio.sleep(0)
@@ -58,7 +58,7 @@ class World:
         await asyncio.gather(self.task, return_exceptions=True)
 
 
-async def test_all_who_wait_share_a_round() -> None:
+async def test_waiting_reads_share_one_read_index_round() -> None:
     world = World()
     await world.settle()
     world.ask("a")
@@ -71,7 +71,7 @@ async def test_all_who_wait_share_a_round() -> None:
     await world.close()
 
 
-async def test_a_round_waits_for_readers_that_were_just_answered_but_not_for_ever(
+async def test_round_lingers_briefly_for_readers_that_just_got_a_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(linger, "WAIT_SECONDS", 0.5)
@@ -94,7 +94,7 @@ async def test_a_round_waits_for_readers_that_were_just_answered_but_not_for_eve
     await world.close()
 
 
-async def test_who_comes_during_a_round_waits_for_the_next() -> None:
+async def test_read_that_arrives_during_a_round_waits_for_the_next_round() -> None:
     world = World()
     world.ask("a")
     await world.settle()
@@ -122,7 +122,7 @@ async def test_a_read_waits_until_the_index_is_applied() -> None:
     await world.close()
 
 
-async def test_nobody_waits_longer_than_the_timeout_and_later_ones_go_on() -> None:
+async def test_read_times_out_without_affecting_later_reads() -> None:
     world = World()
     world.ask("a", now=0.0)
     await world.settle()
@@ -139,7 +139,7 @@ async def test_nobody_waits_longer_than_the_timeout_and_later_ones_go_on() -> No
     await world.close()
 
 
-async def test_a_round_bounds_the_age_of_the_state_by_its_last_read() -> None:
+async def test_staleness_is_measured_from_the_last_read_of_a_completed_round() -> None:
     world = World()
     assert world.barrier.staleness(5.0) == float("inf")
     world.ask("a", now=1.0)
@@ -148,14 +148,14 @@ async def test_a_round_bounds_the_age_of_the_state_by_its_last_read() -> None:
     world.ask("too late for this round", now=3.0)
     world.node.rounds[0].set_result(5)
     await world.settle()
-    assert world.barrier.staleness(5.0) == float("inf")  # it is not applied yet
+    assert world.barrier.staleness(5.0) == float("inf")  # the round's index is not applied yet
     world.node.waiting[0][1].set_result(None)
     await world.settle()
     assert world.barrier.staleness(5.0) == 3.0
     await world.close()
 
 
-async def test_the_number_of_callers_is_bounded() -> None:
+async def test_number_of_waiting_reads_is_limited() -> None:
     world = World()
     limit = reads.WAITING_MAX
     for number in range(limit):
@@ -165,7 +165,7 @@ async def test_the_number_of_callers_is_bounded() -> None:
     await world.close()
 
 
-async def test_a_stopped_node_answers_everybody() -> None:
+async def test_all_reads_fail_when_the_node_stops() -> None:
     world = World()
     world.ask("a")
     await world.settle()

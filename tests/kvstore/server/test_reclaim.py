@@ -67,11 +67,11 @@ async def test_only_successful_tasks_with_the_default_retention_are_deleted_earl
             await attempts.aclose()
 
 
-def test_the_etcd_command_keeps_the_default_of_etcd(tmp_path: Path) -> None:
+def test_etcd_command_disables_compaction_at_the_quota_by_default(tmp_path: Path) -> None:
     assert not etcd.settings([f"--data-dir={tmp_path}"], {}).auto_compaction_at_quota
 
 
-async def test_the_results_that_a_group_needs_do_not_keep_other_tasks_from_being_deleted(monkeypatch) -> None:
+async def test_task_results_retained_for_a_group_do_not_block_deletion_of_other_tasks(monkeypatch) -> None:
     monkeypatch.setattr(reclaim, "TASK_AGE_MS_MIN", 0)
     monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
     monkeypatch.setattr(reclaim, "TIMERS_MAX", 2)
@@ -112,7 +112,7 @@ async def publish_orders(client: Client, count: int) -> None:
 
 
 @pytest.mark.parametrize("has_auth", [False, True])
-async def test_the_oldest_topic_keys_are_deleted_and_no_subscription_notices(has_auth: bool) -> None:
+async def test_oldest_topic_keys_are_deleted_without_affecting_subscriptions(has_auth: bool) -> None:
     with Member(quota_backend_bytes=QUOTA) as member:
         if has_auth:
             async with Client(member.address) as client:
@@ -141,7 +141,7 @@ async def test_the_oldest_topic_keys_are_deleted_and_no_subscription_notices(has
                 assert (deletion.type, deletion.kv.key) == ("DELETE", b"kvstore/topics/orders/001")
 
 
-async def test_deleted_topic_keys_hold_no_history_and_cause_no_gap(tmp_path: Path) -> None:
+async def test_reclaimed_topic_keys_do_not_block_pruning_or_cause_a_gap(tmp_path: Path) -> None:
     async def nothing() -> None:
         pass
 
@@ -162,7 +162,7 @@ async def test_deleted_topic_keys_hold_no_history_and_cause_no_gap(tmp_path: Pat
         assert [source.gaps for source in server.tasks.ledger.sources.values()] == [0]
 
 
-async def test_the_alarm_of_a_burst_is_disarmed_without_further_writes(monkeypatch) -> None:
+async def test_nospace_alarm_after_a_burst_is_disarmed_without_further_writes(monkeypatch) -> None:
     monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
     with Member(quota_backend_bytes=QUOTA) as member:
         async with Client(member.address) as client, client.session(60) as session:
@@ -180,13 +180,14 @@ async def test_the_alarm_of_a_burst_is_disarmed_without_further_writes(monkeypat
             await attempts.aclose()
 
 
-async def test_deleting_keys_ends_the_alarm_of_a_full_store_but_not_one_raised_by_hand() -> None:
+async def test_deleting_keys_disarms_an_automatic_nospace_alarm_but_not_a_manual_one() -> None:
     with Member(quota_backend_bytes=QUOTA) as member:
         async with Client(member.address) as client:
             with pytest.raises(NoSpace):  # noqa: PT012
                 for number in range(11):
                     await client.put(f"key {number}", b"x" * 95_000)
-            await client.delete("key 0", "key 2")  # this leaves 76 %, so the recent revisions must go too
+            # 76 % of the quota stays in use, so recent revisions must be compacted too
+            await client.delete("key 0", "key 2")
             await until(lambda: has_no_alarm(client), "the alarm to be disarmed")
             request = AlarmRequest(
                 action=AlarmRequest.ACTIVATE, memberID=(await client.status()).leader, alarm=AlarmType.NOSPACE

@@ -1,4 +1,4 @@
-"""What a learner answers that one of etcd does not: reads of bounded age, and all that it forwards."""
+"""Tests the requests that a learner serves beyond etcd's: reads with bounded staleness, and forwarded requests."""
 
 from pathlib import Path
 
@@ -16,13 +16,14 @@ async def get(member: LiveMember, milliseconds: str) -> int:
     return int(found.count)
 
 
-async def test_a_learner_answers_reads_whose_age_it_can_bound(tmp_path: Path) -> None:
+async def test_learner_serves_reads_with_bounded_staleness(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader = await live.leader()
         learner = await live.add("m2", learner=True)
         await leader.kv.Put(pb.PutRequest(key=b"k"))
         async with Client(learner.url, timeout=30, dial_timeout=20) as client:
-            assert (await client.get("k", max_staleness=0.0001)).count == 1  # it has to ask the leader
+            # The bound is so tight that the learner must contact the leader
+            assert (await client.get("k", max_staleness=0.0001)).count == 1
             with pytest.raises(errors.PreconditionFailed, match="not supported for learner"):
                 await client.get("k")
             with pytest.raises(ValueError, match="positive"):

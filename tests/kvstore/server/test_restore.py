@@ -1,4 +1,4 @@
-"""Data directories from a snapshot file: complete or absent, and with the same members and state everywhere."""
+"""A restore from a snapshot file creates a complete data directory or none, and gives all members the same state."""
 
 import asyncio
 import hashlib
@@ -51,12 +51,12 @@ async def restored(config: ServerConfig, file: Path, **options: int) -> module.R
     return await asyncio.to_thread(lambda: restore(config, file, **options))  # type: ignore[arg-type]
 
 
-async def test_all_members_begin_alike(tmp_path: Path, file: Path) -> None:
+async def test_all_restored_members_start_with_the_same_state(tmp_path: Path, file: Path) -> None:
     hashes, identities = set(), []
     for name, _ in CLUSTER:
         config = config_of(tmp_path, name)
         made = await restored(config, file)
-        member = await open_member(config)  # as a start does
+        member = await open_member(config)  # opens the directory as a starting member does
         assert member.identity.member_id == made.member_id
         assert member.identity.cluster_id == made.cluster_id == cluster_id([one.id for one in first_members(config)])
         assert member.loaded.configuration.voters == tuple(sorted(one.id for one in first_members(config)))
@@ -71,17 +71,17 @@ async def test_all_members_begin_alike(tmp_path: Path, file: Path) -> None:
     assert len({one.member_id for one in identities}) == 3
 
 
-async def test_what_is_told_adds_up(tmp_path: Path, file: Path) -> None:
+async def test_reported_progress_stays_within_the_estimated_total(tmp_path: Path, file: Path) -> None:
     reported: list[int] = []
     await asyncio.to_thread(lambda: restore(config_of(tmp_path), file, told=reported.append))
     total = module.work_bytes(file, skip_hash_check=False)
     assert 0.5 * total < sum(reported) <= total
 
 
-async def test_a_directory_that_exists_is_refused(tmp_path: Path, file: Path) -> None:
+async def test_restore_refuses_a_data_directory_that_is_not_empty(tmp_path: Path, file: Path) -> None:
     config = config_of(tmp_path)
     config.data_dir.mkdir(parents=True)
-    await restored(config, file)  # an empty directory does not count
+    await restored(config, file)  # an empty directory is accepted
     before = state_of(config.data_dir)
     with pytest.raises(RestoreError, match="already exists; give another --data-dir"):
         await restored(config, file)
@@ -92,7 +92,7 @@ def state_of(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-async def test_damaged_files(tmp_path: Path, file: Path) -> None:
+async def test_corrupt_snapshot_files_are_refused(tmp_path: Path, file: Path) -> None:
     data = file.read_bytes()
     bad = tmp_path / "bad.db"
     config = config_of(tmp_path)
@@ -118,15 +118,17 @@ async def test_damaged_files(tmp_path: Path, file: Path) -> None:
         await restored(config, bad)
 
 
-async def test_a_copy_without_a_hash(tmp_path: Path, file: Path) -> None:
-    """Like the file DATA/member/snap/db of an etcd."""
+async def test_file_without_a_hash_is_restored_with_skip_hash_check(tmp_path: Path, file: Path) -> None:
+    """A copy of etcd's DATA/member/snap/db has no hash either."""
     copy = tmp_path / "copy.db"
     copy.write_bytes(file.read_bytes()[:-32])
     made = await restored(config_of(tmp_path), copy, skip_hash_check=True)
     assert made.loaded.revision == 301
 
 
-async def test_without_room_nothing_begins(tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restore_writes_nothing_if_disk_space_is_short(
+    tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "ROOM_BYTES", 1 << 62)
     with pytest.raises(RestoreError, match=r"needs about \d+ bytes of disk"):
         await restored(config_of(tmp_path), file)
@@ -153,10 +155,12 @@ restore.restore(config, Path(sys.argv[1]))
 
 
 @pytest.mark.parametrize("where", ["rows", "current", "identity", "rename"])
-async def test_killed_in_the_middle(tmp_path: Path, file: Path, where: str) -> None:
+async def test_killed_restore_leaves_no_data_directory_and_can_be_repeated(
+    tmp_path: Path, file: Path, where: str
+) -> None:
     place = tmp_path / "data"
     command = [sys.executable, "-c", KILLED, str(file), str(place), where]
-    for _ in range(2):  # and killed again while it removes the rest
+    for _ in range(2):  # the second run finds the leftovers of the first, and is killed too
         killed = await asyncio.to_thread(lambda: subprocess.run(command, check=False, capture_output=True))
         assert killed.returncode == -signal.SIGKILL, killed.stderr
         assert not place.exists()
@@ -168,8 +172,8 @@ async def test_killed_in_the_middle(tmp_path: Path, file: Path, where: str) -> N
     close(member)
 
 
-async def test_two_at_once(tmp_path: Path, file: Path) -> None:
-    """The second one is refused and does not disturb the first."""
+async def test_second_concurrent_restore_is_refused(tmp_path: Path, file: Path) -> None:
+    """The refused restore does not disturb the first one."""
     config = config_of(tmp_path)
     found: list[str] = []
 
@@ -179,7 +183,7 @@ async def test_two_at_once(tmp_path: Path, file: Path) -> None:
                 restore(config, file)
             found.append(str(refused.value))
 
-    # The first one holds the lock while it reads rows.
+    # The first restore holds the lock while it reads rows.
     await asyncio.to_thread(lambda: restore(config, file, skip_hash_check=True, told=second))
     assert "is in use by another process" in found[0]
     member = await open_member(config)
@@ -198,7 +202,7 @@ def kvstore(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_command(tmp_path: Path, file: Path) -> None:
+def test_restore_command_creates_the_data_directory_and_prints_a_summary(tmp_path: Path, file: Path) -> None:
     done = kvstore("--from", str(file), "--name", "m", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == [
@@ -227,7 +231,9 @@ def test_the_command(tmp_path: Path, file: Path) -> None:
         (["--data-dir", "file.db"], 1, "already exists"),
     ],
 )
-def test_wrong_usage(tmp_path: Path, file: Path, arguments: list[str], code: int, text: str) -> None:
+def test_restore_command_rejects_invalid_arguments_with_a_one_line_error(
+    tmp_path: Path, file: Path, arguments: list[str], code: int, text: str
+) -> None:
     done = kvstore("--from", str(file), *arguments, cwd=tmp_path)
     assert done.returncode == code
     assert text in done.stderr

@@ -1,4 +1,4 @@
-"""A snapshot replaces a member's state: waiting callers get the right answer, and all parts use the new state."""
+"""When a snapshot replaces a member's state, waiting callers get a response and all components use the new state."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ CLUSTER = (("a", ("http://127.0.0.1:1",)), ("b", ("http://127.0.0.1:2",)))
 
 
 async def snapshot(path: Path, members: list[Member], member_id: int, boot: int, sequence: int) -> MvccStore:
-    """A state that holds the requests of `member_id` up to (boot, sequence)."""
+    """Create a store that has applied the requests of `member_id` up to (boot, sequence)."""
     store = MvccStore.open(path)
     ClusterTable(store).bootstrap(members)
     batch = store.engine.batch()
@@ -29,7 +29,7 @@ async def snapshot(path: Path, members: list[Member], member_id: int, boot: int,
     return MvccStore.open(path)
 
 
-async def test_requests_inside_the_snapshot_are_unknown_and_the_members_are_read_again(tmp_path: Path) -> None:
+async def test_snapshot_times_out_the_requests_it_covers_and_reloads_the_members(tmp_path: Path) -> None:
     config = ServerConfig(name="a", data_dir=tmp_path / "data", initial_cluster=CLUSTER, initial_cluster_given=True)
     member = await open_member(config)
     identity = member.identity

@@ -42,7 +42,10 @@ async def follower(tmp_path: Path) -> AsyncIterator[Side]:
 
 
 async def until(condition: Any) -> None:
-    """A collection holds the GIL for long, so the pauses grow: the thread that removes folders needs it too."""
+    """Collect garbage until the condition holds.
+
+    A collection holds the GIL for a long time, so the pauses grow to let the thread that removes folders run.
+    """
     pause = 0.01
     async with asyncio.timeout(60):
         while not condition():
@@ -51,8 +54,8 @@ async def until(condition: Any) -> None:
             pause = min(2 * pause, 1.0)
 
 
-async def test_the_receiver_is_the_sender_at_the_snapshots_index(leader: Side, follower: Side) -> None:
-    """S-26: position and content of a snapshot fit, whatever is applied while it is being sent."""
+async def test_receiver_gets_the_state_of_the_sender_at_the_snapshot_index(leader: Side, follower: Side) -> None:
+    """S-26: a snapshot's index matches its content, even if entries are applied while it is being sent."""
     await leader.fill(range(50))
     await follower.fill(range(3))
     reader = await leader.snapshots.take()
@@ -71,8 +74,8 @@ async def test_the_receiver_is_the_sender_at_the_snapshots_index(leader: Side, f
     assert follower.store.applied_index == 51
 
 
-async def test_the_installed_state_is_found_again_and_the_old_one_is_gone(leader: Side, tmp_path: Path) -> None:
-    """S-27: the applied index is the snapshot's, not the older one."""
+async def test_installed_state_survives_a_restart_and_the_old_state_is_removed(leader: Side, tmp_path: Path) -> None:
+    """S-27: after a restart, the applied index is the snapshot's and not that of the old state."""
     await leader.fill(range(20))
     follower = Side(tmp_path / "f")
     await follower.fill(range(2))
@@ -87,8 +90,10 @@ async def test_the_installed_state_is_found_again_and_the_old_one_is_gone(leader
     store.close()
 
 
-async def test_a_snapshot_in_the_middle_of_a_big_delete_is_the_state_before_it(tmp_path: Path, follower: Side) -> None:
-    """S-26: it holds rows of a write under way, but no reader sees them, and the receiver applies that entry again."""
+async def test_snapshot_taken_during_a_big_delete_shows_the_state_before_the_delete(
+    tmp_path: Path, follower: Side
+) -> None:
+    """S-26: the snapshot has rows of the unfinished delete. Readers do not see them, and the receiver reapplies it."""
     leader = Side(tmp_path / "l", StoreOptions(slice_ns=0))
     for first in range(0, BIG_DELETE + 100, 1000):
         await leader.apply(*[put(b"k%d" % number) for number in range(first, first + 1000)])
@@ -96,7 +101,7 @@ async def test_a_snapshot_in_the_middle_of_a_big_delete_is_the_state_before_it(t
     deleting = asyncio.create_task(leader.apply(delete))
     while not hidden_rows(leader.store):
         await asyncio.sleep(0)
-    # The last steps of `take`, since its flush would let the delete go on.
+    # Run only the last steps of `take`, because its flush would let the delete continue.
     reader = FolderReader(leader.folders.checkpoint(1), leader.store.applied_index, leader.store.applied_term)
     leader.store.engine.checkpoint(leader.path / "snapshot-1")
     reader.list_files()
@@ -115,11 +120,11 @@ async def test_a_snapshot_in_the_middle_of_a_big_delete_is_the_state_before_it(t
 
 
 def hidden_rows(store: MvccStore) -> bool:
-    """Whether there are rows of a revision that is not visible yet."""
+    """Return whether the store has rows of a revision that is not visible yet."""
     return bool(store.engine.scan(schema.event_from(store.current_revision + 1), b"f").keys(1))
 
 
-async def test_a_checkpoint_stays_as_it_is_until_it_is_closed(leader: Side) -> None:
+async def test_checkpoint_is_unchanged_until_it_is_closed(leader: Side) -> None:
     await leader.fill(range(10))
     first = await leader.snapshots.take()
     content = [first.read(file.name, 0, file.size) for file in first.files]
@@ -133,7 +138,9 @@ async def test_a_checkpoint_stays_as_it_is_until_it_is_closed(leader: Side) -> N
     assert leader.names() == ["CURRENT", "state-0"]
 
 
-async def test_only_new_files_are_read_for_the_next_checkpoint(leader: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_next_checkpoint_computes_checksums_only_for_new_files(
+    leader: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await leader.fill(range(10))
     first = await leader.snapshots.take()
     await leader.fill(range(10, 20))
@@ -151,7 +158,7 @@ async def test_only_new_files_are_read_for_the_next_checkpoint(leader: Side, mon
     second.close()
 
 
-async def test_a_transfer_that_was_cut_off_goes_on_where_it_was(leader: Side, follower: Side) -> None:
+async def test_interrupted_transfer_resumes_at_its_last_offset(leader: Side, follower: Side) -> None:
     await leader.fill(range(20), size=500)
     reader = await leader.snapshots.take()
     meta = meta_of(reader, leader)
@@ -167,8 +174,8 @@ async def test_a_transfer_that_was_cut_off_goes_on_where_it_was(leader: Side, fo
     reader.close()
 
 
-async def test_a_part_that_has_become_useless_takes_no_space(leader: Side, follower: Side) -> None:
-    """The member has got the same entries from the log, and the leader does not send the rest."""
+async def test_partial_snapshot_is_deleted_once_the_log_has_caught_up(leader: Side, follower: Side) -> None:
+    """The member has received the same entries through the log, so the leader never sends the rest of the snapshot."""
     await leader.fill(range(20))
     reader = await leader.snapshots.take()
     writer = follower.snapshots.incoming()
@@ -185,9 +192,7 @@ async def test_a_part_that_has_become_useless_takes_no_space(leader: Side, follo
     reader.close()
 
 
-async def test_another_snapshot_keeps_the_files_that_it_has_too_also_after_a_restart(
-    leader: Side, follower: Side
-) -> None:
+async def test_newer_snapshot_reuses_received_files_even_after_a_restart(leader: Side, follower: Side) -> None:
     await leader.fill(range(20), size=500)
     first = await leader.snapshots.take()
     writer = follower.snapshots.incoming()
@@ -195,7 +200,7 @@ async def test_another_snapshot_keeps_the_files_that_it_has_too_also_after_a_res
     [large] = [file for file in first.files if file.name.endswith(".sst")]
     writer.write(large.name, 0, first.read(large.name, 0, large.size))
     manifest = next(file for file in first.files if file.name.startswith("MANIFEST"))
-    writer.write(manifest.name, 0, first.read(manifest.name, 0, 9))  # will be another one
+    writer.write(manifest.name, 0, first.read(manifest.name, 0, 9))  # the second snapshot has a different manifest
     await leader.fill(range(20, 30))
     second = await leader.snapshots.take()
     follower.folders.remove_orphans()
@@ -211,7 +216,7 @@ async def test_another_snapshot_keeps_the_files_that_it_has_too_also_after_a_res
 
 
 @pytest.mark.parametrize("at", [0, -1])
-async def test_a_file_with_a_damaged_byte_is_had_again(leader: Side, follower: Side, at: int) -> None:
+async def test_file_with_a_corrupt_byte_is_transferred_again(leader: Side, follower: Side, at: int) -> None:
     await leader.fill(range(20))
     reader = await leader.snapshots.take()
     meta = meta_of(reader, leader)
@@ -233,7 +238,7 @@ async def test_a_file_with_a_damaged_byte_is_had_again(leader: Side, follower: S
     reader.close()
 
 
-async def test_what_the_header_does_not_say_truly_is_refused(leader: Side, follower: Side) -> None:
+async def test_snapshot_whose_header_does_not_match_its_content_is_refused(leader: Side, follower: Side) -> None:
     """S-26: index, term and configuration in the header must be those of the content."""
     await leader.fill(range(20))
     reader = await leader.snapshots.take()
@@ -260,7 +265,7 @@ async def test_a_state_of_another_cluster_is_refused(leader: Side, follower: Sid
     reader.close()
 
 
-async def test_a_disk_without_room_refuses_before_the_first_byte(
+async def test_snapshot_is_refused_up_front_if_disk_space_is_short(
     leader: Side, follower: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await leader.fill(range(20))
@@ -278,7 +283,7 @@ async def test_a_disk_without_room_refuses_before_the_first_byte(
     reader.close()
 
 
-async def test_a_disk_that_fills_up_meanwhile_gets_its_space_back(
+async def test_partial_snapshot_is_deleted_if_the_disk_fills_up(
     leader: Side, follower: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> int:
@@ -297,8 +302,8 @@ async def test_a_disk_that_fills_up_meanwhile_gets_its_space_back(
     reader.close()
 
 
-async def test_an_old_snapshot_changes_nothing(leader: Side, follower: Side) -> None:
-    """S-26: this member has acknowledged newer entries."""
+async def test_snapshot_older_than_the_applied_index_is_ignored(leader: Side, follower: Side) -> None:
+    """S-26: the receiver has already acknowledged newer entries."""
     await leader.fill(range(5))
     await follower.fill(range(9))
     before = state_hash(follower.store)
@@ -308,8 +313,8 @@ async def test_an_old_snapshot_changes_nothing(leader: Side, follower: Side) -> 
     assert follower.names() == ["CURRENT", "state-0"]
 
 
-async def test_two_snapshots_in_quick_succession(leader: Side, follower: Side) -> None:
-    """S-24 (etcd#18055): the second one arrives while the first one is being installed."""
+async def test_two_snapshots_in_quick_succession_are_both_installed(leader: Side, follower: Side) -> None:
+    """S-24 (etcd#18055): the second snapshot arrives while the first is being installed."""
     await leader.fill(range(10))
     reader = await leader.snapshots.take()
     meta, writer = meta_of(reader, leader), follower.snapshots.incoming()
@@ -328,7 +333,7 @@ async def test_two_snapshots_in_quick_succession(leader: Side, follower: Side) -
     second.close()
 
 
-async def test_a_view_goes_on_in_the_old_state_until_it_is_closed(leader: Side, follower: Side) -> None:
+async def test_open_view_keeps_reading_the_old_state_until_it_is_closed(leader: Side, follower: Side) -> None:
     await leader.fill(range(20))
     await follower.fill(range(3))
     view = follower.store.view()
@@ -348,12 +353,12 @@ async def test_a_view_goes_on_in_the_old_state_until_it_is_closed(leader: Side, 
     await until(lambda: "state-0" not in follower.names())
 
 
-async def test_compaction_begins_anew_on_the_new_state(leader: Side, tmp_path: Path) -> None:
-    """A run under way must not record its progress in the new state, where its earlier work is missing."""
-    follower = Side(tmp_path / "f", StoreOptions(slice_ns=0))  # pauses whenever it can
+async def test_running_compaction_starts_over_on_the_installed_state(leader: Side, tmp_path: Path) -> None:
+    """A running compaction must not record its progress in the new state, which lacks its earlier work."""
+    follower = Side(tmp_path / "f", StoreOptions(slice_ns=0))  # the store yields at every opportunity
     for side in (leader, follower):
         await side.apply(put(b"early", b"1"))
-        await side.apply(put(b"early", b"2"))  # nothing looks at it again once 100 is compacted
+        await side.apply(put(b"early", b"2"))  # compactions after revision 100 do not visit this key again
         for number in range(300):
             await side.apply(put(b"k%d" % (number % 40), b"%d" % number))
         await side.apply(CompactionRequest(revision=100))
@@ -386,18 +391,18 @@ async def test_compaction_begins_anew_on_the_new_state(leader: Side, tmp_path: P
     await follower.close()
 
 
-async def test_the_configuration_is_that_of_the_members_until_it_is_changed(leader: Side) -> None:
+async def test_initial_configuration_is_derived_from_the_member_table(leader: Side) -> None:
     assert configuration_of(leader.store) == (Configuration((5, 6, 7)), b"")
 
 
-async def test_names_of_files_are_plain(leader: Side) -> None:
+async def test_snapshot_file_names_contain_no_directories(leader: Side) -> None:
     await leader.fill(range(3))
     reader = await leader.snapshots.take()
     assert all(isinstance(file, SnapshotFile) and "/" not in file.name for file in reader.files)
     reader.close()
 
 
-async def test_much_that_comes_during_the_flush_is_not_left_to_the_checkpoint(leader: Side, monkeypatch) -> None:
+async def test_flush_is_repeated_before_the_checkpoint_if_much_was_written_meanwhile(leader: Side, monkeypatch) -> None:
     flush, sizes = leader.store.flush, [1_000_000, 10, 10]
 
     async def beside_a_writer() -> None:

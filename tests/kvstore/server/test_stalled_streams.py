@@ -1,4 +1,4 @@
-"""Clients that stop reading their streams hold up neither erasure nor maintenance, and do not keep others out."""
+"""Clients that stop reading their streams do not block erasure, maintenance or other clients."""
 
 import asyncio
 import os
@@ -27,7 +27,7 @@ APP: dict[str, Any] = {"key": b"app/", "range_end": b"app0"}
 LEASE = 7
 DIFF = "/kvstore.v1.History/Diff"
 DOWNLOADS = ("/etcdserverpb.Maintenance/Snapshot", "/kvstore.v1.Peers/Backup")
-# The method, a request, and how many responses bring the stream into the middle of its work.
+# For each stream: the method, a request, and the number of responses to read so that the stream is mid-way.
 STREAMS = [
     ("/etcdserverpb.KV/RangeStream", pb.RangeRequest(**APP), 1),
     ("/etcdserverpb.KV/RangeStream", pb.RangeRequest(**APP, sort_target=pb.RangeRequest.VALUE), 1),
@@ -49,7 +49,7 @@ STREAMS = [
 
 @pytest.fixture
 async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LiveMember]:
-    """Its table files have a secret, and more keys than fit into one message."""
+    """A member whose table files contain a secret, and more keys than fit into one response."""
     monkeypatch.setattr(erasure, "CATCH_UP_SECONDS", 0.2)
     monkeypatch.setattr(erasure, "ROOM_POLL_SECONDS", 0.02)
     monkeypatch.setattr(downloads, "CHECK_SECONDS", 0.02)
@@ -92,7 +92,7 @@ async def stall_over_grpc(stack: AsyncExitStack, member: LiveMember, method: str
 
 
 def deleted_files(folder: Path) -> list[str]:
-    """Return the files of a folder that have no name any more, but are still open in this process."""
+    """Return the files under `folder` that are deleted but still open in this process."""
     targets = []
     for link in Path("/proc/self/fd").glob("*"):
         with suppress(OSError):
@@ -101,7 +101,7 @@ def deleted_files(folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("open_", [stall, stall_over_grpc])
-async def test_erasure_and_maintenance_finish_beside_stalled_streams(
+async def test_erasure_and_maintenance_finish_despite_stalled_streams(
     member: LiveMember, monkeypatch: pytest.MonkeyPatch, open_: Any
 ) -> None:
     monkeypatch.setattr(downloads, "ERASURE_STALL_SECONDS", 0.1)
@@ -128,7 +128,7 @@ async def test_erasure_and_maintenance_finish_beside_stalled_streams(
 
 
 @pytest.mark.parametrize("method", DOWNLOADS)
-async def test_a_download_may_pause_unless_an_erasure_waits(
+async def test_stalled_download_is_aborted_sooner_if_an_erasure_is_waiting(
     member: LiveMember, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     server = member.server
@@ -149,7 +149,7 @@ async def test_a_download_may_pause_unless_an_erasure_waits(
             await anext(paused)
 
 
-async def test_the_events_of_a_stalled_follower_count_for_the_memory_budget(member: LiveMember) -> None:
+async def test_events_queued_for_a_stalled_follow_stream_count_towards_the_memory_budget(member: LiveMember) -> None:
     budget, values = member.server.store.responses, [bytes([number]) * 100_000 for number in range(5)]
     request = history_pb2.FollowRequest(key=b"new", from_revision=member.server.store.current_revision + 1)
     async with AsyncExitStack() as stack, Client(member.url) as client:
@@ -168,7 +168,7 @@ async def test_the_events_of_a_stalled_follower_count_for_the_memory_budget(memb
         assert [change.event.kv.value for change in changes] == values
 
 
-async def test_one_client_cannot_take_all_slots(member: LiveMember, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_client_cannot_take_all_stream_slots(member: LiveMember, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(user_quotas.SLOTS_BY_METHOD, DIFF, (2, 3))
     monkeypatch.setattr(user_quotas, "SLOTS", (2, 3))
     async with AsyncExitStack() as stack, Client(member.url) as client:

@@ -61,7 +61,7 @@ async def started(**bounds: int) -> tuple[Housekeeper, Any, FakeNode, asyncio.Ta
     return housekeeper, store, node, task
 
 
-async def test_the_log_is_compacted_after_the_flush_up_to_what_the_flush_says() -> None:
+async def test_log_is_compacted_only_up_to_the_index_of_a_finished_flush() -> None:
     housekeeper, store, node, task = await started(entries_max=3)
     housekeeper.applied(entries(2), 0)
     await settle()
@@ -76,7 +76,7 @@ async def test_the_log_is_compacted_after_the_flush_up_to_what_the_flush_says() 
     task.cancel()
 
 
-async def test_bytes_count_too_and_what_comes_during_a_flush_counts_for_the_next() -> None:
+async def test_applied_bytes_trigger_a_flush_and_bytes_during_it_count_towards_the_next() -> None:
     housekeeper, store, _, task = await started(entries_max=1000, bytes_max=100)
     housekeeper.applied(entries(1, 100), 0)
     await settle()
@@ -87,8 +87,8 @@ async def test_bytes_count_too_and_what_comes_during_a_flush_counts_for_the_next
     task.cancel()
 
 
-async def test_seconds_count_too() -> None:
-    """A start after a crash has to apply the same entries again."""
+async def test_time_spent_applying_entries_triggers_a_flush() -> None:
+    """A restart after a crash has to apply the unflushed entries again, which takes as long."""
     housekeeper, store, _, task = await started(entries_max=1000)
     housekeeper.applied(entries(1), 3.0)
     await settle()
@@ -99,7 +99,7 @@ async def test_seconds_count_too() -> None:
     task.cancel()
 
 
-async def test_what_a_compact_request_has_hidden_is_removed_in_the_background() -> None:
+async def test_compacted_revisions_are_removed_in_the_background() -> None:
     compactor = FakeCompactor()
     housekeeper = Housekeeper(FakeStore(), compactor, 10)  # type: ignore[arg-type]
     task = asyncio.create_task(housekeeper.run_compaction())
@@ -113,7 +113,7 @@ async def test_what_a_compact_request_has_hidden_is_removed_in_the_background() 
     task.cancel()
 
 
-async def test_members_that_start_together_flush_apart_and_equally_often() -> None:
+async def test_members_stagger_their_flushes_but_flush_equally_often() -> None:
     flushes: dict[int, list[int]] = {5: [], 7: [], 9: []}
     for member, found in flushes.items():
         housekeeper, store, _, task = await started(entries_max=1000)
@@ -128,7 +128,7 @@ async def test_members_that_start_together_flush_apart_and_equally_often() -> No
     assert flushes == {5: [64, 128], 7: [11, 75], 9: [22, 86]}
 
 
-async def test_an_entry_that_stops_the_member_is_named_with_the_recovery_page(tmp_path: Path) -> None:
+async def test_fatal_apply_error_names_the_entry_and_the_recovery_page(tmp_path: Path) -> None:
     state = State(tmp_path / "state")
     machine = Machine(state.applier, Mock(), Mock(), lambda: 0.0)
     with pytest.raises(CommandError) as raised:

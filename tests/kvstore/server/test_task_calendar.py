@@ -1,4 +1,4 @@
-"""When schedules make their tasks: through changes of the clocks, and after a pause."""
+"""Tests when schedules fire, including across daylight saving time changes and after a pause."""
 
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
@@ -21,19 +21,19 @@ def times(schedule: TaskSchedule, begin: datetime, count: int) -> list[str]:
     return found
 
 
-def test_cron_keeps_the_time_of_the_wall() -> None:
+def test_cron_schedule_follows_local_wall_clock_time() -> None:
     daily = TaskSchedule(cron="30 12 * * *", time_zone="Europe/Berlin")
     assert times(daily, datetime(2026, 10, 24, tzinfo=BERLIN), 3) == ["10-24 12:30", "10-25 12:30", "10-26 12:30"]
     assert next_time(daily, 0) == (11 * 60 + 30) * 60_000
 
 
-def test_a_time_that_the_clocks_skip_or_repeat_comes_once() -> None:
+def test_time_skipped_or_repeated_by_daylight_saving_fires_once() -> None:
     night = TaskSchedule(cron="30 2 * * *", time_zone="Europe/Berlin")
     assert times(night, datetime(2026, 3, 28, tzinfo=BERLIN), 3) == ["03-28 02:30", "03-29 03:00", "03-30 02:30"]
     assert times(night, datetime(2026, 10, 25, tzinfo=BERLIN), 2) == ["10-25 02:30", "10-26 02:30"]
 
 
-def test_an_interval_keeps_its_beat_after_a_pause() -> None:
+def test_interval_schedule_keeps_its_phase_after_a_pause() -> None:
     every = TaskSchedule(every_ms=10_000)
     assert next_time(every, 3000) == 13_000
     every.next_ms = 13_000
@@ -44,7 +44,7 @@ def test_an_interval_keeps_its_beat_after_a_pause() -> None:
 
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "Australia/Lord_Howe", "America/Havana"])
 @pytest.mark.parametrize("cron", ["0,59 0-3 * * *", "0-59 0-2 * * *", "30 2 * * *", "*/7 * * * *", "* 1 * * *"])
-def test_the_next_time_is_in_the_future_when_the_clocks_change(zone: str, cron: str) -> None:
+def test_next_run_is_in_the_future_around_daylight_saving_changes(zone: str, cron: str) -> None:
     schedule, quarter = TaskSchedule(cron=cron, time_zone=zone), 900
     begin = int(datetime(2027, 1, 1, tzinfo=UTC).timestamp())
     hours = range(begin, begin + 365 * 86_400, 3600)
@@ -69,7 +69,7 @@ def test_the_next_time_is_in_the_future_when_the_clocks_change(zone: str, cron: 
     ],
     ids=lambda text: repr(text[:16]),
 )
-def test_nonsense_is_an_invalid_argument(cron: str, zone: str) -> None:
+def test_malformed_cron_expression_or_time_zone_is_an_invalid_argument(cron: str, zone: str) -> None:
     with pytest.raises(KvError) as refused:
         next_time(TaskSchedule(cron=cron, time_zone=zone), 0)
     assert refused.value.code is Code.INVALID_ARGUMENT
@@ -84,7 +84,9 @@ def test_nonsense_is_an_invalid_argument(cron: str, zone: str) -> None:
     ],
     ids=["cron", "zone", "zone of an interval"],
 )
-def test_what_is_too_long_is_not_parsed(schedule: TaskSchedule, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overlong_cron_expression_or_time_zone_is_rejected_unparsed(
+    schedule: TaskSchedule, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr(task_calendar, "CronSim")
     monkeypatch.delattr(task_calendar, "ZoneInfo")
     with pytest.raises(KvError, match="must have at most"):

@@ -1,4 +1,4 @@
-"""The leader's clock finds every timer, keeps up however many are due, and survives any schedule."""
+"""The leader's task clock fires every timer, keeps up however many are due, and tolerates invalid schedules."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -15,7 +15,7 @@ from tests.kvstore.services.member import FakeServer, RunningMember
 
 
 class Rig:
-    """A member whose task clock polls only when the test says so."""
+    """A member whose task clock is polled only by the test."""
 
     def __init__(self, server: FakeServer, client: Client) -> None:
         self.server = server
@@ -28,7 +28,7 @@ class Rig:
             await asyncio.sleep(0)
 
     async def store(self, name: str, **fields: object) -> None:
-        """Store a schedule without any check, as an earlier version may have done."""
+        """Store a schedule without validating it, as an earlier version may have done."""
         schedule = TaskSchedule(name=name, task=Task(queue="default"), may_overlap=True, **fields)  # type: ignore[arg-type]
         await self.server.propose_one(Op.TASK, TaskCommand(set_schedule={"schedule": schedule}).SerializeToString())
 
@@ -44,7 +44,7 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         yield Rig(member.server, client)
 
 
-async def test_one_look_goes_on_until_nothing_is_due(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_poll_continues_until_no_timer_is_due(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timers, "TIMERS_MAX", 2)
     await rig.tasks.submit([Task(delay_ms=1000) for _ in range(7)])
     rig.server.clock += 2
@@ -71,7 +71,7 @@ async def test_setting_a_schedule_again_keeps_the_run_that_is_due(rig: Rig) -> N
     assert await rig.runs() == ["job@1970-01-01T01:00:00Z"]
 
 
-async def test_a_stored_line_that_is_too_long_is_not_parsed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_overlong_stored_cron_expression_is_not_parsed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("deleted", "replaced"):
         await rig.store(name, cron="0-59," * 50_000 + "0 * * * *", next_ms=60_000)
     with monkeypatch.context() as patch, capture_logs() as logged:
@@ -89,14 +89,14 @@ async def test_a_stored_line_that_is_too_long_is_not_parsed(rig: Rig, monkeypatc
     [{"cron": "0 3 * * 1#2/2"}, {"cron": "* * * * *", "time_zone": "__init__/x"}, {"every_ms": 2**63 - 1}, {}],
     ids=str,
 )
-async def test_a_broken_schedule_holds_up_no_other(rig: Rig, fields: dict[str, object]) -> None:
+async def test_invalid_schedule_does_not_block_other_schedules(rig: Rig, fields: dict[str, object]) -> None:
     await rig.store("broken", next_ms=1000, **fields)
     await rig.store("good", next_ms=2000, every_ms=1000)
     await rig.poll()
     assert "good@1970-01-01T00:00:02Z" in await rig.runs()
 
 
-async def test_the_calendar_work_of_one_look_is_bounded(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_time_spent_on_cron_calculations_per_poll_is_limited(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     computed = []
 
     def slow(schedule: TaskSchedule, after_ms: int, offset_ms: int) -> int:
@@ -114,8 +114,8 @@ async def test_the_calendar_work_of_one_look_is_bounded(rig: Rig, monkeypatch: p
             pass
 
 
-async def test_a_run_is_not_made_twice_after_its_task_was_forgotten(rig: Rig) -> None:
-    """A member that lags may set a schedule again with the time of a run that has just been made."""
+async def test_scheduled_run_is_not_repeated_after_its_task_was_pruned(rig: Rig) -> None:
+    """A lagging member may set a schedule again with the time of a run that has just fired."""
     await rig.store("job", cron="0 * * * *", next_ms=60_000)
     await rig.poll()
     [run] = await rig.runs()

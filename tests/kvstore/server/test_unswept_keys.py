@@ -1,4 +1,4 @@
-"""The keys of a large revoke are gone for every reader, although their rows stay until the sweep."""
+"""After a lease with many keys is revoked, no reader sees the keys, although their rows stay until the sweep."""
 
 import asyncio
 
@@ -14,14 +14,14 @@ from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.server.maintenance.topic_keys import TopicKeys
 from tests.kvstore.services.member import RunningMember
 
-TOPIC = "orders.#"  # as a pattern, it is accepted only if such a topic exists
+TOPIC = "orders.#"  # this name looks like a pattern, so it is accepted only if the topic exists
 PREFIX = TOPIC_KEYS + TOPIC.encode() + b"/"
 LIVE = PREFIX + b"\xff"
 
 
 @pytest.fixture
 async def member(tmp_path, monkeypatch):
-    """More revoked keys than one step of a scan reads come before the only live key."""
+    """A member whose only live key comes after more revoked keys than one step of a scan reads."""
     monkeypatch.setattr(deletes, "BIG_DELETE", 3)
     monkeypatch.setattr(LeaseSweeper, "pending", False)
     async with RunningMember(tmp_path) as member, Client(member.url) as client:
@@ -45,7 +45,7 @@ async def test_only_live_topic_keys_are_deleted_for_the_quota(member):
     assert member.server.store.get_latest(LIVE) is None
 
 
-async def test_a_revoked_offset_keeps_no_history_in_a_snapshot(member):
+async def test_revoked_subscription_offset_retains_no_messages_in_a_snapshot(member):
     with member.server.store.view() as view:
         messages = Messages(view, view.budget())
         await messages.find()

@@ -21,7 +21,7 @@ def all_at(live: Live, cluster: tuple[int, int], target: tuple[int, int] | None 
     return all(member.server.versions.state == Versions(cluster, target) for member in live.running)
 
 
-async def test_downgrade_and_back(tmp_path: Path) -> None:
+async def test_downgrade_lowers_the_cluster_version_and_cancel_restores_it(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         await until(lambda: all_at(live, (3, 7)), "a cluster version")
         follower = await live.follower()
@@ -45,8 +45,8 @@ async def test_downgrade_and_back(tmp_path: Path) -> None:
         assert all_at(live, (3, 7))
 
 
-async def test_two_end_one_downgrade(tmp_path: Path) -> None:
-    """The second one finds the downgrade already ended, either at once or when its request is applied."""
+async def test_concurrent_cancellations_of_a_downgrade_all_succeed(tmp_path: Path) -> None:
+    """Later cancellations find the downgrade already cancelled, either at once or when they are applied."""
     async with Live(tmp_path, 1) as live:
         [member] = live.running
         await until(lambda: all_at(live, (3, 7)), "a cluster version")
@@ -58,8 +58,10 @@ async def test_two_end_one_downgrade(tmp_path: Path) -> None:
         await until(lambda: all_at(live, (3, 7)), "no downgrade")
 
 
-async def test_a_downgrade_ends_when_all_are_older(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The members of 3.6 are ours, which report that version."""
+async def test_downgrade_completes_when_all_members_run_the_target_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The 3.6 members are simulated by patching the version that the members report."""
     monkeypatch.setattr(versions, "POLL_SECONDS", 0.1)
     async with Live(tmp_path, 3) as live:
         await until(lambda: all_at(live, (3, 7)), "a cluster version")
@@ -71,7 +73,7 @@ async def test_a_downgrade_ends_when_all_are_older(tmp_path: Path, monkeypatch: 
         await until(lambda: all_at(live, (3, 6)), "the end of the downgrade")
 
 
-async def test_an_upgraded_cluster_can_be_rolled_back_until_it_is_raised(
+async def test_cluster_version_stays_old_after_an_upgrade_until_the_feature_level_is_raised(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers, "ETCD_VERSION", "3.6.0")
@@ -87,10 +89,10 @@ async def test_an_upgraded_cluster_can_be_rolled_back_until_it_is_raised(
         await until(lambda: all_at(live, (3, 7)), "the newer version")
 
 
-async def test_nothing_is_decided_while_a_started_member_is_away(
+async def test_alarms_and_downgrades_are_refused_while_the_cluster_version_is_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody knows what that member can do. So no alarm is raised, which it might not know."""
+    """A member of unknown version might not understand an alarm, so no alarm is raised."""
     monkeypatch.setattr(peers, "ETCD_VERSION", "")  # like members that are too old to report a version
     monkeypatch.setattr(versions, "RETRY_SECONDS", 0.02)
     async with Live(tmp_path, 3) as live:
@@ -106,7 +108,9 @@ async def test_nothing_is_decided_while_a_started_member_is_away(
         assert (await leader.maintenance.Alarm(raised)).alarms
 
 
-async def test_an_older_member_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_older_than_the_cluster_version_does_not_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with Live(tmp_path, 1) as live:
         (member,) = live.running
         await until(lambda: all_at(live, (3, 7)), "a cluster version")
