@@ -1,6 +1,6 @@
-"""Takes the Helm chart through its life on a real Kubernetes control plane, while a client writes: `make chart`.
+"""Installs, upgrades, scales and restores the Helm chart on a real Kubernetes control plane while a client writes.
 
-It needs root, and leaves its logs in build/chart.
+Run it with `make chart`. It needs root, and leaves its logs in build/chart.
 
 Everything runs in new network, mount and PID namespaces. When their first process exits, for whatever reason, the
 kernel kills the others and removes the interfaces and mounts. docs/operations/kubernetes.md says which parts are real.
@@ -55,7 +55,7 @@ def run(folder: Path) -> None:
 
 
 def fail(error: BaseException | None) -> None:
-    """Exit from any thread, and with that stop all processes of the namespace."""
+    """Print the error and exit, from any thread. The kernel then kills all other processes of the PID namespace."""
     traceback.print_exception(error)
     print(f"FAILED; the logs are in {Path.home()}", flush=True)
     os._exit(1)

@@ -51,7 +51,9 @@ class Network:
         ip(f"netns delete {name}")
 
     def update(self, services: list[Any], slices: list[Any]) -> None:
-        """Follow the Services, and the EndpointSlices that the controller manager has made for them."""
+        """Update DNS and the proxy from the Services and the EndpointSlices that the controller manager made
+        for them.
+        """
         names, backends = {}, {}
         for service in services:
             name, address = service["metadata"]["name"], service["spec"]["clusterIP"]

@@ -28,7 +28,7 @@ class Nodes:
         self._network = network
         self._folder = folder
         self._pods: dict[str, Pod] = {}  # by UID
-        self.logs: dict[str, Path] = {}  # of the newest pod of each name
+        self.logs: dict[str, Path] = {}  # the log file of the newest pod with each name
         (folder / "volumes").mkdir()
         (folder / "logs").mkdir()
         self._create("/apis/storage.k8s.io/v1/storageclasses", STORAGE_CLASS)

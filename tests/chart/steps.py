@@ -1,4 +1,4 @@
-"""The steps in the life of a release, and the client that writes meanwhile."""
+"""The steps that the test performs on a Helm release, and the client that writes during them."""
 
 import itertools
 import json
@@ -75,7 +75,9 @@ class Writer:
 
 
 class Release:
-    """Each step's docstring is its title in the report, and it returns what it has seen."""
+    """The steps of the test. A step's docstring is its title in the report, and its return value is the reported
+    result.
+    """
 
     def __init__(self, api: Api, nodes: Nodes) -> None:
         self._api = api
@@ -146,7 +148,7 @@ class Release:
         newer = self.writer.expected_lost = self.writer.missing()
         assert not newer & self._before_backup, "the backup lacks writes that were acknowledged before it"
         assert newer, "the members were not restored"
-        # One run of keys is missing: from the backup until the old members stopped.
+        # The missing keys are consecutive: those written between the backup and the stop of the old members.
         assert [key for key in self.writer.acknowledged if min(newer) <= key <= max(newer)] == sorted(newer)
         return f"{self._voters(3)}, lost the {len(newer)} writes that were newer than the backup"
 

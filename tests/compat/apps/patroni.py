@@ -33,11 +33,11 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
 PACKAGES = ("patroni[etcd3]==4.1.5", "psycopg[binary]==3.3.9")
-PYTHON = "/usr/bin/python3"  # readable by USER; a developer's own often is not
+PYTHON = "/usr/bin/python3"  # USER can read this Python, but often not a developer's own
 BINARIES = Path("/usr/lib/postgresql/15/bin")
 USER = "postgres"
 AS_USER = ("/usr/bin/setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups")
-# The least that Patroni takes; a dead node's lock ends after TTL_SECONDS.
+# The smallest values that Patroni accepts. The lock of a killed node expires after TTL_SECONDS.
 TTL_SECONDS, LOOP_SECONDS, RETRY_SECONDS = 20, 2, 3
 FAILOVER_SECONDS = 120.0
 POLL_SECONDS = 0.1
@@ -90,7 +90,8 @@ class Node:
                 "bin_dir": str(BINARIES),
                 "pgpass": str(folder / f"{self.name}.pgpass"),
                 "authentication": users,
-                "parameters": {"unix_socket_directories": str(folder), "log_min_messages": "log"},  # no refused rows
+                # Keeps the errors of rejected inserts out of the log
+                "parameters": {"unix_socket_directories": str(folder), "log_min_messages": "log"},
                 "pg_hba": [
                     "local all all trust",
                     "host all all 127.0.0.1/32 md5",
@@ -105,7 +106,7 @@ class Node:
 
     def start(self) -> None:
         with self._log.open("ab") as log:
-            # Not Popen's `user`: with it Python forks, and grpcio's handlers of a fork crash the child, unheard.
+            # Popen's `user` argument would make Python fork, and grpcio's fork handlers would silently crash the child.
             self._process = subprocess.Popen(
                 [*AS_USER, str(self._python), "-m", "patroni", str(self._config)],
                 **{"stdout": log, "stderr": log, "stdin": subprocess.DEVNULL, "cwd": self._config.parent},
@@ -114,7 +115,7 @@ class Node:
             )
 
     def kill(self) -> None:
-        """SIGKILL of Patroni, PostgreSQL and all that they have started: the machine is gone."""
+        """Simulate a machine failure: send SIGKILL to Patroni, PostgreSQL and all their child processes."""
         assert self._process is not None
         processes = [psutil.Process(self._process.pid)] if self._process.poll() is None else []
         with contextlib.suppress(OSError, ValueError, psutil.NoSuchProcess):
@@ -125,7 +126,8 @@ class Node:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         self._process.wait()
-        # Orphans may become our children (tests/support/nursery.py), and Patroni would take their zombies for alive.
+        # Orphans may become our children (tests/support/nursery.py). Reap them, or Patroni would mistake the zombies
+        # for running processes.
         psutil.wait_procs(processes)
 
     def log(self) -> str:
@@ -133,7 +135,7 @@ class Node:
 
 
 class Watcher:
-    """Asks both nodes all the time who is primary, and writes to each as long as it is one."""
+    """Polls both nodes to find the primary, and keeps inserting rows into any node that accepts writes."""
 
     def __init__(self, nodes: list[Node], timeline: Timeline) -> None:
         import psycopg
@@ -145,8 +147,8 @@ class Watcher:
         self._stop = threading.Event()
         self._lock = threading.Lock()
         self._number = 0
-        self.primaries: dict[str, bool] = {}  # node -> what it last said; absent when it does not answer
-        self.acknowledged: list[tuple[float, float, str, int]] = []  # from, to, node, row
+        self.primaries: dict[str, bool] = {}  # node -> whether it last reported being primary; absent if unreachable
+        self.acknowledged: list[tuple[float, float, str, int]] = []  # start time, end time, node, row
         self.samples = 0
         self.split: list[str] = []
         work = [(self._write, node) for node in nodes]
@@ -167,7 +169,7 @@ class Watcher:
         return found[0] if len(found) == 1 else None
 
     def last(self, node: Node) -> float:
-        """When it last acknowledged a row."""
+        """Return the time at which the node last acknowledged a row."""
         return max([end for _, end, name, _ in self.acknowledged if name == node.name], default=0.0)
 
     def _write(self, node: Node) -> None:
@@ -177,7 +179,7 @@ class Watcher:
                     while not self._stop.wait(POLL_SECONDS / 2):
                         self._one_row(connection, node)
             except self._error:
-                continue  # it is a replica, or down
+                continue  # the node is a replica, or down
 
     def _one_row(self, connection: Any, node: Node) -> None:
         with self._lock:
@@ -189,7 +191,9 @@ class Watcher:
             self.acknowledged.append((begin, time.monotonic(), node.name, number))
 
     def _sample(self) -> None:
-        """The first is asked again after the second: both primary at one moment, or one after the other?"""
+        """Detect two simultaneous primaries. The first node is queried twice, so that a failover is not mistaken for
+        that.
+        """
         first, second = self._nodes
         while not self._stop.wait(POLL_SECONDS):
             said = [self._is_primary(node) for node in (first, second, first)]
@@ -220,7 +224,7 @@ class Watcher:
             return cursor.fetchone() if cursor.description else None
 
     def turns(self) -> list[str]:
-        """The nodes in the order in which they acknowledged rows, each as often as it took over."""
+        """Return the nodes in the order in which they accepted writes, with one entry for each period as primary."""
         found: list[str] = []
         for _, _, name, _ in sorted(self.acknowledged):
             if not found or found[-1] != name:
@@ -253,7 +257,7 @@ class Run:
         leader.kill()
         self._note(f"killed our leader {leader.name}")
         self._cluster.wait_leader(other_than=leader)
-        # Patroni has renewed its lock by a member that is there, or the primary would have stepped down by then.
+        # Writes that continue beyond the TTL show that Patroni renewed its lock through a surviving member.
         wait_for(lambda: self._watcher.last(primary) > killed + TTL_SECONDS + 5, f"{primary.name} goes on", 60)
         self._note(f"{primary.name} has been the primary all the time")
         self._bring_back(leader)
@@ -293,7 +297,9 @@ class Run:
         return self._wait(self._watcher.primary, "a primary")
 
     def _wait_synchronous(self, primary: Node) -> None:
-        """Until Patroni has written down that the other one has all: before that it would not let it take over."""
+        """Wait until Patroni has recorded the other node as a synchronous standby. It allows no failover
+        before that.
+        """
 
         def synchronous() -> bool:
             with urllib.request.urlopen(f"http://127.0.0.1:{primary.rest}/cluster", timeout=5) as answer:
@@ -347,7 +353,7 @@ def main() -> None:
 
 
 def _venv(path: Path) -> Path:
-    """Its Python; psycopg of it is used here too."""
+    """Install Patroni into a venv if needed, make the venv's psycopg importable here, and return the venv's Python."""
     python = path / "bin" / "python"
     if not (path / "bin" / "patroni").exists():
         print(f"installing Patroni into {path}", flush=True)

@@ -7,12 +7,13 @@ import pytest
 
 import tests
 
-# As the manual says, etcd3 needs this beside a current protobuf. The stores' process must not inherit it.
+# As the manual says, etcd3 needs this variable with a current protobuf. It is set only for the import, because the
+# kvstore process must not inherit it.
 with pytest.MonkeyPatch.context() as patch:
     patch.setenv("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python")
     from etcd3 import Etcd3Client
 
-# Their tests are in a package that is also named `tests`.
+# APScheduler's tests are in a package that is also named `tests`.
 tests.__path__.insert(0, str(Path("apscheduler/tests").resolve()))
 
 IS_OURS = os.environ["BACKEND"] == "kvstore"
@@ -24,6 +25,6 @@ def pytest_collection_modifyitems(items):
 
 @pytest.fixture(autouse=IS_OURS)
 def _default_address(kvstore, monkeypatch):
-    """The tests name no address, so they would connect to etcd's default port."""
+    """Make the fixture's address the default. APScheduler's tests give none, so they would use etcd's default port."""
     defaults = Etcd3Client.__init__.__defaults__
     monkeypatch.setattr(Etcd3Client.__init__, "__defaults__", (kvstore.host, kvstore.port, *defaults[2:]))

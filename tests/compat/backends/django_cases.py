@@ -81,7 +81,7 @@ queued = load(
         '"django_rq", errors': f'"{APP}", errors',
     },
 )
-rq.SimpleWorker.subscribe = lambda _: None  # its thread for remote commands can hang with a real Redis
+rq.SimpleWorker.subscribe = lambda _: None  # RQ's thread for remote commands can hang with a real Redis
 queued.RQBackend = import_string(BACKEND)
 queued.get_fake_connection = lambda *_, **__: redis.Redis.from_url(os.environ["REDIS_URL"])
 
@@ -96,7 +96,7 @@ class TestQueued(queued.RQBackendTestCase):
 
 
 class Immediate(import_string(BACKEND)):
-    """Returns from `enqueue` when a worker has run the task, as Django's tests expect."""
+    """A backend whose `enqueue` returns only after a worker has run the task, as Django's tests expect."""
 
     def enqueue(self, task, args, kwargs):
         result = super().enqueue(task, args, kwargs)

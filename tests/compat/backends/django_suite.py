@@ -1,7 +1,7 @@
-"""The outside tests of the Django backend, which django_cases.py adapts.
+"""The third-party tests for the Django backend, which django_cases.py adapts.
 
-Neither Django nor its backport has a conformance suite. The backport's backend for RQ has the tests of a queue with a
-worker, and Django's tests of its immediate backend describe results, errors and signals.
+Neither Django nor its backport, django-tasks, has a conformance suite. So two other sets of tests are used: those of
+django-tasks-rq cover a queue with a worker, and those of Django's immediate backend cover results, errors and signals.
 """
 
 from tests.compat.backends.suite import Source, Suite

@@ -10,7 +10,7 @@ from key_value.aio.stores.redis import RedisStore
 import tests
 from kvstore.contrib.keyvalue import KvstoreStore
 
-# Their modules import each other from a package that is also named `tests`.
+# py-key-value's test modules import each other from a package that is also named `tests`.
 tests.__path__.insert(0, str(Path("py-key-value/tests").resolve()))
 base = import_module("tests.stores.base")
 

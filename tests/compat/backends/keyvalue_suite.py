@@ -6,7 +6,7 @@ SUITES = [
     Suite(
         "py-key-value-aio 0.5.0, with the base store tests of 0.4.4",
         requirements=["py-key-value-aio[redis]==0.5.0", "dirty-equals==0.11", "pydantic>=2"],
-        # Its source distribution has no tests.
+        # The tests come from Git because the source distribution has none.
         sources=[
             Repository(
                 "py-key-value", "https://github.com/strawgate/py-key-value", "ec9dfd6c18205aa1880f46842677f27d7275cbc7"

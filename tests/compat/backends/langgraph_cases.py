@@ -33,7 +33,7 @@ async def saver(address, tmp_path):
 
 
 @pytest.mark.parametrize(("capability", "case"), [case for capability in Capability for case in cases_of(capability)])
-async def test_conformance(saver, capability, case):
+async def test_checkpointer_passes_the_conformance_case(saver, capability, case):
     if capability in DetectedCapabilities.from_instance(saver).missing:
         pytest.skip(f"{capability.value} is not implemented")
     await case(saver)

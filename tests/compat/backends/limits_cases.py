@@ -1,6 +1,7 @@
 """Runs the downloaded tests of `limits`, unchanged, on the storage that BACKEND names.
 
-They take a storage as parameters, which fixtures supply here. Every test that takes one is included.
+The tests receive their storage through parameters, which the fixtures here supply. Every test with such parameters is
+included.
 """
 
 import os
@@ -17,10 +18,10 @@ from kvstore.testing.stores import Stores
 
 MODULES = ("test_storage", "test_strategy", "aio.test_storage", "aio.test_strategy", "integration.test_concurrency")
 
-tests.__path__.append(str(Path("limits/tests").resolve()))  # their package has the same name as ours
+tests.__path__.append(str(Path("limits/tests").resolve()))  # the test package of `limits` is also named `tests`
 utils = import_module("tests.utils")
 for name in vars(utils):
-    if name.endswith("_storage"):  # the decorators that list their own storages
+    if name.endswith("_storage"):  # disable the decorators that parametrize tests with the built-in storages
         setattr(utils, name, lambda test: test)
 
 for name in MODULES:
@@ -32,7 +33,7 @@ for name in MODULES:
 
 @pytest.fixture(scope="session")
 def server() -> Iterator[str]:
-    """One server for all tests. They allow 30 ms for a few calls, so no other store may be starting meanwhile."""
+    """Start one server for all tests. Some allow only 30 ms for a few calls, so no other store may start meanwhile."""
     if os.environ["BACKEND"] == "redis":
         yield os.environ["REDIS_URL"]
         return
@@ -58,4 +59,4 @@ def expected_instance(uri: str, args: dict[str, str]) -> type:
 
 @pytest.fixture
 def fixture() -> None:
-    """In their own runs, this is the server."""
+    """Fill the `fixture` parameter, which supplies the server when `limits` runs its own tests."""

@@ -36,19 +36,20 @@ class Repository:
 
 @dataclass(frozen=True)
 class Suite:
-    """Outside tests for one backend. Pytest runs them once for each side, with the side's name in BACKEND.
+    """Third-party tests for one kind of backend. Pytest runs them once for each of `sides`, with that name in BACKEND.
 
-    It runs in a folder that has each source, unpacked under its name. This repository is on its PYTHONPATH, so
+    Pytest runs in a folder where each source is unpacked under its name. This repository is on its PYTHONPATH, so
     `arguments` can load a plugin with `-p`, or name a module with `--pyargs`.
     """
 
     title: str
     requirements: Sequence[str]  # with exact versions
-    arguments: Sequence[str]  # of pytest
+    arguments: Sequence[str]  # passed to pytest
     sides: Sequence[str]  # "kvstore" and the framework's own backends. "redis" gets a server, at REDIS_URL.
     sources: Sequence[Source | Repository] = ()
     python: str = ""  # a version from conda-forge; the default is the Python that runs this program
-    # By a pattern for the end of a test's id, as in "test_storage.py::*::test_x": why the test does not apply to us.
+    # Maps a pattern for the end of a test id, such as "test_storage.py::*::test_x", to the reason why that test does
+    # not apply to kvstore.
     not_applicable: Mapping[str, str] = field(default_factory=dict)
 
 

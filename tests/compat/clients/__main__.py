@@ -28,7 +28,9 @@ ROUNDS = 5
 
 
 def etcdctl(command: Path, servers: Cluster, times: int) -> dict[str, Any]:
-    """Each a process of its own. A line on stderr counts as a failure: it tells of a read that had to be repeated."""
+    """Read the data with a new etcdctl process each time. Output on stderr reveals a retry, so it counts as a
+    failure.
+    """
     line = [str(command), f"--endpoints={','.join(servers.endpoints)}", "get", "--prefix", READ["prefix"]]
     keys = [f"{READ['prefix']}{number:05}" for number in range(READ["count"])]
     expected = "".join(f"{key}\n{(key * READ['size'])[: READ['size']]}\n" for key in keys)
@@ -62,7 +64,7 @@ def main() -> int:
 
 
 def reads(sides: dict[str, Cluster], command: Path, times: int) -> bool:
-    """Print a line for each client. True: nothing failed with us."""
+    """Print a table row for each client, and return True if no read failed on kvstore."""
     cells = [cell for name in sides for cell in (f"{name}: failed", "seconds")]
     print(f"| {times:,} reads of 60 x 60 kB | {' | '.join(cells)} |\n|{'---|' * (len(cells) + 1)}")
     good = True
@@ -75,7 +77,7 @@ def reads(sides: dict[str, Cluster], command: Path, times: int) -> bool:
                 how = {"check": "read", "times": times, "seconds": 60 + times}
                 verdict = ask(program(client), endpoints=servers.endpoints, **how, **READ)
             errors = verdict["errors"]
-            # All may be done and an error be there still: the client has repeated what was cut.
+            # A read that the client retried counts as done, but still leaves an error.
             cells += [f"{times - verdict['done'] or len(errors)}", f"{verdict['seconds']:.1f}"]
             if errors:
                 print(f"{client} from {name}, one of its errors: {next(iter(errors))}", file=sys.stderr)
@@ -85,7 +87,9 @@ def reads(sides: dict[str, Cluster], command: Path, times: int) -> bool:
 
 
 def catch_ups(sides: list[Cluster]) -> list[float]:
-    """The median seconds of a watch on each side, which take turns."""
+    """Return, for each cluster, the median seconds that a watch takes to catch up. The clusters are measured
+    in turn.
+    """
     seconds: list[list[float]] = [[] for _ in sides]
     for _ in range(ROUNDS):
         for servers, times in zip(sides, seconds, strict=True):

@@ -18,11 +18,11 @@ OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_
 
 
 class Wrong(Exception):
-    """An answer that is not what it has to be."""
+    """A response differs from the expected one."""
 
 
 class Task(SimpleNamespace):
-    """What a check is told; see `go/main.go`."""
+    """The parameters of a check, as `go/main.go` describes them."""
 
     prefix: str
     count: int
@@ -33,17 +33,17 @@ class Task(SimpleNamespace):
 
     @property
     def all(self) -> dict[str, bytes]:
-        """The fields of a request for all of the data."""
+        """The `key` and `range_end` of a request that covers all the test data."""
         return {"key": self.prefix.encode(), "range_end": self.prefix[:-1].encode() + bytes([ord(self.prefix[-1]) + 1])}
 
     def fits(self, pair: kv_pb2.KeyValue) -> None:
-        """The value has to be its key again and again, cut to the size."""
+        """Raise Wrong unless the value is the key, repeated and truncated to `size` bytes."""
         if pair.value != (pair.key * (self.size // len(pair.key) + 1))[: self.size]:
             raise Wrong(f"{pair.key!r} has the wrong bytes, {len(pair.value)} of them")
 
 
 def read(task: Task, channel: grpc.Channel) -> None:
-    """All of the data in one answer."""
+    """Read all the test data in one response, and check it."""
     answer = rpc_pb2_grpc.KVStub(channel).Range(rpc_pb2.RangeRequest(**task.all), timeout=task.seconds)
     if [pair.key for pair in answer.kvs] != [task.key(number) for number in range(task.count)] or answer.more:
         raise Wrong(f"{len(answer.kvs)} keys of {answer.count}, more: {answer.more}")
@@ -52,7 +52,7 @@ def read(task: Task, channel: grpc.Channel) -> None:
 
 
 def watch_past(task: Task, channel: grpc.Channel) -> None:
-    """Catches up on all of the data, and goes on with what is written then."""
+    """Check that a watch from a past revision receives all the test data, and then a new write."""
     kv = rpc_pb2_grpc.KVStub(channel)
     oldest = rpc_pb2.RangeRequest(**task.all, sort_target="CREATE", sort_order="ASCEND", limit=1)
     first = kv.Range(oldest, timeout=task.seconds).kvs[0]
@@ -82,7 +82,7 @@ def main() -> None:
     task = Task(**{"clients": 1, "together": 1, "times": 1, "seconds": 60, **json.loads(sys.argv[1])})
 
     def call(number: int) -> list[str]:
-        """What went wrong, and an empty text for what did not."""
+        """Run the check `times` times, and return the error of each run, or an empty string for a success."""
         results = []
         for _ in range(task.times):
             try:

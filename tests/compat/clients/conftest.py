@@ -21,7 +21,10 @@ Data = Callable[[int, int], dict[str, Any]]
     params=["ours", pytest.param("grpcio", marks=pytest.mark.long), pytest.param("etcd", marks=pytest.mark.long)],
 )
 def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """What a real etcd fails at is no measure. CLIENTS_ETCD names another program than the tests' own."""
+    """Start a cluster. etcd is included because a check that a real etcd fails proves nothing about kvstore.
+
+    CLIENTS_ETCD selects another etcd binary than the default.
+    """
     folder = tmp_path_factory.mktemp("servers")
     etcd = Path(os.environ.get("CLIENTS_ETCD", BIN / "etcd"))
     starts = {
@@ -35,7 +38,7 @@ def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 @pytest.fixture(scope="package")
 def data(servers: Cluster) -> Data:
-    """Keys of that number and size, as a task names them; put once."""
+    """Return a function that writes `count` keys of `size` bytes, once, and returns the task fields for them."""
     there = set()
 
     def put(count: int, size: int) -> dict[str, Any]:
@@ -49,7 +52,7 @@ def data(servers: Cluster) -> Data:
 
 
 def run_check(client: str, check: str, endpoints: list[str], **task: Any) -> dict[str, Any]:
-    """Has the client's program try a task: what it says, when nothing was wrong."""
+    """Run a check with the client's checker program, assert that it reports no errors, and return its verdict."""
     try:
         program = programs.program(client)
     except programs.Missing as missing:

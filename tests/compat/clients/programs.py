@@ -20,8 +20,8 @@ from typing import Any
 
 HERE = Path(__file__).parent
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvstore-tests"
-BUILD_SECONDS = 900  # both have packages to fetch, and Go compiles all of gRPC
-TEST_SECONDS = BUILD_SECONDS + 120  # of a test, which may be the first and build
+BUILD_SECONDS = 900  # both builds download packages, and Go compiles all of gRPC
+TEST_SECONDS = BUILD_SECONDS + 120  # a test's timeout includes the build, which the first test triggers
 KEEP_SECONDS = 7 * 24 * 3600
 BUILD = {
     "go": ["go", "build", "-o", "checker", "."],
@@ -35,17 +35,17 @@ RUN = {
 
 
 class Missing(Exception):
-    """The machine has no such language."""
+    """The toolchain of the client's language is not installed."""
 
 
 def program(client: str) -> list[str]:
-    """The command that starts it, built if need be."""
+    """Return the command that starts the client's checker program, after building the program if needed."""
     folder = built(client, HERE / client) if client in BUILD else ""
     return [word.format(built=folder) for word in RUN[client]]
 
 
 def built(client: str, sources: Path) -> Path:
-    """The folder in which the sources have been built with the tools of this client's language."""
+    """Build the sources with the client's toolchain unless they are cached, and return the build folder."""
     command = BUILD[client]
     if shutil.which(command[0]) is None:
         raise Missing(f"no {command[0]} on this machine: its client is not tried")
@@ -55,7 +55,7 @@ def built(client: str, sources: Path) -> Path:
     ready = CACHE / f"{client}-{digest.hexdigest()[:16]}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / f"{client}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # other workers of pytest want the same
+        fcntl.flock(lock, fcntl.LOCK_EX)  # other pytest workers may need the same build
         if not ready.exists():
             for old in CACHE.glob(f"{client}-*"):
                 if old.stat().st_mtime < time.time() - KEEP_SECONDS:
@@ -71,7 +71,7 @@ def built(client: str, sources: Path) -> Path:
 
 
 def ask(command: list[str], kill: Callable[[], object] = lambda: None, **task: Any) -> dict[str, Any]:
-    """What the program says of `task`. When it writes "kill" on the way, the leader is to be killed."""
+    """Run the checker program on `task` and return its verdict. Call `kill` when the program prints "kill"."""
     seconds = task.setdefault("seconds", 60)
     with (
         tempfile.TemporaryFile("w+") as log,
@@ -99,7 +99,7 @@ def ask(command: list[str], kill: Callable[[], object] = lambda: None, **task: A
         finally:
             late.cancel()
             process.kill()
-        if verdict["errors"]:  # the client's own log often knows why
+        if verdict["errors"]:  # the client's own log often shows the cause
             log.seek(0)
             verdict["log"] = log.read()[-2000:]
         return verdict

@@ -18,7 +18,7 @@ def etcds(folder: Path, program: Path = ETCD) -> Cluster:
 
 
 def load(endpoint: str, prefix: str, count: int, size: int) -> None:
-    """Put the data that a task names: `go/data.go` says what they are."""
+    """Write the test data of a task, in the format that `go/data.go` describes."""
     with grpc.insecure_channel(endpoint.removeprefix("http://")) as channel:
         put = rpc_pb2_grpc.KVStub(channel).Put
         keys = [f"{prefix}{number:05}".encode() for number in range(count)]
