@@ -29,8 +29,10 @@ MANY_SMALL, MEDIUM, LARGE = (1500, 2000), (60, 60_000), (10, 1_000_000)
         pytest.param("silent", MEDIUM, {"times": 4}, marks=pytest.mark.long),
     ],
 )
-def test_data(check: str, shape: tuple[int, int], how: dict[str, int], servers: Cluster, data: Data) -> None:
-    """What is there. On one member, so that one connection carries it all."""
+def test_go_client_reads_existing_data(
+    check: str, shape: tuple[int, int], how: dict[str, int], servers: Cluster, data: Data
+) -> None:
+    """The client connects to one member, so that a single connection carries all the traffic."""
     if check == "stream" and servers.members[0].program != PROGRAM and servers.members[0].status(5).version < "3.7":
         pytest.skip("not applicable: this etcd is older than RangeStream")
     assert run_check("go", check, servers.endpoints[:1], **data(*shape), **how)["done"]
@@ -47,12 +49,12 @@ def test_data(check: str, shape: tuple[int, int], how: dict[str, int], servers: 
         ("transactions", {"clients": 5, "times": 10}),
     ],
 )
-def test_writes(check: str, how: dict[str, int], servers: Cluster) -> None:
-    """What the program writes itself, below a prefix of its own."""
+def test_go_client_passes_the_checks_that_write(check: str, how: dict[str, int], servers: Cluster) -> None:
+    """Each check writes its own data, under its own prefix."""
     assert run_check("go", check, servers.endpoints, prefix=f"{check}/", **how)["done"]
 
 
-def test_failover(servers: Cluster) -> None:
+def test_go_client_survives_a_killed_leader(servers: Cluster) -> None:
     killed: list[Member] = []
     try:
         how = {"clients": 5, "count": 25, "size": 10_000}
@@ -63,8 +65,7 @@ def test_failover(servers: Cluster) -> None:
     assert killed
 
 
-def test_tls(certificates: Certificates, tmp_path: Path) -> None:
-    """Ten megabytes in one answer there too."""
+def test_go_client_receives_a_ten_megabyte_response_over_tls(certificates: Certificates, tmp_path: Path) -> None:
     own = certificates.client
     files = {"ca": str(certificates.ca), "cert": str(own.cert), "key": str(own.key)}
     with Cluster(1, tmp_path, tls=certificates) as cluster:

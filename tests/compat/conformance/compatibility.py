@@ -35,7 +35,7 @@ from tests.support.cluster import Cluster
 
 FILE = Path(__file__).parents[3] / "docs/reference/etcd-compatibility.md"
 COMMAND = "make compatibility"
-CALL_SECONDS = 8.0  # an absent RPC that is refused later than this counts as present
+CALL_SECONDS = 8.0  # an absent RPC counts as present if UNIMPLEMENTED takes longer than this to arrive
 RELEASES = releases()
 HEAD = f"""# etcd compatibility
 
@@ -76,10 +76,11 @@ def names(kind: str) -> list[Name]:
 
 
 def rpcs(target: str) -> Iterator[Row]:
-    """Each one is called, with a message of defaults: who does not serve it says so."""
+    """Call each of etcd's RPCs with an empty message, and yield its row. UNIMPLEMENTED means that the RPC is absent."""
     paths = {route.method: path for path, route in sorted(ROUTES.items(), key=lambda item: len(item[0]), reverse=True)}
     with grpc.insecure_channel(target) as channel:
-        # On the wire a message is a message, whether one is wanted or many. All at once, since some wait for ever.
+        # Unary and streaming calls look the same on the wire, so unary_stream suits every RPC. The calls start together
+        # because some never return.
         calls = [(one, channel.unary_stream(f"/{one.name}")(b"", timeout=CALL_SECONDS)) for one in names("rpc")]
         for one, call in calls:
             status = "absent" if _is_absent(call) else "differs" if one.name in DIFFERENT_RPCS else "same"
@@ -99,7 +100,7 @@ def _is_absent(call: grpc.Call) -> bool:
 
 
 def settings() -> Iterator[Row]:
-    """The flags, and those keys of the file that are no flag of etcd's."""
+    """Yield a row for each of etcd's flags and feature gates, and for each configuration key that has no etcd flag."""
     flags = {one.name for one in names("flag")}
     for one in [*names("flag"), *names("key")]:
         flag = one.name if one.kind == "flag" else flag_of(one.name) if one.type != "section" else ""
@@ -113,7 +114,7 @@ def settings() -> Iterator[Row]:
 
 
 def flag_of(key: str) -> str:
-    """The flag that a key of the YAML file stands for here. Raises SettingsError when there is none."""
+    """Return the kvstore flag that a key of the YAML file maps to. Raise SettingsError if there is none."""
     document: object = ""
     for part in reversed(key.split(".")):
         document = {part: document}
@@ -158,13 +159,13 @@ def metrics(here: Mapping[str, tuple[str, list[str]]]) -> Iterator[Row]:
         )
         if status == "same":
             kind, *labels = one.type.split()
-            theirs = (kind, sorted(labels) if here[one.name][1] else [])  # without a sample there are no labels
+            theirs = (kind, sorted(labels) if here[one.name][1] else [])  # a metric without samples shows no labels
             assert here[one.name] == theirs, f"{one.name} is not as etcd's, which is {theirs}"
         yield Row(one.name, status, words, one.releases)
 
 
 def shapes(exposition: str) -> dict[str, tuple[str, list[str]]]:
-    """By metric: its type, and the labels of its last sample, sorted."""
+    """Map each metric's name to its type and the sorted label names of its last sample."""
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", exposition, re.MULTILINE))
     labels = {}
     for name, inside in re.findall(r"^(\w+)(?:{(.*)})? ", exposition, re.MULTILINE):
@@ -174,7 +175,7 @@ def shapes(exposition: str) -> dict[str, tuple[str, list[str]]]:
 
 
 def ask() -> tuple[dict[str, list[Row]], set[str]]:
-    """The rows by title, and the names of our metrics."""
+    """Query a new cluster. Return the rows of each table by its title, and the names of kvstore's metrics."""
     with tempfile.TemporaryDirectory() as folder, Cluster(3, Path(folder), flags=["--metrics=extensive"]) as cluster:
         leader = cluster.wait_leader()
         tables = {
@@ -198,7 +199,7 @@ def document(tables: Mapping[str, list[Row]]) -> str:
 
 
 def _part(rows: list[Row], status: str) -> str:
-    """What has the same words stands in one line."""
+    """Render the rows of one status as Markdown. Rows with the same explanation share a line."""
     by_words: dict[str, list[str]] = {}
     for row in rows:
         by_words.setdefault(row.words, []).append(str(row))

@@ -69,13 +69,13 @@ DIFFERENT_SETTINGS = {
 }
 
 UNSERVED_SETTINGS = {
-    # Refused.
+    # Settings with which a member refuses to start.
     "config": "Use --config-file. etcd ignores this flag.",
     "discovery|discovery-(endpoints|proxy|token)": "Use --initial-cluster, --join or DNS SRV records.",
     "proxy": "This is etcd's v2 proxy. `etcd grpc-proxy` works in front of kvstore.",
     r"test\..*": "These belong to etcd's own tests.",
     "wal-dir": "The log and the state are in one directory.",
-    # Accepted without effect.
+    # Settings that are accepted and ignored.
     "(backend|.*bootstrap-defrag|.*txn-mode)-.*|.*memory-mlock|TxnMode.*": "These tune bbolt; kvstore uses RocksDB.",
     "discovery-.*": "These configure a discovery service, which kvstore does not use.",
     "proxy-.*": "These configure the v2 proxy.",
@@ -103,7 +103,7 @@ UNSERVED_SETTINGS = {
     "cluster-.*|force|max-re.*|peer-(election|heartbeat)-.*|retry-interval|snapshot|vv?": "etcd ignores these too.",
 }
 
-# How the response to GET differs from etcd's.
+# For each endpoint, how its response to GET differs from etcd's. An empty text means no difference.
 ENDPOINTS = {
     "/health": "",
     "/health?serializable=true": "",

@@ -21,17 +21,17 @@ TOKEN = "conformance"
 
 
 def member_id(peer_url: str, token: str = TOKEN) -> int:
-    """The id etcd gives to a member that is there from the cluster's start."""
+    """Return the ID that etcd assigns to an initial member of a cluster."""
     return int.from_bytes(hashlib.sha1(f"{peer_url}{token}".encode()).digest()[:8], "big")
 
 
 def peer_ports(count: int) -> list[int]:
-    """Free ports, in the order of the ids that members listening there get."""
+    """Return free ports, sorted by the IDs of the members that would use them as peer ports."""
     return sorted(free_ports(count), key=lambda port: member_id(f"http://127.0.0.1:{port}"))
 
 
 class Members(Cluster):
-    """In the order of their ids. program: an etcd; without one they are ours."""
+    """A cluster whose members are sorted by ID. `program` is an etcd binary; without it, the members run kvstore."""
 
     def __init__(self, path: Path, size: int = 3, *, program: Path | None = None, flags: Sequence[str] = ()) -> None:
         super().__init__(
@@ -41,12 +41,12 @@ class Members(Cluster):
             program=[str(program)] if program else None,
             peer_ports=peer_ports(size),
         )
-        self.version = "3.5.1" if program else "3.7.4"  # in `endpoint status`
+        self.version = "3.5.1" if program else "3.7.4"  # as `endpoint status` shows it
         self.client_urls = self.endpoints
         self.peer_urls = [member.peer_url for member in self.members]
 
     def join(self, name: str, client_url: str, peer_url: str) -> None:
-        """Start one more, which has been added; it is stopped with the others."""
+        """Start a member that was already added to the cluster. It is stopped together with the others."""
         client_port, peer_port = (int(url.rpartition(":")[2]) for url in (client_url, peer_url))
         member = Member(name, self._path, client_port, peer_port)
         member.program = self.members[0].program

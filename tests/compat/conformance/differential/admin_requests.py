@@ -5,7 +5,7 @@ from tests.compat.conformance.differential.cases import BASE, LEASE, MEMBER, OWN
 
 TTL_MAX = 9_000_000_000
 LEASES = [1, 1, 77, LEASE, LEASE, LEASE + 1, LEASE + 2, (1 << 63) - 1, -1, -(1 << 63)]
-TTLS = [60, 60, 100, 3600, 1 << 31, TTL_MAX, TTL_MAX + 1, (1 << 63) - 1]  # none ends within a case
+TTLS = [60, 60, 100, 3600, 1 << 31, TTL_MAX, TTL_MAX + 1, (1 << 63) - 1]  # too long to expire during a case
 SHORT_TTLS = [2, 1, 0, -1, -(1 << 63)]
 BAD_URLS = ["", "foo", "127.0.0.1:1", "http://", "http://127.0.0.1", "ftp://127.0.0.1:1"]
 VERSIONS = [
@@ -37,7 +37,9 @@ class LeaseRequests:
 
 
 class ClusterRequests:
-    """A voter that does not run would take a single member's quorum, so only learners are added."""
+    """Random Cluster requests. They add only learners, since a voter that never starts would cost a single member its
+    quorum.
+    """
 
     def __init__(self, draw: Draw) -> None:
         self._draw = draw
@@ -47,7 +49,7 @@ class ClusterRequests:
         if self._draw.chance(0.3):
             return pb.MemberAddRequest(peerURLs=self._bad(), isLearner=self._draw.chance(0.5))
         urls = [OWN_PEER_URL] if self._draw.chance(0.15) else [PEER_URLS[self._added % len(PEER_URLS)]]
-        self._added += 1  # never the same again: see Names
+        self._added += 1  # each addition uses a new URL; Names explains why
         if self._draw.chance(0.1):
             urls.append(self._draw.pick([*PEER_URLS[: self._added], OWN_PEER_URL]))
         return pb.MemberAddRequest(peerURLs=urls, isLearner=True)
@@ -75,7 +77,7 @@ class ClusterRequests:
 class MaintenanceRequests:
     def __init__(self, draw: Draw) -> None:
         self._draw = draw
-        self._alarm = draw.enum([1, 1, 2])  # one kind a case: see "two alarms" in known.py
+        self._alarm = draw.enum([1, 1, 2])  # one alarm type per case: see "two alarms" in known.py
 
     def alarm(self) -> pb.AlarmRequest:
         return pb.AlarmRequest(

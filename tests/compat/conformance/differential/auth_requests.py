@@ -30,7 +30,10 @@ class AuthRequests:
         self._ranges = ranges
 
     def prologue(self) -> list[Step]:
-        """Three users with a role each and some ranges, auth on, tokens taken; now and then a step is missing."""
+        """Return steps that create three users with a role each, enable authentication and log everyone in.
+
+        Each step is occasionally left out.
+        """
         draw = self._draw
         steps = [
             self._add("root"),
@@ -57,7 +60,7 @@ class AuthRequests:
             name=role, perm=auth_pb2.Permission(permType=kind, key=key, range_end=range_end)
         )
 
-    # Each RPC
+    # One method for each RPC
 
     def authenticate(self) -> Message:
         user = self._user()

@@ -21,18 +21,21 @@ from kvstore.pb.v3election_pb2 import CampaignRequest
 from kvstore.pb.v3lock_pb2 import LockRequest
 
 BASE: Final = 1 << 40
-LEASE: Final = 1 << 44  # LEASE + n in a grant, a lock or a campaign: the server picks one, call it that
-UNNAMED: Final = LEASE + 99  # the last that a server picked without a name in the case
-MEMBER: Final = 1 << 45  # the member asked; MEMBER + n: added with PEER_URLS[n - 1]
-LEADER: Final = 1 << 46  # the revision of the last campaign that was won
+# In a grant, lock or campaign, LEASE + n lets the server choose the lease ID. Later steps refer to that ID as LEASE +
+# n.
+LEASE: Final = 1 << 44
+UNNAMED: Final = LEASE + 99  # the latest server-chosen lease ID that has no placeholder of its own
+MEMBER: Final = 1 << 45  # the member that receives the requests; MEMBER + n was added with PEER_URLS[n - 1]
+LEADER: Final = 1 << 46  # the revision of the last successful campaign
 OWN_PEER_URL: Final = "http://own-peer:1"
 OWN_CLIENT_URL: Final = "http://own-client:1"
 TOKEN: Final = "a token"
-MINORS: Final = {"<lowest>": -2, "<lower>": -1, "<own>": 0, "<higher>": 1}  # relative to that of a side's cluster
-PEER_URLS: Final = [f"http://peer-{number}:7" for number in range(1, 13)]  # of members that are added
+# Placeholders for minor versions, as offsets from the cluster version of each server.
+MINORS: Final = {"<lowest>": -2, "<lower>": -1, "<own>": 0, "<higher>": 1}
+PEER_URLS: Final = [f"http://peer-{number}:7" for number in range(1, 13)]  # for members that a case adds
 
-SYNC: Final = "Sync"  # wait until every watch has got what it is owed
-EXPIRE: Final = "Expire"  # wait until a lease is gone on both sides
+SYNC: Final = "Sync"  # wait until every watch has received its expected events
+EXPIRE: Final = "Expire"  # wait until a lease has expired on both servers
 WATCH: Final = "Watch"
 T = TypeVar("T")
 _plays = itertools.count()
@@ -40,10 +43,10 @@ _plays = itertools.count()
 
 @dataclass(frozen=True)
 class Step:
-    """One thing to do on both sides. `call` is the name of an RPC, or SYNC, or EXPIRE.
+    """One action to perform on both servers. `call` is the name of an RPC, SYNC or EXPIRE.
 
-    `client` is the connection; `user` whose token goes with it: the last that Authenticate gave to that name, or one
-    that nobody ever got for "?".
+    `client` selects the connection. `user` selects the token: the last one that Authenticate returned for that name, or
+    an invalid one for "?".
     """
 
     call: str
@@ -57,7 +60,7 @@ Case = list[Step]
 
 
 class Draw:
-    """Choices that follow from a seed."""
+    """Random choices that a seed determines."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
@@ -69,7 +72,7 @@ class Draw:
         return self._random.choice(choices)
 
     def enum(self, numbers: list[int]) -> Any:
-        """Numbers of an enum, known to it or not."""
+        """Pick a value for an enum field. The values need not be defined in the enum."""
         return self.pick(numbers)
 
     def number(self, low: int, high: int) -> int:
@@ -79,32 +82,33 @@ class Draw:
         return self._random.choices(list(choices), list(choices.values()))[0]
 
     def revision(self) -> int:
-        """Around the case's own revisions; sometimes long ago, far away or none at all."""
+        """Pick a revision near the case's own, or occasionally one that is very old, far in the future or invalid."""
         if self.chance(0.1):
             return self.pick([1, -1, 0, 2, (1 << 63) - 1, -(1 << 63)])
         return BASE + self.pick([-3, -1, 0, 0, 1, 1, 2, 2, 3, 4, 5, 6, 8, 10, 12, 15, 30])
 
 
 class Names:
-    """The numbers of one side in one play of a case."""
+    """Translates between a case's placeholders and one server's actual values, during one run of the case."""
 
     def __init__(self, base: int, member_id: int = 0, peer_url: str = "", client_url: str = "") -> None:
         self.base = base
-        self._numbers: dict[int, int] = {}  # stand-in -> this side's
+        self._numbers: dict[int, int] = {}  # placeholder -> actual number
         self._stand_ins: dict[int, int] = {}
-        self._strings: dict[str, str] = {}  # this side's -> stand-in
-        self._urls: dict[str, str] = {}  # stand-in -> this side's
+        self._strings: dict[str, str] = {}  # actual string -> placeholder
+        self._urls: dict[str, str] = {}  # placeholder -> actual URL
         if member_id:
             self.learn(MEMBER, member_id)
-            # An id is a hash of URLs and seconds: what was removed in this second could not come again.
+            # Each run uses new URLs. etcd hashes the URLs and the current second into a member ID, so a member that was
+            # removed in this second could not be added again.
             play = next(_plays)
             fresh = {url: f"http://127.{play >> 8 & 255}.{play & 255}.{n}:7" for n, url in enumerate(PEER_URLS, 1)}
             self._urls = {**fresh, OWN_PEER_URL: peer_url}
             self._strings = {client_url: OWN_CLIENT_URL, **{own: url for url, own in self._urls.items()}}
         self._tokens: dict[str, str] = {}  # user -> the last token
         self.auth_is_on = False
-        self.auth_base = 0  # the revision of auth that the case starts at: nothing brings it back
-        self.minor = 0  # of the cluster's version
+        self.auth_base = 0  # the auth revision at the start of the case, since it cannot be reset
+        self.minor = 0  # the cluster's minor version
 
     def learn(self, stand_in: int, number: int) -> None:
         self._numbers[stand_in] = number
@@ -124,7 +128,9 @@ class Names:
         return (*step.metadata, ("token", token)) if token else step.metadata
 
     def sent(self, message: Message) -> Message:
-        """A copy with this side's numbers. A lease that is to be picked, and has not been yet, is 0."""
+        """Return a copy of a request with this server's actual values. A lease ID that it has yet to choose
+        becomes 0.
+        """
         copy = self._rewritten(message, self._number, self._sent_key, self._sent_string)
         if isinstance(copy, pb.LeaseGrantRequest) and LEASE <= copy.ID < MEMBER:
             copy.ID = 0
@@ -133,7 +139,7 @@ class Names:
         return copy
 
     def seen(self, message: Message) -> Message:
-        """A copy of an answer with the case's stand-ins."""
+        """Return a copy of a response with placeholders instead of this server's actual values."""
         return self._rewritten(message, self._stand_in, self._seen_key, self._seen_string)
 
     def _sent_string(self, text: str) -> str:
@@ -142,7 +148,7 @@ class Names:
         return self._urls.get(text, text)
 
     def _seen_string(self, text: str) -> str:
-        """Alarms of Status name members in decimal."""
+        """Replace a string by its placeholder. Also replace decimal member IDs, which occur in the alarms of Status."""
         found = self._strings.get(text, text)
         return re.sub(r"[0-9]{15,20}", lambda number: str(self._stand_in(int(number[0]))), found)
 
@@ -189,7 +195,7 @@ class Names:
 
 
 def rewrite(message: Message, rules: dict[int, Callable[[Any], Any]]) -> None:
-    """Replace every scalar of the types that have a rule, at all depths."""
+    """Apply `rules`, keyed by field type, to every scalar field of the message and its nested messages."""
     for field, value in message.ListFields():
         if field.type == FieldDescriptor.TYPE_MESSAGE:
             for child in value if field.is_repeated else [value]:

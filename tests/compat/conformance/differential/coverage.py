@@ -5,7 +5,7 @@ from typing import Final
 
 from tests.compat.conformance.rpcs import RPCS
 
-# Every error text of etcd's API; beside it, why no comparison can reach it.
+# Every error text of etcd's API, mapped to the reason why no comparison can produce it, if there is such a reason.
 ERRORS: Final = {
     "key is not provided": "",
     "key not found": "",
@@ -96,7 +96,7 @@ CREATES: Final = "Watch create"
 
 
 class Coverage:
-    """Counts of one search, against one reference server."""
+    """The counts for one run against one reference server."""
 
     def __init__(self) -> None:
         self.calls: Counter[str] = Counter()
@@ -111,9 +111,9 @@ class Coverage:
         self.calls[call] += 1
 
     def see(self, text: str) -> None:
-        """An answer to both sides' satisfaction; what is no error is not looked at."""
+        """Count the error text of a response that passed the comparison. Successful responses are ignored."""
         if text and "\n" not in text:
-            bare = text.rpartition(PREFIX)[2] if PREFIX in text else text.partition(": ")[2]  # behind its code
+            bare = text.rpartition(PREFIX)[2] if PREFIX in text else text.partition(": ")[2]  # strip the status code
             self.errors[bare if PREFIX in text or bare in ERRORS else text] += 1
 
     def calls_of(self, rpc: str) -> int:
@@ -131,7 +131,7 @@ class Coverage:
         self.excused.update(found["excused"])
 
     def report(self, reference: str) -> str:
-        """A few lines for a terminal."""
+        """Return a summary of a few lines for the terminal."""
         lacks = LACKS[reference]
         calls = ", ".join(f"{name} {count}" for name, count in sorted(self.calls.items()))
         missing = [name for name in RPCS if not self.calls_of(name) and name not in lacks]

@@ -67,19 +67,21 @@ THEMES: dict[str, dict[str, float]] = {
         **{"Defragment": 0.1, "Snapshot": 0.1, "Downgrade": 0.3},
     },
 }
-ADMINISTERED = ("Auth", "User", "Role", "Member")  # how the names begin of what mostly root does
+ADMINISTERED = ("Auth", "User", "Role", "Member")  # name prefixes of the RPCs that root usually sends
 MOSTLY_SIGNED_IN = ("Lease", "Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign")
 HOW_OFTEN = {
     **{"kv": 60, "big": 1.5, "lease": 20, "expiry": 0.7, "cluster": 4, "maintenance": 8},
     **{"lock": 10, "auth": 30, "users' locks": 8},
 }
-WAIT_FOR_NOTHING = ["", "?"]  # of all others only one in a case waits: "shared watches" in known.py
+# These callers are denied, so they never block. Only one real user per case makes blocking calls: see "shared watches"
+# in known.py.
+WAIT_FOR_NOTHING = ["", "?"]
 CHANGES_OF_MEMBERS = ("MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote")
 ALONE = {
     "cluster",
     "MoveLeader",
     *CHANGES_OF_MEMBERS,
-}  # for a cluster of one: a follower of three has other members, and does not lead
+}  # only for one-member clusters: a follower of three has other members and is not the leader
 ODD_METADATA = [
     (("hasleader", "true"),),
     (("hasleader", "maybe"),),
@@ -90,7 +92,11 @@ ODD_METADATA = [
 
 
 class Generator:
-    """`served`: the RPCs that there are; `members` of ours; `theme`: all cases are of this one."""
+    """Generates the case for one seed.
+
+    `served` lists the available RPCs, `members` is the size of the kvstore cluster, and `theme`, if given, replaces the
+    random choice of a theme.
+    """
 
     def __init__(
         self, seed: int, served: Collection[str] = tuple(RPCS), members: int = 1, theme: str | None = None
@@ -167,7 +173,7 @@ class Generator:
         return replace(step, metadata=draw.pick(ODD_METADATA)) if draw.chance(0.03) else step
 
     def _big_case(self) -> Case:
-        """Requests near the size limit, and watches that must split what they bring."""
+        """Return a case with requests near the size limit, and a watch that must fragment its responses."""
         draw, kv = self._draw, self._kv
         steps = [Step(WATCH, kv.create(b"\0", b"\0", fragment=True)), Step(WATCH, kv.create(b"\0", b"\0"))]
         for _ in range(draw.number(2, 5)):
@@ -183,7 +189,9 @@ class Generator:
         return [*steps, sync()]
 
     def _expiry_case(self) -> Case:
-        """One lease that ends by itself: it is waited for, so that nothing depends on when."""
+        """Return a case in which a lease expires. The case waits for the expiry, so that no result depends on
+        timing.
+        """
         draw, lease = self._draw, draw_lease(self._draw)
         steps = [
             Step(WATCH, self._kv.create(b"\0", b"\0")),

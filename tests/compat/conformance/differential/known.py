@@ -22,7 +22,7 @@ BOTH: Final = ("3.4.23", "3.5.1")
 COMPACTED: Final = "OUT_OF_RANGE: etcdserver: mvcc: required revision has been compacted"
 NO_SPACE: Final = "RESOURCE_EXHAUSTED: etcdserver: mvcc: database space exceeded"
 FUTURE: Final = "OUT_OF_RANGE: etcdserver: mvcc: required revision is a future revision"
-REFUSALS_OF_TXN: Final = {  # that its operations give reason to
+REFUSALS_OF_TXN: Final = {  # errors that a txn's operations can cause
     COMPACTED,
     FUTURE,
     "INVALID_ARGUMENT: etcdserver: key not found",
@@ -33,7 +33,7 @@ GOOD_URLS: Final = {*PEER_URLS, OWN_PEER_URL}
 
 @dataclass(frozen=True)
 class Seen:
-    """A request and what was answered to it, as text."""
+    """A request and both servers' responses to it, as text."""
 
     call: str
     message: Message
@@ -49,7 +49,7 @@ class Known:
     we: str
     references: tuple[str, ...] = BOTH
     fits: Callable[[Seen], bool] | None = None
-    ends: bool = False  # the two sides part here: the rest of the case says nothing
+    ends: bool = False  # the servers' states diverge here, so the rest of the case is skipped
 
 
 def _txn_refused_otherwise(seen: Seen) -> bool:
@@ -72,7 +72,7 @@ ASKS_NOBODY_OLD: Final = {"LeaseKeepAlive", "MemberList", "MoveLeader", "Downgra
 
 
 def by_auth(answer: str) -> bool:
-    """Whether it is a refusal for who asked."""
+    """Return whether the response is an authentication or permission error."""
     return answer.endswith(tuple(f"etcdserver: {text}" for text in REFUSED_BY_AUTH))
 
 
@@ -92,7 +92,10 @@ def _sorts(message: Any) -> bool:
 
 
 def _same_in_another_order(seen: Seen) -> bool:
-    """A limit cuts after the sort, so that other keys may be left: as many, in answers that are equal otherwise."""
+    """Return whether the responses differ only in the order of their keys.
+
+    A limit applies after sorting, so with a limit the keys themselves may differ, but not their number.
+    """
     etcd, ours = seen.etcd.splitlines(), seen.ours.splitlines()
     return sorted(etcd) == sorted(ours) or ("limit" in str(seen.message) and _without_keys(etcd) == _without_keys(ours))
 
@@ -103,7 +106,7 @@ def _without_keys(lines: list[str]) -> list[str]:
         if depth or line == "kvs {":
             depth += line.endswith("{") - (line == "}")
         if not depth:
-            kept.append(line)  # of each key its closing brace
+            kept.append(line)  # only the closing brace of each key is kept
     return kept
 
 
@@ -114,7 +117,7 @@ def _nests(message: Message) -> bool:
 
 
 def _puts_need_more(message: Message) -> bool:
-    """Also those that recipes make."""
+    """Return whether the request has a put with prev_kv or a lease, including the puts of locks and elections."""
     if isinstance(message, (LockRequest, CampaignRequest, ProclaimRequest)):
         return True
     return isinstance(message, pb.TxnRequest) and any(
@@ -409,7 +412,7 @@ KNOWN: Final = {
 
 
 def excuse(reference: str, seen: Seen, rows: dict[str, Known] = KNOWN) -> str:
-    """The name of the row that allows the difference; empty when none does."""
+    """Return the name of the row that allows the difference, or an empty string if no row does."""
     for name, known in rows.items():
         if reference in known.references and known.fits is not None and known.fits(seen):
             return name
@@ -417,8 +420,8 @@ def excuse(reference: str, seen: Seen, rows: dict[str, Known] = KNOWN) -> str:
 
 
 def harmful(reference: str, message: Message) -> bool:
-    """What would end the reference server: a shrunk case must not ask for it either."""
-    if isinstance(message, pb.MemberAddRequest):  # a voter that does not run takes a single member's quorum
+    """Return whether the request would crash or disable the reference server. Even a shrunk case must not send it."""
+    if isinstance(message, pb.MemberAddRequest):  # a voter that never starts costs a single member its quorum
         return not message.isLearner and _good(message.peerURLs) and OWN_PEER_URL not in message.peerURLs
     if isinstance(message, pb.AuthRoleGrantPermissionRequest) and reference in KNOWN["no permission"].references:
         return not message.HasField("perm")
@@ -430,12 +433,12 @@ def harmful(reference: str, message: Message) -> bool:
 
 
 def _good(urls: Sequence[str], own: bool = False) -> bool:
-    """own: other ones than its own."""
+    """Return whether the URLs are valid. With `own`, they must also differ from the member's current URL."""
     return bool(urls) and set(urls) <= GOOD_URLS and not (own and set(urls) == {OWN_PEER_URL})
 
 
 def only_ours(message: Message) -> tuple[str, set[str]]:
-    """For a request that must not be asked of the reference server: the row, and the answers that may be ours."""
+    """If the request must go to kvstore only, return the name of its KNOWN row and kvstore's acceptable responses."""
     if isinstance(message, pb.RangeRequest) and (
         message.sort_order not in (0, 1, 2) or message.sort_target not in (0, 1, 2, 3, 4)
     ):

@@ -16,7 +16,7 @@ LEASES = [1, 1, 77, LEASE, LEASE, LEASE + 1, -1, 4711]
 
 
 class KvRequests:
-    """`leases`: how often a put names one."""
+    """Random KV and Watch requests. `leases` is the probability that a put has a lease."""
 
     def __init__(self, draw: Draw, leases: float = 0.04) -> None:
         self._draw = draw
@@ -46,7 +46,7 @@ class KvRequests:
         return request
 
     def streamed(self) -> pb.RangeRequest:
-        """What RangeStream answers: no order of the caller's own, no bounds of revisions."""
+        """Return a request that RangeStream supports: one without sort options or revision filters."""
         request = self.range()
         return pb.RangeRequest(
             key=request.key,
@@ -82,12 +82,12 @@ class KvRequests:
         )
         if depth == 0 and any(op.request_delete_range.range_end == b"\0" for op in _operations(txn)):
             for op in _operations(txn):
-                if op.HasField("request_put"):  # etcd dies of ignoring the value of a key deleted in the same txn
+                if op.HasField("request_put"):  # etcd crashes on ignore_value for a key deleted in the same txn
                     op.request_put.ignore_value = op.request_put.ignore_lease = False
         return txn
 
     def _long_txn(self) -> pb.TxnRequest:
-        """Around the 128 operations that all levels share."""
+        """Return a txn with about 128 operations, the limit that all nesting levels share."""
         outer = self._draw.pick([1, 2, 126, 127, 128, 129])
         inner = max(0, self._draw.pick([127, 128, 129]) - outer)
         get = pb.RequestOp(request_range=pb.RangeRequest(key=b"a", count_only=True))
@@ -109,9 +109,9 @@ class KvRequests:
     def _range_of_txn(self) -> pb.RangeRequest:
         request = self.range()
         if request.sort_order not in (0, 1, 2) or request.sort_target not in (0, 1, 2, 3, 4):
-            return pb.RangeRequest(key=request.key)  # unknown ones are asked by themselves: see runner.py
+            return pb.RangeRequest(key=request.key)  # invalid sort options are only sent outside txns: see runner.py
         if self._draw.chance(0.6):
-            request.revision = 0  # else hardly a txn would pass
+            request.revision = 0  # otherwise few txns would succeed
         return request
 
     def _compare(self) -> pb.Compare:
@@ -164,7 +164,7 @@ class KvRequests:
         if self._draw.chance(0.4):
             request.start_revision = self._draw.revision()
         if self._draw.chance(0.15):
-            request.watch_id = self._draw.pick([1, 2, 3, 100, 101, -7])  # not -1: etcd itself takes it for "none"
+            request.watch_id = self._draw.pick([1, 2, 3, 100, 101, -7])  # not -1, which means "no ID" to etcd
         return pb.WatchRequest(create_request=request)
 
     # Fields
@@ -177,7 +177,7 @@ class KvRequests:
 
 
 def _operations(txn: pb.TxnRequest) -> Iterator[pb.RequestOp]:
-    """Of all levels and both branches."""
+    """Yield the operations of both branches, at all nesting levels."""
     for branch in (txn.success, txn.failure):
         for op in branch:
             yield op

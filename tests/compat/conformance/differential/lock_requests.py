@@ -1,4 +1,4 @@
-"""Random requests of Lock and Election. The keys of a lock end in the hex of a lease: see Names."""
+"""Random Lock and Election requests. A lock's key ends in a hexadecimal lease ID, which Names translates."""
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import v3election_pb2 as pb_election
@@ -6,9 +6,11 @@ from kvstore.pb import v3lock_pb2 as pb_lock
 from tests.compat.conformance.differential.cases import BASE, LEADER, LEASE, Draw, Step
 
 NAMES = [*[b"l"] * 24, *[b"m"] * 8, b""]
-ONE_NAME = [b"l"]  # so that a lease's keys are in one election: "auth of txn" in known.py would tell of others too late
+# A single name keeps all keys of a lease in one election. With several, the difference "auth of txn" in known.py would
+# be noticed too late.
+ONE_NAME = [b"l"]
 GRANTED = [1, 77, LEASE, LEASE + 1]
-LEASES = [*GRANTED, *GRANTED, LEASE + 20, LEASE + 21, LEASE + 22, 4711]  # LEASE + 20 and on: the server's own
+LEASES = [*GRANTED, *GRANTED, LEASE + 20, LEASE + 21, LEASE + 22, 4711]  # the server grants those from LEASE + 20 on
 
 
 class LockRequests:
@@ -50,7 +52,7 @@ class LockRequests:
         return pb.DeleteRangeRequest(key=self.key())
 
     def range(self) -> pb.RangeRequest:
-        """In the order of time: that of the keys depends on ids that a server picked."""
+        """Read the lock's keys in order of creation, because their key order depends on server-chosen lease IDs."""
         created = pb.RangeRequest.SortTarget.CREATE
         return pb.RangeRequest(key=b"l/", range_end=b"l0", sort_order="ASCEND", sort_target=created)
 

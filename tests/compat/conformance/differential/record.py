@@ -52,11 +52,11 @@ SCENARIOS = "failure scenarios"
 
 
 class Dirty(Exception):
-    """Results belong to a commit, and the tree has changes that are in none."""
+    """The working tree has uncommitted changes, so results cannot be attributed to a commit."""
 
 
 def commit() -> str:
-    """Of the tree as it is; raises Dirty."""
+    """Return the current commit ID. Raise Dirty if anything but the recorded results has changed."""
     changed = _git("status", "--porcelain").splitlines()
     ours = {RESULTS.relative_to(ROOT).as_posix(), PAGE.relative_to(ROOT).as_posix()}
     if any(line[3:] not in ours for line in changed):
@@ -70,7 +70,7 @@ def _git(*arguments: str) -> str:
 
 
 def add(run: dict[str, Any], coverage: Coverage) -> None:
-    """`run` has commit, reference, kind, members and COUNTS."""
+    """Record a run and regenerate the page. `run` has the keys commit, reference, kind, members and those in COUNTS."""
     runs: list[dict[str, Any]] = json.loads(RESULTS.read_text()) if RESULTS.exists() else []
     same = [one for one in runs if all(one[key] == run[key] for key in ("commit", "reference", "kind", "members"))]
     found = same[0] if same else {**run, **dict.fromkeys(COUNTS, 0), **Coverage().as_json()}
@@ -135,7 +135,9 @@ def _errors(whole: dict[str, Coverage], kinds: dict[str, Coverage]) -> Iterator[
 
 
 def _why_not(name: str, counts: dict[str, int], reason: str) -> str:
-    """reason: for which no reference server says it."""
+    """Explain why an RPC or error text has a count of zero. `reason` applies if it is zero for all reference
+    servers.
+    """
     reasons = [LACKS[reference].get(name, "") for reference, count in counts.items() if not count]
     if not any(counts.values()):
         reasons.append(reason)

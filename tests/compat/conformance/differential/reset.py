@@ -11,7 +11,7 @@ from tests.compat.conformance.differential.cases import Case
 from tests.compat.conformance.differential.sides import LOST_SECONDS, UNANSWERED_SECONDS, Side, is_late, text
 from tests.support.waiting import wait_for
 
-SECTIONS = {  # what a case must have called to leave something behind
+SECTIONS = {  # each kind of leftover state, and the RPCs that can create it
     "auth": {"AuthEnable", "UserAdd", "RoleAdd"},
     "alarms": {"Alarm"},
     "downgrade": {"Downgrade"},
@@ -23,12 +23,12 @@ SECTIONS = {  # what a case must have called to leave something behind
 class Reset:
     def __init__(self, etcd: Side, ours: Side) -> None:
         self._sides = (etcd, ours)
-        self._left = set(SECTIONS)  # nothing is known about the first state
+        self._left = set(SECTIONS)  # the initial state is unknown, so clean everything
 
     def run(self, case: Case) -> int:
-        """Leave one key in both, at the same revision, and compact there. Returns the revision."""
+        """Leave both servers with one key, at the same revision and compacted up to it. Return that revision."""
         for side in self._sides:
-            for section in SECTIONS:  # alarms before the rest: an alarm refuses puts
+            for section in SECTIONS:  # clear alarms early, because they block puts
                 if section in self._left:
                     _clean(section, side)
         calls = {step.call for step in case}
@@ -45,7 +45,8 @@ class Reset:
             for _ in range(target - revision - 2):
                 side.ask("Put", pb.PutRequest(key=b"a"))
             side.ask("DeleteRange", everything)
-            side.ask("Put", pb.PutRequest(key=b"base"))  # no delete at the base: see etcd#19179 in known.py
+            # The base revision must not be a delete: see etcd#19179 in known.py
+            side.ask("Put", pb.PutRequest(key=b"base"))
             side.ask("Compact", pb.CompactionRequest(revision=target))
         return target
 
@@ -77,7 +78,7 @@ def _alarms(side: Side) -> None:
 
 def _downgrade(side: Side) -> None:
     if side.is_downgrading():
-        with contextlib.suppress(grpc.RpcError):  # etcd does not answer
+        with contextlib.suppress(grpc.RpcError):  # etcd does not respond
             side.ask("Downgrade", pb.DowngradeRequest(action="CANCEL"), seconds=UNANSWERED_SECONDS)
         wait_for(lambda: not side.is_downgrading(), f"{side.name} ends a downgrade")
 
@@ -103,7 +104,7 @@ def _leases(side: Side) -> None:
         try:
             side.ask("LeaseRevoke", pb.LeaseRevokeRequest(ID=lease.ID))
         except grpc.RpcError as error:
-            if error.code() != grpc.StatusCode.NOT_FOUND:  # it has expired
+            if error.code() != grpc.StatusCode.NOT_FOUND:  # NOT_FOUND means that the lease has expired
                 raise
 
 

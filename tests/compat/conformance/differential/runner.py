@@ -45,19 +45,19 @@ TTL_TOLERANCE = 30  # seconds by which a lease may have aged since it was grante
 
 
 class Pair:
-    """A reference server and us, with so many members."""
+    """A reference etcd, and a kvstore cluster of `members` members, to be compared."""
 
     def __init__(self, etcd: Side, ours: Side, reference: str, members: int, served: Collection[str]) -> None:
         self.etcd = etcd
         self.ours = ours
         self.reference = reference
         self.members = members
-        self.served = served  # RPCs that both know
+        self.served = served  # the RPCs that both servers implement
         self.coverage = Coverage()
         self._reset = Reset(etcd, ours)
 
     def play(self, case: Case) -> None:
-        """Raises Difference."""
+        """Reset both servers and run the case on them. Raise Difference at the first mismatch."""
         base = self._reset.run(case)
         run = _Run(self, base)
         try:
@@ -73,7 +73,7 @@ class Pair:
 
 
 class _Run:
-    """One play of a case."""
+    """One run of a case."""
 
     def __init__(self, pair: Pair, base: int) -> None:
         self._pair = pair
@@ -91,7 +91,7 @@ class _Run:
         self._waiting.end(self._parted)
 
     def step(self, step: Step) -> bool:
-        """False when the two sides have parted, as they may."""
+        """Run one step. Return False if a known difference has made the servers' states diverge."""
         self._do(step)
         self._waiting.settle()
         return not self._parted
@@ -107,14 +107,14 @@ class _Run:
             self._streams.request(Step(WATCH, self._based(step.message), step.client, step.user, step.metadata))
         else:
             if step.call == "Compact":
-                self._streams.sync()  # what is compacted while a watch reads it depends on the time
+                self._streams.sync()  # otherwise a watch would race with the compaction
                 self._streams.catch_up()
             elif isinstance(step.message, REVOKING_FROM_USER + REVOKING_FROM_ROLE):
                 self._streams.sync()
             self._call(step)
 
     def _based(self, message: Message) -> Message:
-        """With revisions of this play; ids stay stand-ins."""
+        """Return the message with this run's actual revisions. IDs remain placeholders."""
         return Names(self._play.names[0].base).sent(message)
 
     def _call(self, step: Step) -> None:
@@ -134,7 +134,10 @@ class _Run:
             self._await_downgrade(step.message.action == pb.DowngradeRequest.ENABLE)  # type: ignore[attr-defined]
 
     def _await_downgrade(self, begins: bool) -> None:
-        """What etcd does not answer is looked for; and the version of our cluster follows."""
+        """Poll both servers until the downgrade has begun or ended.
+
+        etcd does not respond to these requests, and kvstore's cluster version changes only after its response.
+        """
         for side in self._play.sides:
             deadline = time.monotonic() + REPLY_SECONDS
             while side.is_downgrading() != begins:
@@ -178,7 +181,7 @@ class _Run:
             play.revision = max(play.revision, header.revision)
 
     def _expire(self, step: Step) -> None:
-        """Time is not compared: what a lease's end does is."""
+        """Wait until the lease has expired on both servers, and compare their revisions. The timing is not compared."""
         deadline = time.monotonic() + EXPIRY_SECONDS
         for side, names in zip(self._play.sides, self._play.names, strict=True):
             ask = names.sent(step.message)
@@ -193,7 +196,7 @@ class _Run:
 
 
 def _learn(step: Step, answer: Message, names: Names) -> None:
-    """The numbers that a server has picked."""
+    """Record in `names` the IDs, tokens and revisions that the server chose in this response."""
     asked = step.message
     if isinstance(answer, pb.LeaseGrantResponse) and isinstance(asked, pb.LeaseGrantRequest):
         if LEASE <= (stand_in := asked.ID or UNNAMED) < MEMBER:
@@ -210,7 +213,7 @@ def _learn(step: Step, answer: Message, names: Names) -> None:
 
 
 def _comparable(answer: Answer, names: Names, members: int) -> Answer:
-    """Without what differs between two servers that do the same."""
+    """Normalize the parts of a response that differ even between two servers that behave the same."""
     if not isinstance(answer, Message):
         return answer
     seen = names.seen(answer)

@@ -15,7 +15,7 @@ Fails = Callable[[Case], bool]
 
 
 def shrink(case: Case, fails: Fails, tries_max: int = 400, seconds_max: float = 90.0) -> Case:
-    """Leaves out steps, then parts of their messages, for as long as that helps. `fails` plays a case."""
+    """Remove steps, and then message fields, as long as the case still fails. `fails` runs a candidate case."""
     tries, end = 0, time.monotonic() + seconds_max
 
     def accepted(candidate: Case) -> bool:
@@ -39,7 +39,7 @@ def _first(candidates: Iterator[Case], accepted: Callable[[Case], bool]) -> Case
 
 
 def _shorter(case: Case) -> Iterator[Case]:
-    """Without half of the steps, a quarter, ... one."""
+    """Yield copies of the case without half of its steps, then without a quarter, and so on down to one step."""
     size = len(case) // 2
     while size:
         for at in range(0, len(case), size):
@@ -49,7 +49,7 @@ def _shorter(case: Case) -> Iterator[Case]:
 
 
 def _simpler(case: Case) -> Iterator[Case]:
-    """With one field less in one message, or asked in a plainer way."""
+    """Yield copies of the case in which one step lacks a message field, or has the default metadata, client or user."""
     for at, step in enumerate(case):
         for message in _reduced(step.message):
             yield [*case[:at], replace(step, message=message), *case[at + 1 :]]
@@ -86,7 +86,7 @@ def _copy(message: Message) -> Message:
 
 
 def written(case: Case) -> str:
-    """As Python, ready to be kept in test_differential.py."""
+    """Format the case as Python code that can be pasted into test_differential.py."""
     return "\n".join(f"Step({_arguments(step)})," for step in case)
 
 
@@ -112,7 +112,7 @@ def _python(value: object, name: str = "") -> str:
 
 
 def report(pair: Pair, case: Case) -> str:
-    """Play a case. Empty when both sides say the same, else the shortest case found and where it differs."""
+    """Run a case. Return an empty string if the servers agree, or else the shrunk case and its difference."""
     difference = _difference(pair, case)
     if not difference:
         return ""

@@ -26,17 +26,17 @@ from tests.compat.conformance.differential.cases import Names, Step
 from tests.compat.conformance.rpcs import RPCS
 from tests.support.waiting import wait_for
 
-CALL_SECONDS = 20.0  # far above what anything here takes
+CALL_SECONDS = 20.0  # far longer than any call here takes
 CLIENTS = 3
-HERE = 1  # stands for an id or a term
+HERE = 1  # replaces any nonzero ID or term
 Answer = Message | grpc.RpcError
 Metadata = tuple[tuple[str, str], ...]
-# Changes of members that come at once after another: etcd answers that one a moment before its raft would take the
-# next, drops the next, and never answers it.
+# Membership changes, which etcd can lose. It responds to one change slightly before its Raft accepts the next, so it
+# may drop a change that follows immediately, and never respond to it.
 LOST = {"MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"}
 LOST_SECONDS = 3.0
 LOST_TIMES_MAX = 6
-# etcd 3.5 carries these actions of a downgrade out and does not answer (known.py).
+# etcd 3.5 applies these downgrade actions but does not respond (see known.py).
 UNANSWERED = (pb.DowngradeRequest.ENABLE, pb.DowngradeRequest.CANCEL)
 UNANSWERED_SECONDS = 3.0
 NEEDS_ROOT = (
@@ -46,16 +46,16 @@ NEEDS_ROOT = (
     "auth: revision in header is old",
 )
 DOWNGRADE_IN_PROGRESS = "etcdserver: cluster has a downgrade job in progress"
-ENDLESS = {"Observe"}  # its first message is the answer; then it is cancelled
+ENDLESS = {"Observe"}  # streams that never close: the test takes the first message and cancels
 
 
 class Side:
-    """One server, asked by a few connections. `name` stands in reports; the URLs are what the server says of itself."""
+    """A few connections to one server. `name` appears in reports, and the URLs are those that the server advertises."""
 
     def __init__(self, name: str, target: str, client_url: str, peer_url: str, *, is_reference: bool) -> None:
         self.name = name
         self._is_reference = is_reference
-        self.admin: Metadata = ()  # goes with what the runner asks for itself
+        self.admin: Metadata = ()  # the credentials for the runner's own requests
         self._urls = (peer_url, client_url)
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
         self._channels = [grpc.insecure_channel(target, options=options) for _ in range(CLIENTS)]
@@ -72,8 +72,8 @@ class Side:
         return names
 
     def start(self, step: Step, names: Names) -> "Future[Answer]":
-        """Send now; the future never raises."""
-        name = "Range" if step.call == "RangeStream" and self._is_reference else step.call  # etcd has it since 3.7
+        """Send the step's request without waiting. An RPC error becomes the future's result instead of being raised."""
+        name = "Range" if step.call == "RangeStream" and self._is_reference else step.call  # RangeStream is new in 3.7
         call = self._calls[step.client][name]
         answer = _answer_again if self._is_reference and name in LOST else _answer
         if isinstance(step.message, pb.DowngradeRequest):
@@ -83,7 +83,7 @@ class Side:
         return self._threads.submit(answer, call, name, names.sent(step.message), names.metadata(step))
 
     def ask(self, call: str, message: Message, seconds: float = CALL_SECONDS) -> Any:
-        """What the runner asks for itself, as root when auth is on. The response; raises grpc.RpcError."""
+        """Send one of the runner's own requests, as root if auth is on. Return the response or raise grpc.RpcError."""
         try:
             return self._ask(call, message, self.admin, seconds)
         except grpc.RpcError as error:
@@ -96,16 +96,16 @@ class Side:
         return self._calls[0][call](message, timeout=seconds, metadata=metadata)
 
     def revision(self) -> int:
-        """Linearizable, so that a follower is asked for the newest one."""
+        """Return the current revision. The read is linearizable, so even a follower returns the latest one."""
         return int(self.ask("Range", pb.RangeRequest(key=b"\0", count_only=True)).header.revision)
 
     def pairs(self, prefix: bytes) -> list[KeyValue]:
-        """All keys that begin so."""
+        """Return all key-value pairs with the prefix."""
         end = prefix[:-1] + bytes([prefix[-1] + 1])
         return list(self.ask("Range", pb.RangeRequest(key=prefix, range_end=end)).kvs)
 
     def cluster_minor(self) -> int:
-        """Of the version that the whole cluster has."""
+        """Return the minor number of the cluster version."""
         return self._version("etcdcluster")
 
     def _version(self, of: str) -> int:
@@ -114,7 +114,7 @@ class Side:
         return int(version.split(".")[1]) if "." in version else 0
 
     def is_downgrading(self) -> bool:
-        """Whether a downgrade is under way; of ours, until its version has followed too."""
+        """Return whether a downgrade is in progress. For kvstore, the result follows its cluster version."""
         minor = self.cluster_minor()
         try:
             self.ask("Downgrade", pb.DowngradeRequest(version=f"3.{minor - 1}"))
@@ -123,7 +123,9 @@ class Side:
         return minor != self._minor
 
     def sign_in(self) -> None:
-        """Become root for what the runner asks for itself, when auth is on. etcd 3.4 has no AuthStatus to ask."""
+        """Log in as root for the runner's own requests if auth is on. UserList detects that, as 3.4 lacks
+        AuthStatus.
+        """
         self.admin = ()
         try:
             self._ask("UserList", pb.AuthUserListRequest())
@@ -133,7 +135,7 @@ class Side:
             self.admin = self._root()
 
     def _root(self) -> Metadata:
-        for password in (*ROOT_PASSWORDS, ""):  # a shrunk case may have none
+        for password in (*ROOT_PASSWORDS, ""):  # shrinking may have removed root's password
             with contextlib.suppress(grpc.RpcError):
                 root = pb.AuthenticateRequest(name="root", password=password)
                 return (("token", self._ask("Authenticate", root).token),)
@@ -151,12 +153,12 @@ class Side:
 
 
 def is_late(answer: str) -> bool:
-    """The caller's time is over; etcd may be the first to say so."""
+    """Return whether the response is a timeout, reported by either the client or etcd."""
     return answer.startswith(("DEADLINE_EXCEEDED: ", "UNAVAILABLE: etcdserver: request timed out"))
 
 
 def _answer_again(call: Any, name: str, message: Message, metadata: Metadata) -> Answer:
-    """A change that etcd has lost did nothing, so it is asked for again."""
+    """Send a membership change, and retry on a timeout. That is safe because a change that etcd lost had no effect."""
     for _ in range(LOST_TIMES_MAX):
         answer = _answer(call, name, message, metadata, LOST_SECONDS)
         if not isinstance(answer, grpc.RpcError) or not is_late(text(answer)):
@@ -176,7 +178,8 @@ def _answer(call: Any, name: str, message: Message, metadata: Metadata, seconds:
             return response
         replies = call(iter([message]) if streams else message, metadata=metadata, timeout=seconds)
         if name in ENDLESS:
-            first: Message = next(replies, RPCS[name].response())  # empty: it has exited without reporting it
+            # Empty if the stream closed without a message or error
+            first: Message = next(replies, RPCS[name].response())
             replies.cancel()
             return first
         return _joined(name, list(replies))
@@ -185,7 +188,7 @@ def _answer(call: Any, name: str, message: Message, metadata: Metadata, seconds:
 
 
 def _joined(name: str, replies: list[Any]) -> Message:
-    """One message for a stream of them."""
+    """Combine the responses of a stream into one message."""
     if name == "Snapshot":
         *blobs, last = replies
         digest = hashlib.sha256(b"".join(part.blob for part in blobs)).digest()
@@ -204,9 +207,10 @@ def _joined(name: str, replies: list[Any]) -> Message:
 
 
 class WatchSide:
-    """A watch stream. `replies` are answers to requests, in order; `events` of each watch, fragments joined.
+    """One server's watch stream.
 
-    `changed` guards them, and is told when something has come.
+    `replies` holds the responses to requests, in order. `events` holds the events of each watch, with fragments joined.
+    The condition `changed` guards both, and is notified whenever a response arrives.
     """
 
     def __init__(
@@ -214,12 +218,12 @@ class WatchSide:
     ) -> None:
         self.events: dict[int, list[Event]] = defaultdict(list)
         self.replies: list[Answer] = []
-        self.faults: list[str] = []  # what no server may do, whatever the other does
+        self.faults: list[str] = []  # protocol violations, which are wrong even if both servers commit them
         self._changed = changed
         self._names = names
         self._requests: SimpleQueue[Message | None] = SimpleQueue()
         self._last: dict[int, int] = {}  # watch id -> mod revision of its last event
-        self._open: set[int] = set()  # watch ids within a fragmented response
+        self._open: set[int] = set()  # ids of watches in the middle of a fragmented response
         self._call = watch(iter(self._requests.get, None), metadata=metadata)
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
@@ -264,7 +268,7 @@ class WatchSide:
 
 
 def text(answer: Answer) -> str:
-    """What is compared."""
+    """Return the normalized text by which a response or error is compared."""
     if isinstance(answer, grpc.RpcError):
         return f"{answer.code().name}: {answer.details()}"
     known = type(answer)()

@@ -23,7 +23,7 @@ from tests.compat.conformance.differential.shrink import report, shrink
 from tests.support.seed import share
 
 SEEDS = {("3.5.1", 1): range(60), ("3.4.23", 1): range(60, 100), ("3.5.1", 3): range(100, 130)}
-TRIED = 8  # of each; `make test-all` tries all
+TRIED = 8  # seeds per configuration; `make test-all` tries them all
 
 
 def put(key: bytes, value: bytes = b"") -> pb.RequestOp:
@@ -44,7 +44,7 @@ def watch(**fields: object) -> Step:
 
 END = Step(SYNC, pb.WatchProgressRequest())
 
-SIGNED_IN: Case = [  # ann, who may read and write [b, c)
+SIGNED_IN: Case = [  # enables auth and logs in root and ann, who may read and write [b, c)
     *(Step("UserAdd", pb.AuthUserAddRequest(name=name, password=word)) for name, word in (("root", "r"), ("ann", "p"))),
     Step("UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root")),
     Step("RoleAdd", pb.AuthRoleAddRequest(name="b")),
@@ -61,28 +61,28 @@ SIGNED_IN: Case = [  # ann, who may read and write [b, c)
 ]
 
 FOUND: dict[str, Case] = {
-    # An open range end is a plain string in the rule against duplicate keys.
+    # The check for duplicate keys treats an open range end as an ordinary string.
     "delete everything from a key on and put it again": [
         watch(key=b"\0", range_end=b"\0", prev_kv=True),
         Step("Txn", pb.TxnRequest(success=[delete(b"a", b"\0"), put(b"ab")])),
         Step("Txn", pb.TxnRequest(success=[delete(b"a", b"\0"), nested(put(b"ab", b"1"))])),
         END,
     ],
-    # The limit takes the first keys, and only these are sorted.
+    # The limit is applied first, and only the remaining keys are sorted.
     "sort target without an order, cut by the limit": [
         Step("Put", pb.PutRequest(key=b"b")),
         Step("Put", pb.PutRequest(key=b"a")),
         Step("Range", pb.RangeRequest(key=b"a", range_end=b"\0", limit=1, sort_target=pb.RangeRequest.MOD)),
         Step("Range", pb.RangeRequest(key=b"a", range_end=b"\0", limit=2, sort_target=pb.RangeRequest.MOD)),
     ],
-    # The revision is looked at first. (etcd 3.5 is not asked: the expected answer is that of 3.7.)
+    # The revision is validated before the range. The request is not sent to etcd 3.5; the expected response is 3.7's.
     "watch of an empty range from a negative revision": [watch(key=b"c", range_end=b"a", start_revision=-1)],
-    # A Range of its own would take it for the newest revision.
+    # Outside a txn, a Range treats a negative revision as the latest one.
     "a range at a negative revision in a txn": [
         Step("Range", pb.RangeRequest(key=b"a", revision=-1)),
         Step("Txn", pb.TxnRequest(success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"a", revision=-1))])),
     ],
-    # What was before the first event is compacted.
+    # The value before the first event has been compacted.
     "prev_kv of a watch from the compact revision": [
         Step("Put", pb.PutRequest(key=b"a", value=b"1")),
         Step("Put", pb.PutRequest(key=b"a", value=b"2")),
@@ -90,7 +90,7 @@ FOUND: dict[str, Case] = {
         watch(key=b"a", prev_kv=True, start_revision=BASE + 2),
         END,
     ],
-    # prev_kv is of the revision before, not of the change before.
+    # prev_kv comes from the previous revision, not from the previous change within the same revision.
     "put and delete of a key in one revision": [
         watch(key=b"\0", range_end=b"\0", prev_kv=True),
         Step("Txn", pb.TxnRequest(success=[nested(put(b"a", b"1")), nested(delete(b"\0", b"\0"))])),
@@ -101,27 +101,27 @@ FOUND: dict[str, Case] = {
         watch(key=b"\0", range_end=b"\0", prev_kv=True, start_revision=BASE + 1),
         END,
     ],
-    # Raft has yet to forget it, and says how far it is behind.
+    # Raft still tracks the removed learner for a moment, and reports its lag.
     "promote a learner that was removed": [
         Step("MemberAdd", pb.MemberAddRequest(peerURLs=["http://peer-1:7"], isLearner=True)),
         Step("MemberRemove", pb.MemberRemoveRequest(ID=MEMBER + 1)),
         Step("MemberPromote", pb.MemberPromoteRequest(ID=MEMBER + 1)),
     ],
-    # Its text has a code in etcd's table, and is sent with another.
+    # etcd sends this error with a different status code than its table of errors lists.
     "remove the only member": [Step("MemberRemove", pb.MemberRemoveRequest(ID=MEMBER))],
-    # Who campaigns again and cannot proclaim its value resigns.
+    # A contender that campaigns again and cannot proclaim its new value resigns.
     "a campaign that cannot proclaim lets the next one go on": [
         Step("LeaseGrant", pb.LeaseGrantRequest(ID=1, TTL=100)),
         Step("Put", pb.PutRequest(key=b"l/1267")),
         Step("Campaign", pb_election.CampaignRequest(name=b"l", lease=1)),
         Step("Campaign", pb_election.CampaignRequest(name=b"l", lease=0x1267, value=b"1")),
     ],
-    # An alarm is looked at before the request itself.
+    # Alarms are checked before the request is validated.
     "a lease that lives too long, under an alarm": [
         Step("Alarm", pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.CORRUPT)),
         Step("LeaseGrant", pb.LeaseGrantRequest(ID=1, TTL=(1 << 63) - 1)),
     ],
-    # It is no password: nobody logs in by an empty one.
+    # An empty password counts as no password, so nobody can log in with it.
     "a password is changed to an empty one": [
         *SIGNED_IN,
         Step("UserChangePassword", pb.AuthUserChangePasswordRequest(name="ann"), user="root"),
@@ -144,7 +144,7 @@ FOUND: dict[str, Case] = {
         Step("Put", pb.PutRequest(key=b"b"), user="root"),
         END,
     ],
-    # What is wrong with a request itself is told first, also to nobody.
+    # A request is validated before it is authorized, even for an anonymous caller.
     "wrong requests of callers who may not call": [
         *SIGNED_IN,
         *(
@@ -159,7 +159,7 @@ FOUND: dict[str, Case] = {
             )
         ),
     ],
-    # Its key is looked for, and not whether the permission reaches as far as the end.
+    # For an empty or reversed range, the permission must cover only the key, not the range end.
     "ranges that are none, of somebody with one permission": [
         *SIGNED_IN,
         *(
@@ -167,7 +167,7 @@ FOUND: dict[str, Case] = {
             for key, end in ((b"b", b"a"), (b"b", b"b"), (b"ba", b"b"), (b"c", b"a"), (b"a", b"a"))
         ),
     ],
-    # The Go client in etcd, which makes the requests of a recipe, drops the codes.
+    # etcd implements locks and elections with its own Go client, which drops the status codes of errors.
     "recipes of nobody": [
         *SIGNED_IN,
         *(
@@ -196,13 +196,13 @@ def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 @pytest.mark.parametrize("name", FOUND)
-def test_what_once_differed(pair: Pair, name: str) -> None:
+def test_case_that_once_differed_matches_etcd(pair: Pair, name: str) -> None:
     if pair.members > 1 and name in OF_ONE_MEMBER:
         pytest.skip("not applicable: members are compared between clusters of one")
     pair.play(FOUND[name])
 
 
-def test_random_requests(pair: Pair) -> None:
+def test_responses_to_random_requests_match_etcd(pair: Pair) -> None:
     for seed in share(SEEDS[pair.reference, pair.members], TRIED, "DIFFERENTIAL_SEED"):
         found = report(pair, Generator(seed, pair.served, pair.members).case())
         assert not found, f"seed {seed}\n{found}"
@@ -210,8 +210,8 @@ def test_random_requests(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("pair", [("3.5.1", 1)], indirect=True)
-def test_a_difference_is_found_and_shrunk(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That nothing differs says little unless something would be seen: here one side forgets a field."""
+def test_injected_difference_is_found_and_shrunk(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shows that the comparison can fail: the value of one put is dropped on its way to kvstore."""
     ask = pair.ours.start
 
     def forgetful(step: Step, names: Names):  # type: ignore[no-untyped-def]
@@ -232,11 +232,11 @@ def test_a_difference_is_found_and_shrunk(pair: Pair, monkeypatch: pytest.Monkey
     assert "limit" not in found.partition("step")[0], found
 
 
-def test_the_page_is_made_from_the_results() -> None:
+def test_manual_page_matches_the_recorded_results() -> None:
     assert record.PAGE.read_text() == record.page()
 
 
-def test_texts_are_counted_by_what_follows_the_code() -> None:
+def test_coverage_counts_error_texts_without_their_status_code() -> None:
     coverage = Coverage()
     for text in (
         *("UNAVAILABLE: etcdserver: no leader", "UNKNOWN: election: no leader"),
@@ -258,13 +258,13 @@ def test_texts_are_counted_by_what_follows_the_code() -> None:
         ("PERMISSION_DENIED: etcdserver: permission denied", ""),
     ],
 )
-def test_other_keys_behind_a_limit_may_differ_and_nothing_else(ours: str, row: str) -> None:
+def test_sort_ties_under_a_limit_excuse_different_keys_only(ours: str, row: str) -> None:
     message = pb.RangeRequest(key=b"a", limit=1, sort_target=pb.RangeRequest.VALUE)
     etcd = 'RangeResponse {\nkvs {\nkey: "a"\n}\ncount: 9\n}'
     assert excuse("3.5.1", Seen("Range", message, etcd, ours, 0)) == row
 
 
-def test_the_same_seed_is_the_same_case() -> None:
+def test_same_seed_generates_the_same_case() -> None:
     assert Generator(7).case() == Generator(7).case()
     assert Generator(7).case() != Generator(8).case()
 
@@ -279,7 +279,7 @@ def test_revisions_are_relative_to_the_start_of_a_case() -> None:
     assert request.compare[0].mod_revision == BASE + 2
 
 
-def test_ids_that_a_server_picks_are_the_same_in_every_play() -> None:
+def test_server_chosen_ids_are_translated_to_and_from_placeholders() -> None:
     names = Names(100, member_id=5)
     grant = pb.LeaseGrantRequest(ID=LEASE, TTL=7)
     assert names.sent(grant) == pb.LeaseGrantRequest(TTL=7)
@@ -291,7 +291,7 @@ def test_ids_that_a_server_picks_are_the_same_in_every_play() -> None:
     assert names.seen(pb.MemberRemoveRequest(ID=5)) == pb.MemberRemoveRequest(ID=MEMBER)
 
 
-def test_shrinking_leaves_what_is_needed() -> None:
+def test_shrinking_keeps_only_what_causes_the_failure() -> None:
     case = [Step("Put", pb.PutRequest(key=b"%d" % number, prev_kv=True)) for number in range(20)]
 
     def fails(candidate: Case) -> bool:

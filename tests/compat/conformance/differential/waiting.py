@@ -24,7 +24,7 @@ class _Pending:
     step: Step
     futures: list["Future[Answer]"]
     prefix: bytes
-    revision: int  # of its own key at etcd; it waits for every key before
+    revision: int  # the create revision of the call's key on etcd; the call waits for all older keys
 
     @property
     def answered(self) -> bool:
@@ -53,7 +53,7 @@ class Waiting:
         self._pending.append(_Pending(step, futures, prefix, revisions[0]))
 
     def _learn(self, step: Step, future: "Future[Answer]", names: Names) -> None:
-        """At once: another that waited may be answered with this one's key."""
+        """Record the lease ID of a finished call immediately, because another call's response may contain its key."""
         answer: Any = future.result() if future.done() else None
         key = getattr(answer, "key", b"") or getattr(getattr(answer, "leader", None), "key", b"")
         if key:
@@ -62,11 +62,13 @@ class Waiting:
     def _own(
         self, side: Side, names: Names, step: Step, future: "Future[Answer]", before: dict[bytes, KeyValue]
     ) -> int:
-        """The revision at which the call's own key was created, once it is there; 0 when it is answered."""
+        """Wait until the call has created its key, and return the key's create revision. Return 0 if the call
+        returns.
+        """
         message: Any = names.sent(step.message)
         known = b"%b/%x" % (message.name, message.lease) if message.lease else b""
         old = before.get(known)
-        # Who campaigns again with another value proclaims that before it waits.
+        # A contender that campaigns again with another value proclaims that value before it waits.
         proclaims = old is not None and step.call == "Campaign" and old.value != message.value
         deadline = time.monotonic() + REPLY_SECONDS
         while not future.done():
@@ -80,7 +82,7 @@ class Waiting:
         return 0
 
     def settle(self) -> None:
-        """After each step: compare what must have been answered by now."""
+        """Compare the responses of all calls that must have returned by now. This runs after each step."""
         for pending in list(self._pending):
             if pending.answered or self._ends(pending):
                 self._pending.remove(pending)
@@ -106,9 +108,9 @@ class Waiting:
         self._compare(pending.step, answers[0], answers[1])
 
     def end(self, parted: bool) -> None:
-        """Let all of them go: without any keys nobody waits for a lock, and an observer is shown a leader.
+        """Unblock all pending calls: delete every key to release the contenders, then give each observer a leader.
 
-        parted: what they say may differ.
+        If `parted` is true, the servers have diverged, and the responses are not compared.
         """
         if not self._pending:
             return
@@ -124,7 +126,10 @@ class Waiting:
 
 
 def _waits_unseen(message: Any, before: dict[bytes, KeyValue]) -> bool:
-    """It has a key already, behind others, and leaves it as it is: nothing tells when it has come so far."""
+    """Return whether the call would block without a visible change, so that nothing shows when it starts waiting.
+
+    That happens if its key already exists, has the same value, and is queued behind other keys.
+    """
     own = before.get(b"%b/%x" % (message.name, getattr(message, "lease", 0)))
     if own is None or getattr(message, "value", own.value) != own.value:
         return False
@@ -132,7 +137,7 @@ def _waits_unseen(message: Any, before: dict[bytes, KeyValue]) -> bool:
 
 
 def learn_lock(step: Step, key: bytes, names: Names) -> None:
-    """The lease that a server picked for a lock."""
+    """Record the lease ID that the server chose for a lock, which is the last part of the lock's key."""
     lease = getattr(step.message, "lease", 0) or UNNAMED
     if LEASE <= lease < MEMBER:
         names.learn(lease, int(key.rpartition(b"/")[2], 16))

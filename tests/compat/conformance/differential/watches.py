@@ -17,23 +17,23 @@ from tests.compat.conformance.differential.coverage import Coverage
 from tests.compat.conformance.differential.known import COMPACTED
 from tests.compat.conformance.differential.sides import Answer, Metadata, Side, WatchSide, text
 
-REPLY_SECONDS = 10.0  # for something that must come: far above what it takes
+REPLY_SECONDS = 10.0  # the timeout for an expected response, far longer than it normally takes
 
 
 class Difference(Exception):
-    """What the two sides said, and to what."""
+    """The servers responded differently. The message contains the request and both responses."""
 
 
 @dataclass
 class Play:
-    """What is known about both sides in the middle of a case."""
+    """The state of both servers while a case runs."""
 
-    sides: tuple[Side, Side]  # etcd, ours
+    sides: tuple[Side, Side]  # etcd, kvstore
     names: tuple[Names, Names]
     coverage: Coverage
     revision: int
     compact_revision: int
-    lagging: bool = False  # a watch from the past may not have been looked at yet: it is owed nothing
+    lagging: bool = False  # a watch from a past revision may still be unsynced, even if it expects no events
     changed: threading.Condition = field(default_factory=threading.Condition)
 
     def open_watch(self, step: Step) -> list[WatchSide]:
@@ -55,7 +55,7 @@ class Witness:
         return self._watch.events[0]
 
     def wait(self) -> None:
-        """Until it has seen the case's last revision."""
+        """Wait until the witness has seen the case's latest revision."""
         play = self._play
         with play.changed:
             seen = play.changed.wait_for(
@@ -73,7 +73,7 @@ class Witness:
 
 @dataclass
 class _Watcher:
-    """A live watch of the case: what it asked for, and from which revision on it is owed events."""
+    """An active watch: its create request, and the revision from which it expects events."""
 
     request: pb.WatchCreateRequest
     next_revision: int
@@ -97,10 +97,10 @@ class Stream:
         self._witness = witness
         self._opened_by = opened_by
         self._etcd, self._ours = play.open_watch(opened_by)
-        self._replies = 0  # that each side owes until now
+        self._replies = 0  # how many replies each server should have sent so far
         self._live: dict[int, _Watcher] = {}
-        self._owed: dict[int, int] = defaultdict(int)  # watch id -> events, of all watches that had the id
-        self._ended: set[int] = set()  # ids of watches that compaction has ended
+        self._owed: dict[int, int] = defaultdict(int)  # watch id -> expected events, over all watches with that id
+        self._ended: set[int] = set()  # ids of watches that a compaction has cancelled
 
     def close(self) -> None:
         self._etcd.close()
@@ -131,7 +131,7 @@ class Stream:
             play.coverage.excused["watch at delete"] += 1
             return
         if start < 0:
-            if not self._opened_by.user:  # else permission is looked at first
+            if not self._opened_by.user:  # with a user, the permission check comes first
                 self._refuse_negative(request)
             return
         if create.range_end == b"\0" and self._opened_by.user and _is_refused(self._ours_alone(request)):
@@ -157,7 +157,7 @@ class Stream:
             raise Difference(f"asked {request}\n-- expected\n{COMPACTED}\n-- ours\n{reply}")
 
     def _ours_alone(self, request: pb.WatchRequest) -> Answer | None:
-        """What we say first, on a stream of its own."""
+        """Send the request to kvstore only, on a new stream, and return the first reply."""
         play, names = self._play, self._play.names[1]
         watch = play.sides[1].open_watch(play.changed, names, self._opened_by.client, names.metadata(self._opened_by))
         watch.send(request)
@@ -171,7 +171,7 @@ class Stream:
         if watch_id in self._ended:
             self._play.coverage.excused["ended id"] += 1
             return
-        self.sync()  # events that are under way would or would not come
+        self.sync()  # otherwise events in flight would race with the cancellation
         self._exchange(request, 1 if self._live.pop(watch_id, None) is not None else 0)
 
     def _exchange(self, request: pb.WatchRequest, replies: int) -> None:
@@ -192,7 +192,7 @@ class Stream:
                 self._play.coverage.see(getattr(reply, "cancel_reason", ""))
 
     def sync(self) -> None:
-        """Until every watch has what it is owed."""
+        """Wait until every watch has received its expected events, and compare them between the servers."""
         self._witness.wait()
         changed, sides = self._play.changed, (self._etcd, self._ours)
         with changed:
@@ -219,7 +219,7 @@ class Stream:
 
 
 class Streams:
-    """Of all clients of a case."""
+    """The watch streams of all clients in a case."""
 
     def __init__(self, play: Play) -> None:
         self._play = play
@@ -227,7 +227,7 @@ class Streams:
         self._streams: dict[tuple[int, str, Metadata, bool], Stream] = {}
 
     def request(self, step: Step) -> None:
-        """On the client's stream with these credentials, which is opened the first time."""
+        """Send a watch request on the stream for the step's client and credentials, which is opened on first use."""
         who = (step.client, step.user, step.metadata, self._play.names[0].auth_is_on)  # see "old stream" in known.py
         if who not in self._streams:
             self._streams[who] = Stream(self._play, self.witness, step)
@@ -246,7 +246,9 @@ class Streams:
             self._play.coverage.excused["revoked watch"] += 1
 
     def catch_up(self) -> None:
-        """Until no watch lags: a later one, which is owed an event, is not served before those that came earlier."""
+        """Wait until no watch lags. Watches catch up in order, so an event on a new watch shows that older
+        ones have.
+        """
         play = self._play
         if not play.lagging or play.revision == play.compact_revision:
             return
@@ -278,7 +280,7 @@ def everything_from(revision: int) -> pb.WatchRequest:
 
 
 def _order(event: Any) -> tuple[int, bytes]:
-    """As they came; but which key of a lock comes first within a revision depends on ids that a server picked."""
+    """Sort key for events: by revision, and lock keys by name, since their order depends on server-chosen IDs."""
     return event.kv.mod_revision, event.kv.key if b"/" in event.kv.key else b""
 
 
@@ -292,7 +294,7 @@ def _is_refused(answer: Any) -> bool:
 
 
 def _refused(answer: Any) -> Any:
-    """See "watch refusal" in known.py; which of two reasons is given is "auth first" there."""
+    """Normalize the ID and reason of a rejected watch. See "watch refusal" and "auth first" in known.py."""
     if not _is_refused(answer):
         return answer
     refusal = pb.WatchResponse(watch_id=-1, created=answer.created, canceled=answer.canceled, cancel_reason="refused")
