@@ -14,7 +14,7 @@ DATA = 0
 
 
 class FrameCounter:
-    """Counts non-empty DATA frames in one direction of one connection, whatever pieces it arrives in."""
+    """Counts the non-empty DATA frames in one direction of a connection, however the bytes are split into reads."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -36,7 +36,7 @@ class FrameCounter:
 
 
 class Gate:
-    """Relays connections to one member. `wait_frames(n)` returns when n messages have come from it."""
+    """Relays connections to one member. `wait_frames(n)` returns once the member has sent n messages."""
 
     def __init__(self, target_url: str) -> None:
         host, _, port = target_url.removeprefix("http://").rpartition(":")
@@ -67,7 +67,7 @@ class Gate:
                 client, _ = self._listener.accept()
                 server = socket.create_connection(self._target)
             except OSError:
-                return  # closed
+                return  # the listener was closed
             counter = FrameCounter()
             with self._changed:
                 self._counters.append(counter)
@@ -85,4 +85,4 @@ class Gate:
                         self._changed.notify_all()
             target.shutdown(socket.SHUT_WR)
         except OSError:
-            return  # one of both sides is gone; the other notices by itself
+            return  # one end has disconnected; the other end will notice by itself

@@ -17,7 +17,7 @@ ETCDCTLS = {"etcdctl-3.5": BIN / "etcdctl", "etcdctl-3.4": Path("/usr/bin/etcdct
 
 
 def record(folder: Path) -> None:
-    """Play every script on a fresh etcd, with every etcdctl that is installed."""
+    """Run every script on a new etcd cluster with each installed etcdctl, and save the transcripts."""
     for name, program in ETCDCTLS.items():
         if not program.exists():
             print(f"{name}: not installed ({program}), its transcripts stay as they are")

@@ -24,7 +24,7 @@ class Rpc:
     server_streams: bool
 
     def on(self, channel: grpc.Channel) -> Callable[..., Any]:
-        """Like a generated stub's attribute."""
+        """Return a callable for this RPC on the channel, like a method of a generated stub."""
         kind = f"{'stream' if self.client_streams else 'unary'}_{'stream' if self.server_streams else 'unary'}"
         method: Callable[..., Any] = getattr(channel, kind)(
             self.path,

@@ -1,23 +1,25 @@
 """Runs a script of etcdctl commands on a cluster and records a transcript.
 
-A script line is one of
-    $ COMMAND            run etcdctl with these arguments
-    & NAME COMMAND       start it, and go on when its watches stand (one, or one per line of input)
-    ? NAME N             wait until it has printed N lines
-    @ NAME N             the same, then stop it
-    @ NAME exit          wait until it has ended by itself
-    ~ COMMAND            run it again until the answer does not depend on how long ago something else was done
-    ^ N                  let member mN lead; nothing is written
-    + NAME               start a member that was added, on {m4} and {peer4}, and wait until it has told its name
-    < TEXT               a line of standard input for the command above; {x*1000} is a thousand times x
-    # TEXT               a comment
-{m1} {m2} {m3} are client URLs, {all} all three joined with commas, {peer1}... peer URLs, {id1}... member ids; 4 and 5
-are for members that are added, {new} is the id of the last one; {lease1}... are the leases that were granted; {tmp} is
-a folder for files. Commands go to m1 unless they say otherwise.
+Each line of a script is one of:
 
-The transcript is the script with `| ` before each line of stdout, `! ` before each of stderr and `= N` for an exit
-code that is not 0. What differs from run to run (ids, terms, sizes, times, ports, hashes) becomes a name in <>.
-Members are listed by id, and that of an added one follows from the time; so they are put in the order of their names.
+    $ COMMAND         run etcdctl with these arguments
+    & NAME COMMAND    start it in the background, and wait until its watches exist (one, or one per line of input)
+    ? NAME N          wait until the background command NAME has printed N lines
+    @ NAME N          the same, then stop that command
+    @ NAME exit       wait until that command exits
+    ~ COMMAND         like $, but retry the temporary errors that follow a recent membership change
+    ^ N               make member mN the leader; this adds no output
+    + NAME            start an added member on {m4} and {peer4}, and wait until it has published its name
+    < TEXT            a line of standard input for the command above; {x*1000} is x repeated 1000 times
+    # TEXT            a comment
+
+{m1}, {m2} and {m3} are the client URLs, and {all} is all three joined with commas. {peer1}... are peer URLs, and
+{id1}... are member IDs. Numbers 4 and 5 are for added members, and {new} is the ID of the latest one. {lease1}... are
+the granted leases, and {tmp} is a folder for files. Commands go to m1 unless they name other endpoints.
+
+The transcript is the script plus its output: `| ` precedes each line of stdout, `! ` each line of stderr, and `= N` is a
+nonzero exit code. Values that differ between runs (IDs, terms, sizes, times, ports, hashes) become placeholders in <>.
+etcdctl sorts members by ID, and an added member's ID depends on the time, so the transcript sorts them by name.
 """
 
 import json
@@ -36,9 +38,9 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
 TIMEOUT = 60  # seconds; far above what any command takes, so that a hang is an error and not a stuck suite
-LINES_TIMEOUT = 20  # seconds for a watch to print what it should
-NOT_ENOUGH_LINES = -1  # the exit code written for a watch that did not
-AGAIN = ("unhealthy cluster", "in sync with leader", "member ID already exist")  # for so long is `~` tried again
+LINES_TIMEOUT = 20  # seconds for a watch to print its expected lines
+NOT_ENOUGH_LINES = -1  # the exit code recorded for a watch that printed too few lines
+AGAIN = ("unhealthy cluster", "in sync with leader", "member ID already exist")  # errors that `~` retries
 AGAIN_SECONDS = 30
 ADDED_MAX = 2  # members that a script may add at once
 
@@ -51,11 +53,11 @@ class Target(Protocol):
     version: str
 
     def join(self, name: str, client_url: str, peer_url: str) -> None:
-        """Start a member that was added. It stops together with the cluster."""
+        """Start a member that was already added. It is stopped together with the cluster."""
 
 
 class Normaliser:
-    """Replaces what may differ between two runs by names that say what it was."""
+    """Replaces values that differ between runs with descriptive placeholders."""
 
     def __init__(self, etcdctl: str, cluster: Target) -> None:
         text = run_etcdctl(etcdctl, ["member", "list", "-w", "json"], cluster.client_urls[0]).stdout
@@ -74,7 +76,7 @@ class Normaliser:
         self.leases: dict[str, str] = {}  # {lease1} -> id in hexadecimal
 
     def name_lease(self, stdout: str) -> None:
-        """What a grant has printed, in whatever format."""
+        """Assign a placeholder to the lease ID that `lease grant` printed, in any output format."""
         found = re.search(r'lease ([0-9a-f]{16}) granted|"ID" ?: ?(\d+)', stdout)
         if found:
             number = int(found[1], 16) if found[1] else int(found[2])
@@ -83,14 +85,14 @@ class Normaliser:
             self._names += [(str(number), f"<{name}>"), (f"{number:016x}", f"<{name}>")]
 
     def name(self, value: str, name: str) -> None:
-        """From now on."""
+        """Replace `value` with `name` in all later output."""
         self._names.append((value, name))
 
     def name_id(self, number: int, name: str) -> None:
         self._names += [(str(number), name), (f"{number:x}", name)]
 
     def line(self, text: str, command: str) -> str:
-        text = re.sub(r"\b(Member|cluster) +(?=[0-9a-f])", r"\1 ", text)  # ids are padded there
+        text = re.sub(r"\b(Member|cluster) +(?=[0-9a-f])", r"\1 ", text)  # etcdctl pads these IDs with spaces
         for value, name in self._names:
             text = text.replace(value, name)
         text = re.sub(r'("?\b(?:raft_?term|RaftTerm)"? ?: ?)\d+', r"\1<term>", text, flags=re.IGNORECASE)
@@ -108,23 +110,23 @@ class Normaliser:
             text = re.sub(r'(remaining\(|"ttl":|"TTL" : )\d+', r"\1<seconds>", text)
             text = re.sub(r"(?<=keys\(\[).*(?=\]\))", lambda keys: " ".join(sorted(keys[0].split())), text)
         if "snapshot status" in command:
-            # revision and format are compared; what else is in a file, and so its hash and size, is each server's own
+            # Only the revision and the format are compared. The hash, key count and size are specific to each server.
             text = re.sub(r'("(?:totalKey|totalSize|Keys|Size|hash)" ?: ?)\d+', r"\1<n>", text, flags=re.IGNORECASE)
             text = re.sub(r"[0-9a-f]+(\W+\d+\W+)\d+(\W+)[\d.]+ [kM]?B", r"<hash>\1<n>\2<n>", text)
         if "hashkv" in command:
             text = re.sub(r'((?:"?hash"? ?: ?)|<client\d>[, |]+)(\d+)', self._hash, text, flags=re.IGNORECASE)
         if text.startswith(("|", "+")) and text.endswith(("|", "+")):
-            text = re.sub(r"-+", "-", re.sub(r" +", " ", text))  # a table's widths follow from the values
+            text = re.sub(r"-+", "-", re.sub(r" +", " ", text))  # column widths depend on the values
         return text
 
     def _hash(self, match: re.Match[str]) -> str:
-        # Each store has a hash function of its own; that two of them agree, or not, is what must be seen.
+        # etcd and kvstore hash differently, so the placeholders only show which hashes are equal.
         name = self._hashes.setdefault(match[2], f"<hash{len(self._hashes) + 1}>")
         return f"{match[1]}{name}"
 
 
 def without_times(text: str) -> str:
-    """How long something took, as Go prints it; seconds without a fraction are somebody's TTL."""
+    """Replace Go durations with <time>. Whole seconds are kept, except after "took", because they are TTLs."""
     return re.sub(r"(?<=took = )[\d.]+s|\b\d+\.\d+s\b|\b\d+(?:\.\d+)?[mµn]s\b", "<time>", text)
 
 
@@ -141,7 +143,11 @@ def run_etcdctl(etcdctl: str, arguments: list[str], endpoint: str, stdin: str = 
 
 
 def with_endpoint(arguments: list[str], endpoint: str) -> list[str]:
-    """By flag, as etcdctl refuses a flag that an environment variable also sets; first, so that `--` may follow."""
+    """Add --endpoints unless it is given.
+
+    An environment variable would not do, because etcdctl rejects a flag that is also set by one. The flag comes first,
+    so that `--` may follow.
+    """
     return arguments if "--endpoints" in arguments else [f"--endpoints={endpoint}", *arguments]
 
 
@@ -150,7 +156,7 @@ def environment() -> dict[str, str]:
 
 
 class Background:
-    """An etcdctl that runs beside the script."""
+    """An etcdctl process that runs in the background while the script continues."""
 
     def __init__(self, etcdctl: str, arguments: list[str], target_url: str, stdin: list[str]) -> None:
         self._gate = Gate(target_url)
@@ -169,12 +175,12 @@ class Background:
         assert self.process.stdin is not None
         self.process.stdin.write("".join(f"{line}\n" for line in stdin))
         self.process.stdin.flush()
-        # It logs in when it connects, and again for its stream. Each is a message of its own.
+        # With --user, etcdctl logs in when it connects and again for its stream. The gate counts both responses.
         logins = 2 * sum(argument.startswith("--user") for argument in arguments)
         self._gate.wait_frames(logins + max(1, len(stdin)))
 
     def finish(self, lines: int | None) -> tuple[list[str], str, int]:
-        """Stdout, stderr and exit code, after so many lines of output, or (None) after its own end."""
+        """Return stdout, stderr and the exit code. Stop etcdctl after `lines` lines, or wait for its exit if None."""
         try:
             if lines is None:
                 code = self.process.wait(TIMEOUT)
@@ -207,7 +213,7 @@ class Background:
 
 
 class Session:
-    """One cluster, one etcdctl; scripts run on it in order and see each other's data."""
+    """Runs scripts with one etcdctl on one cluster. Each script sees the data of the scripts before it."""
 
     def __init__(self, etcdctl: str, cluster: Target) -> None:
         self._etcdctl = etcdctl
@@ -225,7 +231,7 @@ class Session:
         self._background: dict[str, tuple[str, Background]] = {}
 
     def play(self, script: str) -> str:
-        """The transcript of a script."""
+        """Run a script and return its transcript."""
         out: list[str] = []
         try:
             for line, stdin in statements(script):
@@ -278,7 +284,7 @@ class Session:
         return self._written(command, done.stdout.splitlines(), done.stderr, done.returncode)
 
     def _placed(self, text: str) -> str:
-        """With what stands for the names in {}."""
+        """Replace placeholders such as {m1} with their values."""
         urls = self._cluster.client_urls
         clients, peers = [*urls, *self._clients], [*self._cluster.peer_urls, *self._peers]
         places = {f"{{m{number}}}": url for number, url in enumerate(clients, 1)} | {"{all}": ",".join(urls)}
@@ -294,10 +300,11 @@ class Session:
         return arguments[1:]
 
     def _written(self, command: str, stdout: list[str], stderr: str, code: int) -> list[str]:
-        # The Go client logs its retries as JSON lines, how many there are depends on timing; snapshots log with a time.
+        # Drop etcdctl's log lines: the number of its JSON retry lines depends on timing, and snapshot lines have a
+        # timestamp.
         errors = [line for line in stderr.splitlines() if not re.match(r'\{"level":|\d{4}-\d\d-\d\dT', line)]
         if "NAME:" in stdout:
-            stdout = ["<usage>"]  # etcdctl's help: not ours to check, nor to keep here
+            stdout = ["<usage>"]  # etcdctl's help text does not depend on the server
         if command.startswith("etcdctl member"):
             stdout = self._by_name(stdout)
         line: Callable[[str], str] = lambda text: self._normaliser.line(text, command)  # noqa: E731
@@ -305,7 +312,7 @@ class Session:
         return [*out, f"= {code}"] if code else out
 
     def _by_name(self, stdout: list[str]) -> list[str]:
-        """Members in the order of their names, however their ids are."""
+        """Sort the members in the output by name instead of by ID."""
         named: Callable[[str], str] = lambda text: self._normaliser.line(text, "")  # noqa: E731
         if len(stdout) == 1 and stdout[0].startswith("{"):
             answer = json.loads(stdout[0])
@@ -324,7 +331,7 @@ class Session:
         assert done.returncode == 0, done.stderr
 
     def _revision(self, endpoint: str = "") -> int:
-        """The newest one that a member has; 0 when it does not answer."""
+        """Return a member's current revision, or 0 if the member does not respond."""
         command = ["endpoint", "status", "-w", "json"]
         done = run_etcdctl(self._etcdctl, command, endpoint or self._cluster.client_urls[0])
         return int(json.loads(done.stdout)[0]["Status"]["header"]["revision"]) if done.returncode == 0 else 0
@@ -343,7 +350,7 @@ class Session:
 
 
 def statements(script: str) -> Iterator[tuple[str, list[str]]]:
-    """Each line of a script with the lines of input that belong to it."""
+    """Yield each line of a script, with the lines of standard input that belong to it."""
     current: tuple[str, list[str]] | None = None
     for line in script.splitlines():
         if line.startswith("<"):

@@ -20,11 +20,11 @@ def found() -> Found:
     return ask()
 
 
-def test_the_document_is_what_members_say(found: Found) -> None:
+def test_compatibility_page_matches_running_members(found: Found) -> None:
     assert FILE.read_text() == document(found[0]), f"run `{COMMAND}`, and look at what has changed"
 
 
-def test_words_are_needed(found: Found) -> None:
+def test_every_explanation_is_used(found: Found) -> None:
     rows = [row for table in found[0].values() for row in table]
     differing = {row.name for row in rows if row.status == "differs"}
     different = words.DIFFERENT_RPCS | words.DIFFERENT_SETTINGS | words.DIFFERENT_METRICS
@@ -34,16 +34,16 @@ def test_words_are_needed(found: Found) -> None:
     assert [one for one in patterns if not any(re.fullmatch(one, name) for name in missing)] == []
 
 
-def test_words_name_what_exists(found: Found) -> None:
+def test_explanations_cite_only_existing_metrics_and_flags(found: Found) -> None:
     tables, metrics = found
     said = " ".join(row.words for rows in tables.values() for row in rows)
     assert set(re.findall(r"(?:etcd|grpc|kvstore)_\w+", said)) <= metrics
     assert set(re.findall(r"--([\w-]+)", said)) <= SETTINGS.keys()
 
 
-def test_what_is_the_same_has_the_same_default() -> None:
+def test_settings_marked_same_have_etcds_default() -> None:
     same = {row.name for row in settings() if row.status == "same"}
-    addresses = {"advertise-client-urls": "http://localhost:2379"}  # wanted beside where to listen
+    addresses = {"advertise-client-urls": "http://localhost:2379"}  # required whenever the listen URLs are given
     ours = resolve(addresses, {})
     other = [
         f"--{one.name}: {one.default}"
@@ -54,12 +54,12 @@ def test_what_is_the_same_has_the_same_default() -> None:
     assert other == [], "of etcd"
 
 
-def test_what_etcd_reads_as_nanoseconds_is_read_so() -> None:
+def test_etcds_duration_keys_are_parsed_as_durations() -> None:
     settings = {one.name: SETTINGS[flag_of(one.name)] for one in names("key") if one.type == "duration"}
     assert [key for key, setting in settings.items() if setting.accepts is None and setting.kind != "duration"] == []
 
 
-def test_a_release_is_merged_into_the_table() -> None:
+def test_merging_a_release_updates_the_table_of_names() -> None:
     old = [Name("flag", "gone", "int", "1", "3.9"), Name("flag", "kept", "int", "1", "3.9 3.10")]
     new = [Name("flag", "kept", "text", "2", "3.11"), Name("flag", "new", "int", "", "3.11")]
     assert merge(old, new, "3.11") == [

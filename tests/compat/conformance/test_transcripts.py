@@ -1,15 +1,15 @@
 """Tests that etcdctl prints the same output, line for line, for three kvstore members as for etcd.
 
-`scripts/` are the commands, `recorded/` what a real etcd 3.5.1 of three members answered to etcdctl 3.5 and to
-Debian's 3.4 (`python -m tests.compat.conformance.record`). Here the same runs against us.
+`scripts/` holds the commands. `recorded/` holds the output of etcdctl 3.5 and of Debian's 3.4 on three members of etcd
+3.5.1 (`python -m tests.compat.conformance.record`). These tests run the same scripts on kvstore.
 
-What differs on purpose, so the normaliser names it instead of comparing it:
+These values are expected to differ, so placeholders replace them:
 
-| what | why |
+| value | reason |
 |---|---|
-| version in status | we answer as etcd 3.7.4, for clients that choose their calls by it; recorded was 3.5.1 |
-| hash of hashkv | hashes our own rows; that it is equal or different among members is compared |
-| sizes, raft index, term, ids, ports, times | they differ between two runs of one etcd too |
+| version in status | kvstore reports 3.7.4, since clients select features by it; the recording has 3.5.1 |
+| hash of hashkv | kvstore hashes its own rows; only whether the members agree is compared |
+| sizes, raft index, term, ids, ports, times | they also differ between two runs of etcd |
 """
 
 import difflib
@@ -34,8 +34,8 @@ def played(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
-def test_transcript(played: tuple[str, Session], script: Path) -> None:
-    """Scripts run in order on one cluster: when several differ, fix the first."""
+def test_etcdctl_output_matches_the_recorded_transcript(played: tuple[str, Session], script: Path) -> None:
+    """The scripts run in order on one cluster, so if several fail, fix the first."""
     name, session = played
     recorded = (HERE / "recorded" / name / script.name).read_text()
     ours = session.play(script.read_text())

@@ -1,6 +1,6 @@
 """A program that uses each part of the client library. Usage: program.py ENDPOINT,... [CA_FILE CERT_FILE KEY_FILE]
 
-It needs nothing but the library, so that it runs wherever that does.
+It depends only on the library, so it runs on every platform that the library supports.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""The client on Windows and `kvstore local` on macOS.
+"""Tests the client on Windows and `kvstore local` on macOS.
 
-Each test that CI runs removes from Python what the other system lacks. `make windows` uses a real Windows build of
-Python, under Wine.
+The tests in CI imitate those systems by removing from Python whatever they lack. `make windows` uses a real Windows
+build of Python, under Wine.
 """
 
 import os
@@ -51,7 +51,7 @@ def run(command, **environment):
 
 
 def imitating(system, folder):
-    """Return the environment in which every Python process first runs the given code."""
+    """Return environment variables that make every Python process run the code in `system` at startup."""
     (folder / "sitecustomize.py").write_text(system)
     return {"PYTHONPATH": f"{folder}{os.pathsep}{Path(__file__).parents[3]}"}
 
@@ -64,12 +64,12 @@ def run_program(python, folder, tls=None, **environment):
         )
 
 
-def test_the_client_needs_nothing_that_windows_lacks(tmp_path):
+def test_client_works_on_imitated_windows(tmp_path):
     assert "works on win32" in run_program([sys.executable], tmp_path, **imitating(WINDOWS, tmp_path))
 
 
 @pytest.mark.plain_only("compiled code knows its platform from the build")
-def test_a_local_cluster_needs_nothing_that_macos_lacks(tmp_path):
+def test_local_cluster_works_on_imitated_macos(tmp_path):
     flags = ["--tour", f"--base-port={ports_in_a_row(6)}", f"--data-dir={tmp_path / 'data'}"]
     assert "That was the tour." in run([sys.executable, "-m", "kvstore", "local", *flags], **imitating(MACOS, tmp_path))
 

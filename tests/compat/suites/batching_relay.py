@@ -1,4 +1,4 @@
-"""A TCP relay on loopback that passes on in one write what a client sends in quick succession."""
+"""A TCP relay on loopback that combines a client's closely spaced writes into one."""
 
 import socket
 import socketserver

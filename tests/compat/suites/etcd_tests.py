@@ -39,7 +39,7 @@ def main() -> int:
     parser.add_argument("--results", type=Path, default=Path("build/etcd-tests"), help="where the tests' output goes")
     options = parser.parse_args()
     built, results = modules.etcd(options.release), options.results / options.release
-    # A test that is cut short leaves its members behind: they become our children, and we end them.
+    # An aborted test leaves its members running. Adopt such orphans, so that they can be killed.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     verdicts = {}
     for suite in SUITES:
@@ -51,7 +51,7 @@ def main() -> int:
 
 @functools.cache
 def our_folder() -> str:
-    """The name of the folder for kvstore's results, so that a run resumes only from those of the same code."""
+    """Return the folder name for kvstore's results. It includes the commit, so a run never reuses older results."""
     return f"kvstore-{commit()}"
 
 
@@ -62,16 +62,16 @@ def tests_of(built: Path, suite: str) -> list[str]:
 
 
 def run_on_both(built: Path, suite: str, test: str, results: Path) -> tuple[str, str]:
-    """The verdicts with etcd and with us: PASS, FAIL or SKIP."""
+    """Run a test on etcd and then on kvstore, and return both verdicts: PASS, FAIL or SKIP."""
     theirs, seconds = run(built, built / "etcd", suite, test, results / "etcd", TEST_SECONDS)
     if theirs != "PASS":
         return theirs, "SKIP"
-    # Some wait for a line of etcd's log for as long as they may.
+    # The time limit is tight because some tests wait indefinitely for a line of etcd's log.
     return theirs, run(built, KVSTORE_ETCD, suite, test, results / our_folder(), 60 + 5 * seconds)[0]
 
 
 def run(built: Path, server: Path, suite: str, test: str, results: Path, limit: float) -> tuple[str, float]:
-    """The verdict, and the seconds it took."""
+    """Run a test unless its log already exists. Return its verdict and its duration in seconds."""
     log = results / suite / f"{test}.log"
     if not log.exists():
         programs = results / "bin"
@@ -81,7 +81,7 @@ def run(built: Path, server: Path, suite: str, test: str, results: Path, limit: 
             (programs / name).symlink_to(program.absolute())
         log.parent.mkdir(exist_ok=True)
         where = built / "tests" / suite
-        for left in where.glob("*.etcd"):  # the data of a test that names no directory
+        for left in where.glob("*.etcd"):  # left by tests that use the default data directory
             shutil.rmtree(left)
         unfinished = log.with_suffix(".part")
         with unfinished.open("w") as output, contextlib.suppress(subprocess.TimeoutExpired):
@@ -95,7 +95,7 @@ def run(built: Path, server: Path, suite: str, test: str, results: Path, limit: 
 
 
 def verdict(log: Path, test: str) -> tuple[str, float]:
-    """A test that did not come to its end has failed."""
+    """Read a test's verdict and duration from its log. A test that did not finish counts as failed."""
     found = {name: (word, float(seconds)) for word, name, seconds in VERDICT.findall(log.read_text(errors="replace"))}
     return found.get(test, ("FAIL", TEST_SECONDS))
 

@@ -16,7 +16,7 @@ def run(command: list[str | Path], test: str, log: Path, *, cwd: Path, seconds: 
     """Return the test's output, from `log` if that exists. The variables are added to the test's environment."""
     if not log.exists():
         log.parent.mkdir(parents=True, exist_ok=True)
-        # A test that is cut short leaves its servers behind: they become our children, and we end them.
+        # An aborted test leaves its servers running. Adopt such orphans, so that they can be killed.
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         unfinished = log.with_suffix(".part")
         with unfinished.open("w") as output, contextlib.ExitStack() as stack:
@@ -36,5 +36,5 @@ def run(command: list[str | Path], test: str, log: Path, *, cwd: Path, seconds: 
 
 
 def verdicts(output: str, test: str) -> dict[str, str]:
-    """PASS, FAIL or SKIP for the test and its subtests. A test that did not come to its end has failed."""
+    """Map the test and each subtest to PASS, FAIL or SKIP. A test that did not finish counts as failed."""
     return {test: "FAIL"} | {name: word for word, name in VERDICT.findall(output)}

@@ -46,7 +46,7 @@ def main() -> int:
 
 
 def run(program: list[str] | None, mode: str, results: Path) -> dict[str, bool]:
-    """Return whether each case has passed. A skipped case has not. Without a program, kvstore is tested."""
+    """Run h2spec on `program`, or on kvstore if None. Return whether each case passed; a skip counts as a failure."""
     report = results / f"{mode}.xml"
     if program is None or not report.exists():
         report.unlink(missing_ok=True)

@@ -63,7 +63,7 @@ DEFINITION = {
 
 
 class Api:
-    """The server's HTTPS, a connection for each thread."""
+    """An HTTPS client for the API server, with one connection per thread."""
 
     def __init__(self, port: int, tls: ssl.SSLContext) -> None:
         self._port = port
@@ -74,7 +74,7 @@ class Api:
         return http.client.HTTPSConnection("127.0.0.1", self._port, timeout=60, context=self._tls)
 
     def __call__(self, method: str, path: str, body: object = None) -> tuple[int, Any]:
-        """The status and the answer; status 0 and the reason where none came."""
+        """Send a request and return its status and body, or 0 and the error if no response arrived."""
         if not hasattr(self._own, "connection"):
             self._own.connection = self.connect()
         idle = self._own.connection.sock is not None
@@ -86,12 +86,13 @@ class Api:
             return response.status, json.loads(answer) if answer.startswith("{") else answer
         except (OSError, http.client.HTTPException) as error:
             self._own.connection.close()
-            if idle and isinstance(error, http.client.RemoteDisconnected | ssl.SSLEOFError):  # closed by the server
+            # The server closed the idle connection
+            if idle and isinstance(error, http.client.RemoteDisconnected | ssl.SSLEOFError):
                 return self(method, path, body)
             return 0, repr(error)
 
     def pages(self) -> Iterator[Any]:
-        """A list of all notes, as large clusters are listed."""
+        """List all Note objects page by page, as clients of large clusters do."""
         more = ""
         while True:
             status, page = self("GET", f"{NOTES}?limit={PAGE}&continue={more}")
@@ -103,12 +104,12 @@ class Api:
 
 
 class Watch:
-    """What changed since a list, followed as Kubernetes' own clients do: a watch that ends goes on where it was."""
+    """Records the changes since a resource version. Like Kubernetes' own clients, it resumes a watch that closes."""
 
     def __init__(self, api: Api, version: str) -> None:
         self.seen: dict[str, list[tuple[str, int]]] = collections.defaultdict(list)
         self.ended = False
-        self.lost = 0  # times that the past was gone, so that a client lists all anew
+        self.lost = 0  # count of 410 Gone errors, each of which would make a client relist
         self._api = api
         self._version = version
         threading.Thread(target=self._follow, daemon=True).start()
@@ -134,7 +135,7 @@ class Watch:
 
 
 class Trial:
-    """The steps, in order. Each returns what came out, which must be the same with etcd and with us."""
+    """The steps of the comparison, in order. Each returns a result that must be the same on etcd and on kvstore."""
 
     def __init__(self, api: Api, servers: Cluster, objects: int) -> None:
         self._api = api
@@ -228,7 +229,7 @@ class Trial:
         return f"{3 * len(self._names)} events, relisted {watch.lost} times"
 
     def _change(self, name: str, count: int) -> None:
-        """Until it is done: whoever writes while a leader is elected tries again."""
+        """Set an object's count, retrying until that succeeds, since writes can fail during a leader election."""
         wait_for(lambda: self._api("PATCH", f"{NOTES}/{name}", {"count": count})[0] == 200, f"a change of {name}")
 
     def _all(self, do: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
@@ -251,7 +252,11 @@ STEPS = (
 
 @contextlib.contextmanager
 def api_server(program: Path, folder: Path, servers: Cluster, compaction: int) -> Iterator[Api]:
-    """It asks a core server who may do what: that one is itself, and its answer is not needed for our certificate."""
+    """Start an API server that stores its data in `servers`, and yield a client for it.
+
+    It must delegate authorization to a core API server, so it is pointed at itself. It never needs that for the test's
+    admin certificate.
+    """
     certificates = Certificates(folder)
     admin = certificates.authority.sign("admin", organization="system:masters")
     port = free_ports(1)[0]
@@ -277,7 +282,7 @@ def api_server(program: Path, folder: Path, servers: Cluster, compaction: int) -
         f"--client-ca-file={certificates.ca}",
         "--authentication-skip-lookup",
         *(f"--{flag}kubeconfig={folder / 'kubeconfig'}" for flag in ("", "authentication-", "authorization-")),
-        # These ask the core server for namespaces and hooks, and it has none.
+        # These plugins need namespaces and webhooks from a core API server, and there is none.
         "--disable-admission-plugins=NamespaceLifecycle,MutatingAdmissionPolicy,MutatingAdmissionWebhook,"
         "ValidatingAdmissionPolicy,ValidatingAdmissionWebhook",
         "--enable-priority-and-fairness=false",
@@ -320,7 +325,7 @@ def main() -> int:
         for step in STEPS:
             (theirs, their_time), (own, own_time) = [timed(step, trial) for trial in trials.values()]
             same = own == theirs
-            good = good and same and not own.startswith(FAILED)  # what fails with etcd too shows nothing
+            good = good and same and not own.startswith(FAILED)  # a step that fails on both proves nothing
             result = theirs if same else f"{theirs}; **kvstore: {own}**"
             print(f"| {step.__doc__} | {result} | {their_time:.1f} | {own_time:.1f} |", flush=True)
     return int(not good)

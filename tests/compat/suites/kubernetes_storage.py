@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.compat.suites import go_tests, modules
 from tests.compat.suites.etcd_tests import KVSTORE_ETCD, our_folder
 
-STARTED = "starting a server"  # from go/run_server.go
+STARTED = "starting a server"  # printed by go/run_server.go
 TEST_SECONDS = 1200
 
 
@@ -55,7 +55,7 @@ def tests_of(built: Path, package: str) -> list[str]:
 
 
 def run(built: Path, server: Path, package: str, test: str, results: Path) -> dict[str, str]:
-    """The verdicts of the test and its subtests; none if it needs no server."""
+    """Return the verdicts of the test and its subtests, or none if the test starts no server."""
     log, sources = results / package / f"{test}.log", built / "apiserver/pkg/storage" / package
     command = [built / f"{package}.test"]
     output = go_tests.run(command, test, log, cwd=sources, seconds=TEST_SECONDS, STORAGE_SERVER=server)

@@ -18,11 +18,11 @@ PARTS = {name: f"go.etcd.io/etcd/{name}/v3" for name in ("server", "etcdctl", "e
 OURS = Path(__file__).with_name("go")  # the files that are added to the suites
 STORAGE_PACKAGES = ("etcd3", "cacher")
 FAILING_PACKAGES = ("etcdserver", "etcdserver/api/v3rpc", "storage/backend", "storage/mvcc")
-Go = Callable[..., str]  # runs `go` with these arguments in a folder
+Go = Callable[..., str]  # runs `go` in a module's folder, with the given arguments
 
 
 def programs(release: str) -> tuple[Path, Go]:
-    """A folder with the programs etcd, etcdctl and etcdutl, and what runs `go` there."""
+    """Build etcd, etcdctl and etcdutl. Return their folder, and a function that runs `go` in it."""
     folder, go = _module("etcd", release, *PARTS.values())
     for name, part in ("etcdctl", "etcdctl"), ("etcdutl", "etcdutl"), ("etcd", "server"):
         if not (folder / name).exists():
@@ -31,19 +31,21 @@ def programs(release: str) -> tuple[Path, Go]:
 
 
 def etcd(release: str) -> Path:
-    """The folder of `programs`, with common.test and e2e.test, which run them, and tests/, where those find their
-    certificates."""
+    """Build etcd's programs and its suites common.test and e2e.test, and return their folder.
+
+    The suites find their certificates in the subfolder tests/.
+    """
     folder, go = programs(release)
     if not (folder / "ready").exists():
         for name in "common", "e2e":
             go("test", "-c", "-tags=e2e", "-o", f"{name}.test", f"{PARTS['tests']}/{name}")
-        _copy(go, PARTS["tests"], folder / "tests")  # Tests write beside themselves.
+        _copy(go, PARTS["tests"], folder / "tests")  # the tests write into their source folder
         (folder / "ready").touch()
     return folder
 
 
 def apiserver(release: str) -> Path:
-    """The program of an API server for custom objects."""
+    """Build the Kubernetes API server for custom resources, and return its path."""
     module = "k8s.io/apiextensions-apiserver"
     folder, go = _module("kubernetes", release, module)
     if not (folder / "apiserver").exists():
@@ -52,18 +54,21 @@ def apiserver(release: str) -> Path:
 
 
 def h2spec() -> Path:
-    """The program h2spec."""
+    """Build h2spec and return its path."""
     module = "github.com/summerwind/h2spec"
     folder, go = _module("h2spec", f"{H2SPEC}+incompatible", module)
     if not (folder / "h2spec").exists():
-        # It has no go.mod, so nothing else pins its libraries.
+        # h2spec has no go.mod, so its dependencies are pinned here.
         go("get", "golang.org/x/net@v0.62.0", "github.com/spf13/cobra@v1.10.2", "github.com/fatih/color@v1.19.0")
         go("build", "-o", "h2spec", f"{module}/cmd/h2spec")
     return folder / "h2spec"
 
 
 def storage_tests(release: str) -> Path:
-    """A folder with Kubernetes' etcd3.test and cacher.test, changed to start a program, and their sources."""
+    """Build Kubernetes' etcd3.test and cacher.test, patched to start an external server instead of an embedded etcd.
+
+    Return the folder with both programs and their sources.
+    """
     module = "k8s.io/apiserver"
     folder, go = _module("kubernetes-storage", release, module)
     package = folder / "apiserver/pkg/storage/etcd3/testserver"
@@ -78,7 +83,9 @@ def storage_tests(release: str) -> Path:
 
 
 def robustness(release: str) -> Path:
-    """A folder with robustness.test, an etcd that has failpoints, etcdctl, and tests/, which has the certificates."""
+    """Build robustness.test, etcdctl and an etcd with failpoints. Return their folder; its tests/ has the
+    certificates.
+    """
     folder, go = _module("etcd-robustness", release, *PARTS.values())
     package = folder / "tests/robustness"
     if not (folder / "etcd").exists():
@@ -87,7 +94,7 @@ def robustness(release: str) -> Path:
             _copy(go, PARTS[name], folder / name)
             go("mod", "edit", f"-replace={PARTS[name]}=./{name}")
         go("run", "go.etcd.io/gofail", "enable", *(f"server/{name}" for name in FAILING_PACKAGES))
-        # The suite would not recognize today's gRPC error for a crash, and would wait a minute for the dead member.
+        # Unpatched, the suite misses current gRPC's error for a crash, and waits a minute for the crashed member.
         _replace(package / "failpoint/trigger.go", "read: connection reset", "connection reset")
         go("build", "-o", "etcdctl", PARTS["etcdctl"])
         go("build", "-o", "etcd", PARTS["server"])
@@ -102,13 +109,13 @@ def _replace(file: Path, old: str, new: str) -> None:
 
 
 def _copy(go: Go, module: str, target: Path) -> None:
-    """Go keeps its modules read-only, and refuses an overlay for their files."""
+    """Make a writable copy of a module. Go's own copy is read-only, and Go refuses overlays for it."""
     sources = go("list", "-m", "-f={{.Dir}}", module)
     subprocess.run(["cp", "-r", "--no-preserve=mode", "-T", sources, target], check=True)
 
 
 def _add(name: str, package: Path, ready: Path) -> bool:
-    """Put a file of ours into a package. Returns whether the package has to be built."""
+    """Copy one of this project's Go files into a package. Return whether the package must be built."""
     if not (package / name).exists() or (package / name).read_bytes() != (OURS / name).read_bytes():
         ready.unlink(missing_ok=True)
         shutil.copy(OURS / name, package)
@@ -116,7 +123,7 @@ def _add(name: str, package: Path, ready: Path) -> bool:
 
 
 def _module(name: str, release: str, *needs: str) -> tuple[Path, Go]:
-    """A folder for what is built, and a function that runs `go` there."""
+    """Create a Go module that requires `needs`. Return its folder, and a function that runs `go` in it."""
     if shutil.which("go") is None:
         sys.exit("this needs Go: https://go.dev/dl")
     folder = CACHE / f"{name}-{release}"

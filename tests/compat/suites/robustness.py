@@ -22,7 +22,7 @@ TEST_SECONDS = 480
 OBJECTION = re.compile(r"^\s+((?:linearization|watch|serializable): Failure.*)", re.MULTILINE)
 # Known bugs in transactions, watches and historical reads
 MUTANTS = ("transaction_in_parts", "watch_skips_at_resume", "compaction_eats_a_tombstone")
-HUNTED_IN = 10  # scenarios at most: the regressions
+HUNTED_IN = 10  # a known bug is sought only in this many scenarios, the regression ones
 
 
 def main() -> int:
@@ -56,7 +56,7 @@ def scenarios(built: Path) -> list[str]:
 
 
 def run(built: Path, scenario: str, results: Path, code: Path | None) -> str:
-    """Run a scenario on the kvstore in `code`, or on etcd. Returns PASS, FAIL, SKIP or a check's objection."""
+    """Run a scenario on the kvstore in `code`, or on etcd if None. Return PASS, FAIL, SKIP or a checker's error."""
     name, programs, ours = scenario.replace("/", "-"), built, {}
     if code is not None:
         programs = results / "bin"
@@ -87,7 +87,7 @@ def script(path: Path, code: Path, module: str) -> Path:
 
 
 def hunt(built: Path, bug: str, names: list[str], results: Path) -> tuple[str, str] | None:
-    """The first scenario in which a check objects to the bug, and the objection."""
+    """Return the first scenario in which a checker detects the bug, with the checker's error, or None."""
     with mutated(case.read_case(case.FOLDER / f"{bug}.toml").mutant) as code:
         for name in names[:HUNTED_IN]:
             if (outcome := run(built, name, results, code)) not in {"PASS", "FAIL", "SKIP"}:

@@ -28,7 +28,10 @@ WITHOUT_EFFECT_ON_KEYS = {"member_publish", "cluster_version", "feature_level", 
 
 
 def entries_of(directory: Path) -> dict[int, Record]:
-    """A member's committed entries, by index. The last ones count, as the test ends with a write that all apply."""
+    """Return a member's committed entries by index.
+
+    Entries past the recorded commit index are included, because the test ends with a write that all members apply.
+    """
     segments = {path.name: path for folder in (KEPT, "log") for path in (directory / folder).glob("*.log")}
     entries: dict[int, Record] = {}
     commit = 0
@@ -44,7 +47,9 @@ def entries_of(directory: Path) -> dict[int, Record]:
 
 
 def requests(directories: list[Path]) -> Iterator[Request]:
-    """The cluster's requests in order. A member that has installed a snapshot lacks some, which the others have."""
+    """Yield the cluster's requests in order. All logs are merged, since a member that installed a snapshot
+    has a gap.
+    """
     logs = [entries_of(directory) for directory in directories]
     newest: dict[int, tuple[int, int]] = {}
     for index in range(1, max(max(log, default=0) for log in logs) + 1):
@@ -52,7 +57,7 @@ def requests(directories: list[Path]) -> Iterator[Request]:
         assert len(versions) == 1, f"the members have {len(versions)} versions of entry {index}"
         _, kind, data = versions.pop()
         for request in decode_batch(data).requests if kind is EntryKind.COMMAND and data else ():
-            # A forwarded request that a later one has overtaken is not applied (kvstore/DESIGN.md).
+            # A forwarded request is not applied if a later one from its member has overtaken it (kvstore/DESIGN.md).
             if (request.boot, request.sequence) > newest.get(request.member, (0, 0)):
                 newest[request.member] = request.boot, request.sequence
                 yield request
@@ -61,11 +66,11 @@ def requests(directories: list[Path]) -> Iterator[Request]:
 def in_etcds_form(request: Request) -> bytes:
     name = request.WhichOneof("op")
     if name == "lease_grant" and not request.lease_grant.ID:
-        # etcd chooses the id before it logs the request; we compute it in apply (kvstore/state/leases.py).
+        # etcd chooses the ID before logging the request; kvstore computes it on apply (kvstore/state/leases.py).
         identity = struct.pack(">QQQQ", request.member, request.boot, request.sequence, 0)
         request.lease_grant.ID = int.from_bytes(blake2b(identity, digest_size=8).digest()) >> 1
     if name == "lease_revoke":
-        (lease,) = request.lease_revoke.ids  # Only an expiry has several, and the test's leases last two hours.
+        (lease,) = request.lease_revoke.ids  # only an expiry has several IDs, and the test's leases last two hours
         body = b"\x08" + varint(lease)
     else:
         body = getattr(request, name).SerializeToString()

@@ -1,8 +1,8 @@
 """Sends the same HTTP request to two servers and compares the responses.
 
-Compared: the status, the content type, and of a JSON body every field. Ids and terms of a cluster differ between two
-of one kind too, so only whether they are there; so do sizes and hashes of what is on a disk. The texts about JSON that
-is no message are each server's own: there the code is compared.
+The status, the content type and every field of a JSON body are compared. IDs, terms, sizes and hashes differ even
+between two etcd clusters, so only their presence is compared. Each server words its errors for malformed JSON
+differently, so only their code is compared.
 """
 
 import http.client
@@ -15,7 +15,7 @@ from tests.compat.conformance.json.requests import Request
 
 OWN = ("cluster_id", "member_id", "raft_term", "raftTerm", "leader", "raftIndex", "raftAppliedIndex", "dbSize", "hash")
 OWN_FIELDS = frozenset((*OWN, "dbSizeInUse", "token", "version", "clientURLs"))
-CHOSEN_MAX = 1000  # ids above it are the servers'
+CHOSEN_MAX = 1000  # larger IDs were chosen by the server
 NOT_SERVED = "is not served by this version"
 
 
@@ -31,7 +31,7 @@ class Answer:
 
 
 class HttpSide:
-    """One server; one connection, kept."""
+    """A persistent HTTP connection to one server."""
 
     def __init__(self, url: str, *, is_etcd: bool = False) -> None:
         self.url = url
@@ -39,7 +39,9 @@ class HttpSide:
         self._connection = http.client.HTTPConnection(urlsplit(url).netloc)
 
     def ask(self, request: Request) -> Answer:
-        """etcd 3.5.1 sometimes never answers a membership change, so that is retried. No request to kvstore is."""
+        """Send a request. Only membership changes on etcd are retried, because 3.5.1 sometimes never responds
+        to them.
+        """
         attempts, seconds = (4, 5) if self._is_etcd and "/member/" in request.path else (1, 30)
         for attempt in range(attempts):
             try:
@@ -54,7 +56,7 @@ class HttpSide:
         raise AssertionError("no attempt")
 
     def open(self, request: Request) -> http.client.HTTPResponse:
-        """On a connection of its own, for an answer that does not end; close it."""
+        """Send a request for a streaming response, on a new connection. The caller must close the response."""
         connection = http.client.HTTPConnection(urlsplit(self.url).netloc, timeout=20)
         connection.request(request.method, request.path, request.body, request.headers)
         return connection.getresponse()
@@ -85,12 +87,12 @@ def _told(value: Any) -> Any:
         if int(found.get(name, 0)) > CHOSEN_MAX:
             found[name] = "made up"
     if "grantedTTL" in found:
-        found["TTL"] = "here"  # a second may pass between the two
+        found["TTL"] = "here"  # the remaining TTL may drop by a second between the two requests
     if "error" in found and isinstance(found["error"], str):
         return {"code": found["code"], "text": found["error"] if _is_servers(found["error"]) else "about the document"}
     return found
 
 
 def _is_servers(text: str) -> bool:
-    """Said by a handler, and not by what reads JSON."""
+    """Return whether an error text comes from an RPC handler rather than from the JSON parser."""
     return text.startswith(("etcdserver: ", "election: ", "auth: ", "grpc: ", '"leader"', "context "))

@@ -1,10 +1,10 @@
 """Random valid, nearly valid and invalid requests for every path of the JSON gateway.
 
     generator = Generator(seed, paths)
-    generator.request()     # a Request; the next one, the same for every server that is asked
+    generator.request()  # the next Request, to be sent to every server
 
-Bodies are made from the descriptors of the messages, in all the spellings that proto3's JSON allows. What would take
-the cluster out of the comparison (a second member, auth switched on) is left out by the pools of values.
+Bodies are built from the message descriptors, in all the spellings that proto3's JSON mapping allows. The value pools
+omit anything that would prevent further comparisons, such as adding a member or enabling auth.
 """
 
 import base64
@@ -17,8 +17,8 @@ from kvstore.gateway.routes import ROUTES
 
 KEYS = [b"", b"a", b"b", b"c", b"d", b"\0"]
 STREAMS = frozenset(path for path, route in ROUTES.items() if route.server_streaming)
-# They wait for somebody, or say what no two servers say alike: asked by name in the test.
-# (A removal that is refused may leave etcd 3.5.1 without an answer for a long time.)
+# Paths that are not generated, because they block or their responses differ between any two servers. Some have tests of
+# their own. After rejecting a member removal, etcd 3.5.1 may not respond for a long time.
 LEFT_OUT = {
     *STREAMS,
     *("/v3/lock/lock", "/v3/election/campaign", "/v3/maintenance/downgrade", "/v3/auth/enable"),
@@ -37,7 +37,7 @@ POOLS: dict[str, list[Any]] = {
     "ID": [7, 7, 8, 9, 10],
     "sort_order": [0, 1, 2],
     "sort_target": [0, 1, 2, 3, 4],
-    "TTL": [600, 700, 9_000_000_000, 9_000_000_001],  # none ends meanwhile
+    "TTL": [600, 700, 9_000_000_000, 9_000_000_001],  # too long to expire during the test
     "peerURLs": ["nope", "http://", "127.0.0.1:1", "http://a:b", "ftp://127.0.0.1:9"],
     "isLearner": [False],
     "targetID": [0, 5],
@@ -52,7 +52,8 @@ POOLS: dict[str, list[Any]] = {
     "hashedPassword": [""],
     "hash": [0],
 }
-# Not here: base64 without padding (3.6 takes it), an array for bytes (Go takes it), a whole number with a point.
+# Invalid field values. Left out are unpadded base64 (etcd 3.6 accepts it), an array for bytes (Go accepts it), and an
+# integer written with a decimal point.
 WRONG: list[Any] = [None, True, 5, -1, 1.5, 10**30, "x", "", "5", "!!!!", {}, {"a": 1}]
 DOCUMENTS = [
     *(b"", b" \n", b"null", b"[]", b"{", b"x", b"5", b'"a"', b"true", b"{}", b"{} trailing", b'{"a":1}{"b":2}'),
@@ -88,11 +89,11 @@ class Generator:
         if kind < 0.08:
             return Request(path, draw.choice(DOCUMENTS))
         value = self._message(ROUTES[path].request.DESCRIPTOR, 0)
-        if path == "/v3/auth/role/grant":  # 3.6 refuses what is no range, 3.5 keeps it
+        if path == "/v3/auth/role/grant":  # etcd 3.6 rejects an invalid range, but 3.5 stores it
             value["perm"] = {"permType": draw.choice([0, "WRITE"]), "key": "YQ=="}
-        if kind < 0.2 and value and "alarm" not in path:  # an alarm's action of -1 ends etcd 3.5.1 ...
+        if kind < 0.2 and value and "alarm" not in path:  # an alarm action of -1 crashes etcd 3.5.1
             name = draw.choice(sorted(value))
-            if name not in ("sort_target", "sortTarget", "perm"):  # ... and so does a sort by the fifth target
+            if name not in ("sort_target", "sortTarget", "perm"):  # sort target 5 crashes etcd 3.5.1
                 value[name] = draw.choice(WRONG)
         if kind > 0.97:
             path = path.replace("/v3/", "/v3beta/")

@@ -41,7 +41,7 @@ def sides(
 
 @contextlib.contextmanager
 def serving(folder: Path, front: str) -> Iterator[str]:
-    """The HTTP URL of a member with this transport."""
+    """Start a member with the given gRPC transport, and yield its HTTP URL."""
     folder.mkdir()
     cluster = Cluster(1, folder, flags=[f"--rpc={front}"])
     member = cluster.members[0]
@@ -55,7 +55,7 @@ def serving(folder: Path, front: str) -> Iterator[str]:
 
 
 def known(request: Request, etcd: Answer, ours: Answer) -> str:
-    """Why the answers may differ; "" when they may not."""
+    """Return the known difference that explains these responses, or an empty string if none does."""
     for why, holds in KNOWN.items():
         if holds(request, etcd, ours):
             return why
@@ -82,9 +82,11 @@ KNOWN: dict[str, Callable[[Request, Answer, Answer], bool]] = {
 }
 
 
-def test_random_requests(sides: tuple[HttpSide, HttpSide], request: pytest.FixtureRequest) -> None:
+def test_responses_to_random_requests_match_etcd(
+    sides: tuple[HttpSide, HttpSide], request: pytest.FixtureRequest
+) -> None:
     etcd, ours = sides
-    # What is not served yet would change etcd's state and not ours.
+    # Skip the paths that kvstore does not serve, since they would change only etcd's state.
     served = [path for path in PATHS if not ours.ask(Request(path, b"{}")).is_not_served]
     generator = Generator(1, served)
     asked: Counter[str] = Counter()
@@ -102,7 +104,7 @@ def test_random_requests(sides: tuple[HttpSide, HttpSide], request: pytest.Fixtu
 
 
 def lines(side: HttpSide, request: Request, count: int) -> list[object]:
-    """The first lines of an answer that does not end, as far as they are compared."""
+    """Return the first `count` lines of a streaming response, normalized for comparison."""
     answer = side.open(request)
     try:
         status, kind = answer.status, answer.getheader("content-type", "")
@@ -134,14 +136,14 @@ STREAMED = {
 
 
 @pytest.mark.parametrize("name", STREAMED)
-def test_streams(sides: tuple[HttpSide, HttpSide], name: str) -> None:
+def test_streaming_responses_match_etcd(sides: tuple[HttpSide, HttpSide], name: str) -> None:
     path, body, count = STREAMED[name]
     etcd, ours = (lines(side, Request(path, body), count) for side in sides)
     assert etcd == ours
 
 
-def test_a_watch_tells_of_events_one_by_one(sides: tuple[HttpSide, HttpSide]) -> None:
-    """Each is there before the next change is made: nothing is held back."""
+def test_watch_delivers_each_event_immediately(sides: tuple[HttpSide, HttpSide]) -> None:
+    """Each event is read before the next write is sent, so a buffered response would block the test."""
     seen = []
     for side in sides:
         revision = int(json.loads(side.ask(Request("/v3/kv/range", b'{"key":"YQ=="}')).body)["header"]["revision"])
@@ -175,7 +177,7 @@ PAGES = [
 
 
 @pytest.mark.parametrize(("method", "path"), PAGES)
-def test_pages(sides: tuple[HttpSide, HttpSide], method: str, path: str) -> None:
+def test_health_version_and_unknown_paths_match_etcd(sides: tuple[HttpSide, HttpSide], method: str, path: str) -> None:
     def asked(side: HttpSide) -> tuple[object, ...]:
         answer = side.ask(Request(path, b"", method))
         body = b"" if path == "/version" and method == "GET" else answer.body
@@ -192,7 +194,7 @@ SPOKEN = {
 
 
 @pytest.mark.parametrize("name", SPOKEN)
-def test_websockets(sides: tuple[HttpSide, HttpSide], name: str) -> None:
+def test_websocket_responses_match_etcd(sides: tuple[HttpSide, HttpSide], name: str) -> None:
     path, messages, count = SPOKEN[name]
 
     def spoken(side: HttpSide) -> list[object]:

@@ -30,7 +30,7 @@ def jwt_flags(folder: Path) -> Sequence[str]:
 
 
 def an_old_token(side: Side) -> None:
-    """A JWT knows its auth revision."""
+    """Use a JWT that carries an outdated auth revision."""
     root = pb.AuthenticateRequest(name="root", password="r")
     for call, message in (
         ("UserAdd", pb.AuthUserAddRequest(name="root", password="r")),
@@ -46,14 +46,14 @@ def an_old_token(side: Side) -> None:
 
 
 def two_members_in_a_second(side: Side) -> None:
-    """Of the same URLs: an id is a hash of them and of the time in seconds."""
+    """Add two members with the same URLs within one second. etcd hashes the URLs and the second, so the IDs collide."""
     own = side.id_of(0)
     for number in range(1, TIMES_MAX):
         request = pb.MemberAddRequest(peerURLs=[f"http://127.0.0.1:{number}"], isLearner=True)
         while time.time() % 1 > 0.5:
             time.sleep(0.01)
         second = int(time.time())
-        # etcd may lose a change that comes at once after another.
+        # etcd may lose a membership change that immediately follows another.
         first, answer = (side.text(0, "MemberAdd", request, seconds=LOST_SECONDS) for _ in range(2))
         if first.startswith("MemberAddResponse") and int(time.time()) == second:
             break
@@ -68,7 +68,7 @@ def a_version_that_is_no_text(side: Side) -> None:
 
 
 def a_large_delete(side: Side) -> None:
-    """What follows it is committed long before it can be applied."""
+    """Delete so many keys that later requests are committed long before they can be applied."""
 
     def load(first: int) -> None:
         puts = [pb.PutRequest(key=b"k%d" % number) for number in range(first, first + KEYS_OF_TXN)]
@@ -83,7 +83,7 @@ def a_large_delete(side: Side) -> None:
     with ThreadPoolExecutor(THREADS) as threads:
         list(threads.map(load, range(0, KEYS, KEYS_OF_TXN)))
         delete = threads.submit(side.ask, 0, "DeleteRange", pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
-        # kvstore may finish between two polls. The scenario then lacks its errors, and is played again.
+        # kvstore may finish between two polls. The expected errors are then missing, and the scenario is repeated.
         wait_for(lambda: delete.done() or side.metric(0, "etcd_server_proposals_pending"), "the delete has begun")
         flooded = threads.submit(flood, port_of(side.client_urls[0]))
         while not probes or (not delete.done() and len(probes) < PROBES_MAX):
@@ -96,7 +96,7 @@ def a_large_delete(side: Side) -> None:
 
 
 def first_moments(side: Side) -> None:
-    """Of a cluster: as one member hangs, nobody knows yet what all of them can do."""
+    """Send requests to a new cluster whose version is still undecided, because one member hangs."""
     side.start(2)
     side.wait_listens(side.peer_urls[2])
     with side.paused(2):

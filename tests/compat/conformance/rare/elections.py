@@ -14,7 +14,7 @@ from tests.compat.conformance.rare.side import Side
 from tests.support.waiting import wait_for
 
 TIMES_MAX = 6
-LATE_SECONDS = 2.5  # an election so long after a call is none that the call's timeout is put down to
+LATE_SECONDS = 2.5  # etcd does not attribute a call's timeout to an election that comes this long after the call
 EXIT_MICROSECONDS = 2_000_000
 CHANGED = "etcdserver: leader changed"
 FAILED = "etcdserver: request timed out, possibly due to previous leader failure"
@@ -23,7 +23,10 @@ STOPPED = "etcdserver: server stopped"
 
 
 def until_said(side: Side, attempt: Callable[[Side], list[str]], etcd: str, ours: str = "") -> str:
-    """The first answer that ends so, or else the first one. Ours is asked once when it says something else."""
+    """Repeat `attempt` until a response ends with the text expected of this side, and return that response.
+
+    If none does, return the last attempt's first response. Without a text in `ours`, kvstore gets a single attempt.
+    """
     wanted = ours if side.is_ours else etcd
     for _ in range(TIMES_MAX if wanted else 1):
         answers = attempt(side)
@@ -34,7 +37,7 @@ def until_said(side: Side, attempt: Callable[[Side], list[str]], etcd: str, ours
 
 
 def a_read_waits(side: Side) -> None:
-    """At a leader that is none any more."""
+    """Send a read to a leader that loses its leadership while the read waits."""
 
     def attempt(side: Side) -> list[str]:
         leader = side.leader()
@@ -60,7 +63,9 @@ def a_write_is_sent_to_a_leader_that_hangs(side: Side) -> None:
 
 
 def a_write_is_sent_to_a_leader_that_died(side: Side) -> None:
-    """And the next leader is elected much later, with a member that was not there when the call began."""
+    """Send a write just after the leader was killed. A new leader is elected much later, when another member
+    restarts.
+    """
 
     def attempt(side: Side) -> list[str]:
         leader = side.leader()
@@ -81,7 +86,7 @@ def a_write_is_sent_to_a_leader_that_died(side: Side) -> None:
 
 
 def stopping(side: Side) -> None:
-    """Reads that wait at a member that is removed, then at one that is told to stop."""
+    """Leave reads waiting on a member that is removed, and then on a member that receives SIGTERM."""
     leader = side.leader()
     removed, other = side.others(leader)
     ident = side.id_of(removed)
@@ -90,7 +95,7 @@ def stopping(side: Side) -> None:
         wait_for(lambda: side.text(leader, "MemberRemove", request).startswith("MemberRemoveResponse"), "it is removed")
         answers = list(threads.map(lambda _: side.text(removed, "Range", GET), range(20)))
         side.note("Range", GET, next((answer for answer in answers if answer.endswith(STOPPED)), answers[0]))
-    side.kill(removed)  # what has ended is reaped
+    side.kill(removed)  # reap the process, which has exited
     leader = side.leader()
     [other] = side.others(leader)
     with side.paused(other), ThreadPoolExecutor(1) as threads:
@@ -103,7 +108,7 @@ def stopping(side: Side) -> None:
 
 @contextlib.contextmanager
 def _slow_to_exit(side: Side, member: int) -> Iterator[None]:
-    """etcd answers who waits and ends its process in the same moment, so that hardly anybody hears it."""
+    """Delay etcd's exit with strace. Otherwise it exits before its last responses reach most of the waiting callers."""
     if side.is_ours or shutil.which("strace") is None:
         yield
         return

@@ -44,17 +44,17 @@ def falling_apart(side: Side) -> None:
     ):
         side.say(learner, call, message)
     side.kill(followers[0])
-    voter = pb.MemberAddRequest(peerURLs=side.peer_urls[:1])  # there is one: it is refused in any case
+    voter = pb.MemberAddRequest(peerURLs=side.peer_urls[:1])  # the URL is in use, so this can never succeed
     wait_for(side.refuses(leader, "MemberAdd", voter, "unhealthy cluster"), "one that is down is noticed")
     side.say(leader, "MemberAdd", pb.MemberAddRequest(peerURLs=["http://127.0.0.1:1"]))
     side.kill(followers[1])
-    side.say(leader, "Put", PUT)  # while it takes itself for the leader
+    side.say(leader, "Put", PUT)  # the member still believes that it is the leader
     wait_for(side.has_no_leader(leader), "no leader is left")
     side.say_all(leader, WITHOUT_QUORUM)
 
 
 def deadlines(side: Side) -> None:
-    """Of the callers, who stay and hear what the server says."""
+    """Let deadlines pass while the caller keeps its stream open, so that the server's own error arrives."""
     leader = side.leader()
     with side.paused(*side.others(leader)):
         for call, message in (("Range", GET), ("Watch", WATCH), ("Put", PUT)):

@@ -7,7 +7,7 @@ from tests.compat.conformance.rpcs import RPCS
 from tests.kvstore.rpc import raw
 
 CONNECTIONS = 4
-PUTS_OF_CONNECTION = 3_000  # etcd refuses from 5,000 on, ours from 10,000
+PUTS_OF_CONNECTION = 3_000  # etcd rejects puts once 5,000 are waiting, kvstore once 10,000 are
 HEADERS = [
     *((b":method", b"POST"), (b":scheme", b"http"), (b":path", RPCS["Put"].path.encode())),
     *((b":authority", b"localhost"), (b"te", b"trailers"), (b"content-type", b"application/grpc")),
@@ -15,7 +15,7 @@ HEADERS = [
 
 
 def flood(port: int) -> None:
-    """Until all are answered."""
+    """Send all the puts, and return when each has a response."""
 
     async def all_() -> None:
         await asyncio.gather(*[_connection(port) for _ in range(CONNECTIONS)])

@@ -8,12 +8,12 @@ from tests.compat.conformance.differential.sides import is_late
 
 LEARNER: Final = "etcdserver: rpc not supported for learner"
 CAPABLE: Final = "FAILED_PRECONDITION: etcdserver: not capable"
-GONE: Final = "UNAVAILABLE: Stream removed"  # says grpcio of a connection that has ended
+GONE: Final = "UNAVAILABLE: Stream removed"  # grpcio's error for a closed connection
 NO_VERSION: Final = "etcdserver: cluster version not found during downgrade"
 
 
 def _said(etcd: str, ours: str) -> Callable[[Seen], bool]:
-    """Ends of their answer, and of ours."""
+    """Return a predicate that checks how etcd's response and kvstore's response end."""
     return lambda seen: seen.etcd.endswith(etcd) and seen.ours.endswith(ours)
 
 

@@ -15,7 +15,8 @@ TIMES_MAX = 3
 @dataclass(frozen=True)
 class Scenario:
     play: Callable[[Side], None]
-    met: dict[str, tuple[str, ...]]  # by reference: the errors that it says on the way, or rows of what may differ
+    # For each reference version, the error texts or known differences that the scenario must produce
+    met: dict[str, tuple[str, ...]]
     size: int = 3
     is_started: bool = True
     flags: Callable[[Path], Sequence[str]] = lambda folder: ()
@@ -25,7 +26,10 @@ class Scenario:
         return self.play.__name__
 
     def compare(self, folder: Path, reference: str) -> tuple[Coverage, list[str]]:
-        """What was compared, and the differences that no row allows. Told again when the moment was missed."""
+        """Run the scenario on both sides. Return its coverage, and the differences that are not known.
+
+        The scenario is repeated if bad timing kept it from producing its expected errors.
+        """
         for number in range(TIMES_MAX):
             (folder / str(number)).mkdir()
             coverage, differences = self._once(folder / str(number), reference)

@@ -24,7 +24,7 @@ from tests.kvstore.rpc.raw import Client
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
-CALL_SECONDS = 20.0  # above the seven after which a server gives up
+CALL_SECONDS = 20.0  # longer than the servers' own timeout of 7 s
 NO_LEADER = "etcdserver: no leader"
 OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
@@ -37,7 +37,7 @@ Metadata = tuple[tuple[str, str], ...]
 
 @dataclass(frozen=True)
 class Line:
-    """What is compared."""
+    """A request and its response, recorded for comparison."""
 
     call: str
     message: Message
@@ -62,7 +62,7 @@ class Side:
     def ask(
         self, member: int, call: str, message: Message, metadata: Metadata = (), seconds: float = CALL_SECONDS
     ) -> Any:
-        """Raises grpc.RpcError."""
+        """Return the response to a call, or the first message of a stream. Raise grpc.RpcError on failure."""
         rpc = RPCS[call]
         request: Any = iter([message]) if rpc.client_streams else message
         answer = rpc.on(self._channels[member])(request, timeout=seconds, metadata=metadata)
@@ -80,7 +80,7 @@ class Side:
         self.note(call, message, self.text(member, call, message, metadata))
 
     def say_all(self, member: int, calls: list[tuple[str, Message, Metadata]]) -> None:
-        """At once: each may take as long as a server waits."""
+        """Send the calls and record their responses. They run concurrently, since each may last until its timeout."""
         with ThreadPoolExecutor(len(calls)) as threads:
             answers = list(threads.map(lambda one: self.text(member, *one), calls))
         for (call, message, _), answer in zip(calls, answers, strict=True):
@@ -90,7 +90,10 @@ class Side:
         self.lines.append(Line(call, message, answer))
 
     def raw(self, member: int, call: str, message: Message, *headers: tuple[bytes, bytes]) -> str:
-        """By hand, for what grpcio does not send or answers by itself. "closed": the connection has ended instead."""
+        """Send a call as raw frames, for headers that grpcio would refuse or act on itself.
+
+        Return the status as text, or "closed" if the connection closed without one.
+        """
         return asyncio.run(self._raw(member, call, message, headers))
 
     async def _raw(self, member: int, call: str, message: Message, headers: tuple[tuple[bytes, bytes], ...]) -> str:
@@ -137,7 +140,7 @@ class Side:
         self._cluster.members[member].kill()
 
     def start(self, *members: int) -> None:
-        """Returns at once."""
+        """Start the members without waiting for them to serve."""
         for member in members:
             self.alive.add(member)
             self._cluster.members[member].start()
@@ -155,13 +158,13 @@ class Side:
         wait_for(listens, f"somebody listens at {url}")
 
     def metric(self, member: int, name: str, label: str = "") -> float:
-        """The sum of its samples."""
+        """Return the sum of the metric's samples that contain `label`."""
         with urllib.request.urlopen(f"{self.client_urls[member]}/metrics") as answer:
             lines = answer.read().decode().splitlines()
         return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(name) and label in line)
 
     def waits(self, member: int, call: str) -> bool:
-        """Whether such a unary call has come and is not answered."""
+        """Return whether the member has received a unary call of this RPC and has not responded yet."""
         begun, ended = (
             self.metric(member, f"grpc_server_{name}_total", f'grpc_method="{call}"') for name in ("started", "handled")
         )
@@ -192,7 +195,7 @@ class Side:
         client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
         request = pb.MemberAddRequest(peerURLs=[peer], isLearner=True)
         leader = self.leader()
-        # Members must have been connected for some seconds.
+        # The addition is rejected until the members have been connected for a few seconds.
         wait_for(lambda: self.text(leader, "MemberAdd", request).startswith("MemberAddResponse"), "a learner is added")
         self._cluster.join("m4", client, peer)
         self._channels.append(self.channel(client))
@@ -210,7 +213,7 @@ class Side:
 
 
 def kind(answer: str) -> str:
-    """Of a response only which it is, where what is in it depends on the moment."""
+    """Reduce a successful response to its message type, for calls whose content depends on timing."""
     name, brace, _ = answer.partition(" {\n")
     return f"{name}{brace}}}" if brace else answer
 
@@ -221,7 +224,7 @@ def port_of(url: str) -> int:
 
 @contextlib.contextmanager
 def a_side(folder: Path, reference: str, size: int, flags: Sequence[str]) -> Iterator[Side]:
-    """reference: the version of the etcd; "" for ours."""
+    """Yield a cluster that is not started yet. `reference` is an etcd version, or empty for kvstore."""
     cluster = Members(folder, size, program=REFERENCES[reference] if reference else None, flags=flags)
     side = Side(cluster, is_ours=not reference)
     try:

@@ -5,11 +5,11 @@ import pytest
 from tests.compat.conformance.differential.coverage import ERRORS, NOT_SAID, PREFIX
 from tests.compat.conformance.differential.servers import PROGRAMS, REFERENCES, is_installed
 
-OF_GO = "context deadline exceeded"  # without etcd's prefix
+OF_GO = "context deadline exceeded"  # Go's own error text, which lacks etcd's prefix
 
 
 @pytest.mark.parametrize("reference", list(REFERENCES))
-def test_a_text_that_is_not_in_a_program(reference: str) -> None:
+def test_etcd_binary_lacks_exactly_the_listed_error_texts(reference: str) -> None:
     if not is_installed(reference):
         pytest.skip(f"etcd {reference} is not installed: {REFERENCES[reference]}")
     program = PROGRAMS[reference].read_bytes()

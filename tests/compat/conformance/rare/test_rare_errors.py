@@ -13,7 +13,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize("reference", list(REFERENCES))
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name)
-def test_scenario(scenario: Scenario, reference: str, tmp_path: Path) -> None:
+def test_errors_in_a_failure_scenario_match_etcd(scenario: Scenario, reference: str, tmp_path: Path) -> None:
     if not is_installed(reference):
         pytest.skip(f"etcd {reference} is not installed: {REFERENCES[reference]}")
     coverage, differences = scenario.compare(tmp_path, reference)

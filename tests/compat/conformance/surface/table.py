@@ -1,8 +1,9 @@
-"""Every flag, key of the YAML file, feature gate and metric of etcd, and the releases that have it: surface.tsv.
+"""Maintains surface.tsv: every flag, YAML key, feature gate and metric of etcd, with the releases that have it.
 
-    make surface RELEASE=3.8.0      # reads that release into the table; `git diff` shows what is new. Needs Go.
+    make surface RELEASE=3.8.0  # adds that release to the table; `git diff` shows what is new. Needs Go.
 
-The release is asked itself: a copy of its module gets two small files that print what it knows (embed/, etcdmain/).
+The names come from the release's own code: two small files (embed/, etcdmain/) are added to a copy of its module, and
+print them.
 """
 
 import json
@@ -19,10 +20,10 @@ from pathlib import Path
 HERE = Path(__file__).parent
 FILE = HERE / "surface.tsv"
 MODULE = "go.etcd.io/etcd/server/v3"
-# A part of what Go calls a type -> what it is to a user. The first that is found counts.
+# Maps a substring of a Go type's name to the type that a user sees. The first match wins.
 TYPES = {
     "ignored": "ignored",
-    "selective": "text",  # one of a few
+    "selective": "text",  # one of a fixed set of values
     "duration": "duration",
     "bool": "bool",
     "int": "int",
@@ -36,10 +37,10 @@ TYPES = {
 @dataclass(frozen=True, order=True)
 class Name:
     kind: str  # flag, key, gate, rpc or metric
-    name: str  # a key within a section: section.key
-    type: str  # of a metric its labels too; of an RPC nothing
+    name: str  # a key within a section is written section.key
+    type: str  # includes a metric's labels; empty for an RPC
     default: str
-    releases: str  # 3.5 3.6 3.7
+    releases: str  # such as "3.5 3.6 3.7"
 
     @property
     def newest(self) -> tuple[int, ...]:
@@ -55,12 +56,12 @@ def table() -> list[Name]:
 
 
 def releases() -> list[str]:
-    """All that the table knows, the oldest first."""
+    """Return all releases in the table, oldest first."""
     return sorted({release for one in table() for release in one.releases.split()}, key=_order)
 
 
 def ask(release: str) -> str:
-    """What the release of that number, such as 3.7.4, prints about itself."""
+    """Build an etcd release, such as 3.7.4, with the extra files, and return the list of names that it prints."""
     with tempfile.TemporaryDirectory() as folder:
 
         def go(*arguments: str) -> str:
@@ -93,7 +94,7 @@ def names(printed: str, release: str) -> Iterator[Name]:
 
 
 def merge(known: list[Name], new: list[Name], release: str) -> list[Name]:
-    """Type and default are those of the newest release that has the name."""
+    """Merge a release's names into the table. A name's type and default come from the newest release that has it."""
     merged = {}
     for one in known:
         others = " ".join(other for other in one.releases.split() if other != release)
