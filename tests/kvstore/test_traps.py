@@ -80,9 +80,9 @@ TRAPS = {
         "kvstore/rpc/test_front.py::test_pings_without_calls_are_allowed_each_five_seconds"
     ],
     "max receive is max-request-bytes and 512 KiB": [f"{HERE}::test_how_large_a_request_may_be"],
-    "/version has digits only": ["kvstore/gateway/test_gateway.py::test_health_version_and_what_is_not_there"],
-    "int64 are JSON strings": ["kvstore/gateway/test_json.py::test_what_is_written"],
-    "gateway errors have error, message and code": ["kvstore/gateway/test_json.py::test_errors_have_every_field"],
+    "/version has digits only": ["kvstore/gateway/test_gateway.py::test_health_version_and_debug_vars_are_served_and_other_paths_return_404"],
+    "int64 are JSON strings": ["kvstore/gateway/test_json.py::test_response_is_serialized_with_base64_bytes_and_quoted_integers"],
+    "gateway errors have error, message and code": ["kvstore/gateway/test_json.py::test_error_response_has_error_message_code_and_details"],
     "an empty store is at revision 1, and no change is no revision": [
         "kvstore/mvcc/test_store.py::test_an_empty_store_is_at_revision_1_and_stays_there_without_changes"
     ],

@@ -1,4 +1,4 @@
-"""The event loop behind the blocking client, and what a fork does to it and to idempotency keys."""
+"""Tests the blocking client's background event loop, and how a fork affects that loop and idempotency keys."""
 
 import asyncio
 import concurrent.futures
@@ -32,7 +32,7 @@ def test_a_forked_child_exits_cleanly_after_its_parent_resolved_a_name() -> None
     subprocess.run([sys.executable, "-c", FORK_AFTER_A_LOOKUP], timeout=60, check=True)
 
 
-def test_every_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_resolved_address_of_a_hostname_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
     resolve = socket.getaddrinfo
 
     def two_addresses(_: str, port: int, **options: Any) -> list[Any]:
@@ -50,7 +50,7 @@ def test_every_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize(("name", "module"), [("gevent", ModuleType("gevent")), ("uvloop", None)])
-def test_the_loop_is_asyncios_with_gevent_and_without_uvloop(
+def test_plain_asyncio_loop_is_used_under_gevent_or_if_uvloop_is_missing(
     monkeypatch: pytest.MonkeyPatch, name: str, module: ModuleType | None
 ) -> None:
     monkeypatch.setitem(sys.modules, name, module)
@@ -62,7 +62,7 @@ def test_the_loop_is_asyncios_with_gevent_and_without_uvloop(
 @pytest.mark.parametrize(
     ("raised", "seen"), [(SystemExit, SystemExit), (asyncio.CancelledError, concurrent.futures.CancelledError)]
 )
-def test_any_exception_reaches_the_caller_and_the_loop_goes_on(
+def test_any_exception_reaches_the_caller_and_the_loop_keeps_running(
     raised: type[BaseException], seen: type[BaseException]
 ) -> None:
     async def fail() -> None:
@@ -73,13 +73,13 @@ def test_any_exception_reaches_the_caller_and_the_loop_goes_on(
     assert loop_thread().call(lambda: 1) == 1
 
 
-def test_a_call_sees_the_context_of_its_caller() -> None:
+def test_call_sees_the_context_variables_of_its_caller() -> None:
     variable = contextvars.ContextVar[str]("variable")
     variable.set("mine")
     assert loop_thread().call(variable.get) == "mine"
 
 
-def test_keys_of_one_millisecond_differ_even_after_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idempotency_keys_are_unique_within_a_millisecond_even_after_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
     source, (reading, writing) = KeySource(), os.pipe()
     with monkeypatch.context() as patch:
         patch.setattr(time, "monotonic", lambda: 1.0)

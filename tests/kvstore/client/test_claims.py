@@ -1,4 +1,4 @@
-"""The lock queue when it changes between two requests, tested with scripted responses."""
+"""Uses scripted responses to test a lock queue that changes between two requests of the client."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -32,7 +32,7 @@ def events(*values: tuple[str, bytes, int]) -> WatchResponse:
 
 
 class Scripted:
-    """A client whose answers are given in advance."""
+    """A fake client that returns scripted responses."""
 
     def __init__(self, gets: list[GetResult], watches: list[list[WatchResponse | Exception]]) -> None:
         self._gets, self._watches = gets, watches
@@ -54,14 +54,14 @@ class Scripted:
         await asyncio.Event().wait()
 
 
-async def test_an_end_is_looked_for_from_the_revision_of_the_look_on() -> None:
+async def test_wait_deleted_watches_from_the_next_revision_and_returns_on_compaction() -> None:
     client = Scripted([], [[events(("DELETE", b"", 8))], [errors.Compacted("compacted")]])
     await lock_queue.wait_deleted(cast(Client, client), b"e/1", 7)
     await lock_queue.wait_deleted(cast(Client, client), b"e/1", 7)
     assert client.watched == [{"key": b"e/1", "start_revision": 8, "only": "DELETE"}] * 2
 
 
-async def test_an_observer_looks_again_where_it_cannot_know() -> None:
+async def test_observer_rereads_the_leader_after_a_deletion_or_compaction() -> None:
     client = Scripted(
         [found(None, 3), found(b"one", 4), found(b"two", 9), found(b"three", 12)],
         [

@@ -1,4 +1,4 @@
-"""The client's calls to a cluster."""
+"""Tests the client's basic calls against a real cluster."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from kvstore.client.types import GetResult, PutResult, TxnResult, prefix_end
 from tests.kvstore.client.clusters import Cluster
 
 
-async def test_put_get_delete_with_every_range(cluster: Cluster) -> None:
+async def test_put_get_and_delete_support_all_range_options(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         for key in ("r/a", "r/b", "r/c"):
             await client.put(key, key[-1])
@@ -28,7 +28,7 @@ async def test_put_get_delete_with_every_range(cluster: Cluster) -> None:
         assert (deleted.deleted, [kv.key for kv in deleted.prev_kvs]) == (3, [b"r/a", b"r/b", b"r/c"])
 
 
-async def test_txn_compares_nests_and_takes_one_branch(cluster: Cluster) -> None:
+async def test_txn_evaluates_compares_and_runs_one_possibly_nested_branch(cluster: Cluster) -> None:
     """Comparisons, also nested ones, see the state from before the txn. An operation sees the changes before it."""
     async with Client(cluster.endpoints) as client:
         revision = (await client.put("t/a", "1")).header.revision
@@ -57,7 +57,7 @@ async def test_txn_compares_nests_and_takes_one_branch(cluster: Cluster) -> None
             await client.txn(then=[txn.put("t/x", "1"), txn.put("t/x", "2")])
 
 
-async def test_compaction_and_revisions_have_their_errors(cluster: Cluster) -> None:
+async def test_invalid_revisions_and_puts_raise_specific_errors(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         revision = 0
         for number in range(3):
@@ -95,7 +95,7 @@ async def test_watches_deliver_in_order_with_previous_values(cluster: Cluster) -
         assert [event.type for event in (await anext(deletes)).events] == ["DELETE"]
 
 
-async def test_the_cluster_describes_itself(cluster: Cluster) -> None:
+async def test_member_list_status_and_hashes_agree_across_members(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         await client.put("s/k", "v")
         members = (await client.member_list()).members
@@ -107,13 +107,13 @@ async def test_the_cluster_describes_itself(cluster: Cluster) -> None:
         for endpoint in cluster.endpoints:
             await client.get("s/k", timeout=5.0)
             async with Client([endpoint]) as one:
-                await one.get("s/k")  # linearizable, so this member then has the revision
+                await one.get("s/k")  # a linearizable read makes this member catch up to the revision
         hashes = {(await client.hash_kv(endpoint, revision=revision)).hash for endpoint in cluster.endpoints}
         assert len(hashes) == 1
         assert (await client.alarms()).alarms == ()
 
 
-async def test_a_client_learns_all_members_from_one(cluster: Cluster) -> None:
+async def test_client_discovers_all_members_from_one_endpoint(cluster: Cluster) -> None:
     async with Client([cluster.endpoints[0]]) as client:
         await client.refresh_endpoints()
         urls = [url for member in (await client.member_list()).members for url in member.client_urls]
@@ -121,18 +121,18 @@ async def test_a_client_learns_all_members_from_one(cluster: Cluster) -> None:
         assert sorted(used) == sorted([url.removeprefix("http://") for url in urls])
 
 
-def test_members_that_are_gone_and_those_without_certificates_are_not_asked() -> None:
+def test_endpoint_pool_excludes_removed_members_and_plaintext_urls() -> None:
     pool = EndpointPool(["https://a:1"], lambda url: None)
     pool.learn(["https://a:1", "https://b:1", "http://c:1"])
     assert [one.url for one in pool.endpoints] == ["https://a:1", "https://b:1"]
     gone = pool.endpoints[1]
     pool.succeeded(gone)
     pool.learn(["https://d:1"])
-    pool.succeeded(gone)  # a call that was under way
+    pool.succeeded(gone)  # a call that was still in flight
     assert [one.url for one in pool.endpoints] == ["https://a:1", "https://d:1"]
 
 
-async def test_history_goes_back_behind_the_compaction(cluster: Cluster) -> None:
+async def test_history_includes_compacted_revisions(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no history")
     async with Client(cluster.endpoints) as client:
@@ -156,20 +156,20 @@ async def test_history_goes_back_behind_the_compaction(cluster: Cluster) -> None
         assert [c.revision async for c in client.history("h/a", to_revision=first)] == [first]
 
 
-def test_the_end_of_a_prefix() -> None:
+def test_prefix_end_increments_the_last_byte_below_0xff() -> None:
     assert prefix_end(b"a") == b"b"
     assert prefix_end(b"a\xff\xff") == b"b"
     assert prefix_end(b"\xff") == b"\0"
     assert prefix_end(b"") == b"\0"
 
 
-async def test_a_range_of_any_size_at_one_revision(cluster: Cluster) -> None:
+async def test_get_stream_reads_the_whole_range_at_one_revision(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         for number in range(40):
             await client.put(f"s/{number:02}", "old")
         stream = client.get_stream("s/", prefix=True, limit=35)
         if cluster.kind == "etcd":
-            with pytest.raises(errors.ClientError):  # 3.5 has no such method
+            with pytest.raises(errors.ClientError):  # etcd 3.5 has no RangeStream RPC
                 await anext(stream)
             return
         found = [await anext(stream)]

@@ -1,4 +1,4 @@
-"""Closing a client ends the calls that other tasks are waiting for, with an error that they can handle."""
+"""Closing a client makes its pending calls raise an error that their callers can handle."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -14,7 +14,7 @@ CLOSED = "the client was closed"
 
 
 class Relay:
-    """Passes requests to a member until `is_frozen` is set, and then drops them."""
+    """A TCP proxy that forwards requests to a member until `is_frozen` is set, and then drops them."""
 
     def __init__(self, member: str) -> None:
         self.member = member
@@ -64,7 +64,7 @@ async def close_during(client: Client, relay: Relay, call: Any) -> BaseException
 
 
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
-async def test_done_raises_session_expired(relay: Relay, kind: str) -> None:
+async def test_pending_done_raises_session_expired_on_close(relay: Relay, kind: str) -> None:
     client = Client(relay.address, timeout=3600)
     await client.publish(kind, "1")
     async with getattr(client, kind)(kind, topic=kind) as reader:
@@ -75,7 +75,7 @@ async def test_done_raises_session_expired(relay: Relay, kind: str) -> None:
 
 
 @pytest.mark.parametrize("is_write", [False, True])
-async def test_a_call_raises_unavailable(relay: Relay, is_write: bool) -> None:
+async def test_pending_call_raises_unavailable_on_close(relay: Relay, is_write: bool) -> None:
     client = Client(relay.address, timeout=3600)
     await client.put("connected", "")
     error = await close_during(client, relay, client.put("unanswered", "") if is_write else client.get("unanswered"))
@@ -84,10 +84,10 @@ async def test_a_call_raises_unavailable(relay: Relay, is_write: bool) -> None:
     assert error.outcome_unknown == is_write
 
 
-async def test_a_stream_raises_unavailable(address: str) -> None:
+async def test_open_stream_raises_unavailable_on_close(address: str) -> None:
     client = Client(address)
     changes = aiter(client.follow("followed"))
-    await anext(changes)  # it has caught up
+    await anext(changes)  # the stream has caught up
     waiting = asyncio.ensure_future(anext(changes))
     await client.get("followed")
     await client.close()
@@ -96,7 +96,7 @@ async def test_a_stream_raises_unavailable(address: str) -> None:
     assert isinstance(waiting.exception(), errors.Unavailable)
 
 
-async def test_waiting_for_a_lock_raises_session_expired(address: str) -> None:
+async def test_waiting_for_a_lock_raises_session_expired_on_close(address: str) -> None:
     client = Client(address)
     async with Client(address) as holder, holder.lock("held"):
         waiting = asyncio.ensure_future(client.lock("held").__aenter__())

@@ -1,4 +1,4 @@
-"""The blocking client's second connection, on which the calling thread makes gets itself."""
+"""Tests the blocking client's second connection, on which the calling thread sends gets without the event loop."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -30,7 +30,7 @@ def direct_from_the_second_get(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def peer(_: FakeMember, request: pb.RangeRequest, context: Any) -> pb.RangeResponse:
-    """Return the caller's address as the key, and a value of as many bytes as the requested key says."""
+    """Respond with the caller's address as the key. The requested key is a number that gives the size of the value."""
     return pb.RangeResponse(kvs=[{"key": context.peer().encode(), "value": bytes(int(request.key))}])
 
 
@@ -68,7 +68,9 @@ async def test_frequent_gets_move_to_a_second_connection(has_tls: bool, certific
 
 
 @pytest.mark.parametrize("script", [fail(table.rate_limited("too many", 1)), hang], ids=["refused", "slow"])
-async def test_after_a_failure_gets_take_the_usual_way(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_gets_fall_back_to_the_main_connection_after_a_failure(
+    script: Script, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def first_connection_only(member: FakeMember, request: Any, context: Any) -> Any:
         return await (peer if context.peer().encode() == usual else script)(member, request, context)
 
@@ -89,14 +91,14 @@ async def test_the_timeout_error_of_a_signal_handler_reaches_the_caller(monkeypa
         assert await address_of_get(client) == usual
 
 
-async def test_a_get_moves_on_when_its_member_dies() -> None:
+async def test_get_fails_over_when_its_member_dies() -> None:
     async with Member(answer, answer, die) as first, Member(peer) as second, connect(first.url, second.url) as client:
         for _ in range(2):
             await asyncio.to_thread(client.get, "0")
         assert await address_of_get(client)
 
 
-async def test_a_busy_connection_holds_up_no_other_thread_and_closing_ends_its_call() -> None:
+async def test_pending_direct_get_blocks_no_other_thread_and_fails_on_close() -> None:
     async with Member(peer, hang, peer) as member, connect(member.url) as client:
         usual = await address_of_get(client)
         member.arrival.clear()

@@ -1,4 +1,4 @@
-"""The client's writes against real members: each is applied once, whatever happens to its response."""
+"""Against real members, each write of the client is applied exactly once, even if its response is lost."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -60,7 +60,7 @@ async def test_writes_whose_responses_are_lost_are_applied_once(tmp_path: Path) 
         assert len(seen) == 8
 
 
-async def test_a_program_s_own_key_outlasts_its_client(tmp_path: Path) -> None:
+async def test_explicit_idempotency_key_deduplicates_across_clients(tmp_path: Path) -> None:
     async def write(client: Client) -> list[Any]:
         return [
             (await client.put("k", "v", idempotency_key="put")).header.revision,
@@ -84,7 +84,7 @@ async def test_a_program_s_own_key_outlasts_its_client(tmp_path: Path) -> None:
                     await first.put("k", "v", idempotency_key=bad)
 
 
-async def test_only_the_operator_raises_the_level_of_an_upgraded_cluster(tmp_path: Path) -> None:
+async def test_upgraded_cluster_keeps_its_feature_level_until_the_operator_raises_it(tmp_path: Path) -> None:
     live = Live(tmp_path, 1)
     [member] = live.create()
 

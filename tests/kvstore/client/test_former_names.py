@@ -42,13 +42,13 @@ def test_a_former_name_is_an_alias(owner: object, former: str, name: str) -> Non
 
 @pytest.mark.parametrize("option", ["isolated", "in_process"])
 @pytest.mark.parametrize("value", [False, True])
-def test_either_option_isolates_a_task(option: str, value: bool) -> None:
+def test_isolated_and_in_process_options_are_equivalent(option: str, value: bool) -> None:
     function = App().task(**{option: value})(inspect.getdoc)
     assert (function.isolated, function.in_process, function.using(delay=1).isolated) == (value, value, value)
 
 
 @pytest.mark.parametrize("option", ["prefetch", "at_once"])
-async def test_either_option_limits_unacknowledged_messages(address: str, option: str) -> None:
+async def test_prefetch_and_at_once_both_limit_unacknowledged_messages(address: str, option: str) -> None:
     async with Client(address) as client, asyncio.timeout(60):
         for _ in range(5):
             await client.publish(option, "a message")
@@ -62,7 +62,7 @@ async def test_either_option_limits_unacknowledged_messages(address: str, option
     assert asdict(group).items() >= {"readers": 1, "parked": 0}.items()
 
 
-def test_a_peer_is_reachable_under_both_names(address: str) -> None:
+def test_peer_answers_is_an_alias_of_is_reachable(address: str) -> None:
     with SyncClient(address) as client:
         [peer] = client.peers().peers
     assert peer.is_reachable is peer.answers is True

@@ -1,4 +1,4 @@
-"""The blocking client's handover of calls to its loop."""
+"""Tests how the blocking client passes calls to its background event loop."""
 
 import threading
 
@@ -7,11 +7,11 @@ import pytest
 from kvstore.client import blocking
 
 
-def test_an_interrupt_just_after_a_call_has_ended_waits_for_nothing(monkeypatch):
+def test_interrupt_right_after_a_call_completes_does_not_wait_again(monkeypatch):
     waits = []
 
     class Interrupted:
-        """A lock whose waiter gets the lock, and then Ctrl-C."""
+        """A lock that raises KeyboardInterrupt right after it has been acquired."""
 
         def __init__(self):
             self._lock = threading.Lock()

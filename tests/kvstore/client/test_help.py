@@ -10,7 +10,7 @@ from kvstore.client import Client, Election, Lock, Session
 from kvstore.client.auth import AuthCalls
 from tests.public_names import parameters
 
-EXPLAINED_BY_THE_CLASS = {"timeout"}  # of a call
+EXPLAINED_BY_THE_CLASS = {"timeout"}  # the class docstring explains the timeout of a call
 
 
 def methods(*classes: type) -> list[Any]:
@@ -23,7 +23,7 @@ def methods(*classes: type) -> list[Any]:
 
 
 @pytest.mark.parametrize(("name", "method"), methods(Client, AuthCalls, Election, Lock, Session))
-def test_every_method_says_what_it_does(name: str, method: Any) -> None:
+def test_every_public_method_has_a_self_contained_docstring(name: str, method: Any) -> None:
     text = inspect.getdoc(method)
     assert text, f"{name} has no docstring"
     assert not re.search(r"\w\.(py|md)\b", text), f"{name} sends its reader to a file"

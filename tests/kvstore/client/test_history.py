@@ -20,7 +20,7 @@ MESSAGES = 3
 
 
 class Breaking:
-    """Forwards History to a member. Each of its streams breaks after three messages."""
+    """A proxy for a member's History service. Each of its streams breaks after three messages."""
 
     def __init__(self, stub: Any) -> None:
         self._stub = stub
@@ -50,7 +50,7 @@ class Breaking:
 
 @pytest.fixture
 async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Client, Client, Breaking]]:
-    """A direct client, a client behind the breaking proxy, and the proxy."""
+    """Yield a direct client, a client that connects through the stream-breaking proxy, and the proxy."""
     for module in (log, state):
         monkeypatch.setattr(module, "LIST_EVENTS", 2)
     monkeypatch.setattr(log, "_CHUNK", 2)
@@ -67,12 +67,12 @@ async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
 
 
 async def fill(client: Client) -> None:
-    """Ten transactions that change three keys each."""
+    """Commit ten transactions that change three keys each."""
     for number in range(10):
         await client.txn(then=[txn.put(f"k{number}", "1"), txn.put("all", str(number)), txn.put(f"l{number}")])
 
 
-async def test_changes_in_both_directions(breaking: tuple[Client, Client, Breaking]) -> None:
+async def test_history_resumes_broken_streams_in_both_directions(breaking: tuple[Client, Client, Breaking]) -> None:
     whole, client, forward = breaking
     await fill(whole)
     everything = [change async for change in whole.history()]
@@ -87,7 +87,7 @@ async def test_changes_in_both_directions(breaking: tuple[Client, Client, Breaki
     assert forward.broken > 10
 
 
-async def test_states_and_differences(breaking: tuple[Client, Client, Breaking]) -> None:
+async def test_state_at_and_diff_resume_broken_streams(breaking: tuple[Client, Client, Breaking]) -> None:
     whole, client, forward = breaking
     await fill(whole)
     await whole.compact(11)
@@ -106,7 +106,7 @@ async def test_states_and_differences(breaking: tuple[Client, Client, Breaking])
     assert forward.broken > 6
 
 
-async def test_follow(breaking: tuple[Client, Client, Breaking]) -> None:
+async def test_follow_resumes_broken_streams(breaking: tuple[Client, Client, Breaking]) -> None:
     whole, client, forward = breaking
     await fill(whole)
     found: list[Any] = []
@@ -121,7 +121,9 @@ async def test_follow(breaking: tuple[Client, Client, Breaking]) -> None:
     assert forward.broken > 5
 
 
-async def test_a_member_of_an_earlier_version(breaking: tuple[Client, Client, Breaking]) -> None:
+async def test_older_member_serves_history_but_filters_raise_unimplemented(
+    breaking: tuple[Client, Client, Breaking],
+) -> None:
     whole, client, forward = breaking
     await fill(whole)
     forward.is_old = True
@@ -130,7 +132,7 @@ async def test_a_member_of_an_earlier_version(breaking: tuple[Client, Client, Br
         await anext(client.history(user="ann"))
 
 
-async def test_times() -> None:
+async def test_datetime_converts_to_nanoseconds_and_must_have_a_time_zone() -> None:
     moment = datetime(2026, 12, 18, 18, 0, 0, 5, tzinfo=UTC)
     assert nanoseconds(moment) == 1_797_616_800_000_005_000
     assert nanoseconds(moment + timedelta(hours=1)) - nanoseconds(moment) == 3600 * 10**9

@@ -1,4 +1,4 @@
-"""Writes with idempotency keys, and rate limits: what scripted members receive, and what the program sees."""
+"""Tests retries of writes with idempotency keys, and the handling of rate limits, against scripted members."""
 
 import asyncio
 import time
@@ -34,7 +34,7 @@ LEADER_CHANGED = fail(table.LEADER_CHANGED)
 
 
 class Member(FakeMember, PeersServicer, AuthServicer, ClusterServicer):
-    """Follows one script for each request, and the last one from then on."""
+    """A fake member that uses the next script for each request, and repeats its last script."""
 
     def __init__(self, *scripts: Script, level: int = 3, cluster_id: int = 1) -> None:
         super().__init__(self._next)
@@ -114,7 +114,9 @@ async def test_a_get_does_not_wait_for_a_paused_member(is_connected: bool) -> No
 
 
 @pytest.mark.parametrize("script", [die, LEADER_CHANGED, hang], ids=["killed", "leader changed", "paused"])
-async def test_a_write_on_a_used_connection_keeps_its_key(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_write_on_an_established_connection_keeps_its_key_on_failover(
+    script: Script, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with Member(answer, script) as first, Member() as second, connect(first, second) as client:
         await client.put("k", "v")
         monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
@@ -123,7 +125,7 @@ async def test_a_write_on_a_used_connection_keeps_its_key(script: Script, monkey
         assert first.keys[0] != first.keys[1] == second.keys[-1]
 
 
-async def test_each_write_has_its_own_key_and_the_cluster_is_asked_once() -> None:
+async def test_each_write_has_its_own_key_and_features_are_queried_once() -> None:
     async with Member() as member, connect(member) as client:
         for _ in range(3):
             await client.put("k", "v")
@@ -133,7 +135,7 @@ async def test_each_write_has_its_own_key_and_the_cluster_is_asked_once() -> Non
 
 
 @pytest.mark.usefixtures("quick_hedges")
-async def test_a_slow_attempt_may_still_succeed_and_no_member_gets_a_second() -> None:
+async def test_slow_attempt_can_still_succeed_and_no_member_has_two_attempts_open() -> None:
     release = asyncio.Event()
 
     async def slow(*arguments: Any) -> Any:
@@ -199,34 +201,36 @@ async def test_without_a_majority_the_outcome_is_unknown_at_the_deadline(script:
     ],
     ids=str,
 )
-async def test_only_a_remembered_error_settles_an_earlier_attempt(refusal: KvError, is_unknown: bool) -> None:
+async def test_outcome_stays_unknown_unless_the_retry_fails_with_a_recorded_error(
+    refusal: KvError, is_unknown: bool
+) -> None:
     async with Member(LEADER_CHANGED, fail(refusal)) as member, connect(member) as client:
         error = await error_of(client.put("k", "v"))
         assert (error.message, error.outcome_unknown, len(member.arrived)) == (refusal.message, is_unknown, 2)
 
 
 @pytest.mark.parametrize("refusal", [table.TOO_MANY_REQUESTS, table.NOT_SUPPORTED_FOR_LEARNER], ids=str)
-async def test_a_passing_refusal_is_raised_unless_an_attempt_is_in_doubt(refusal: KvError) -> None:
+async def test_transient_rejection_is_retried_only_if_an_earlier_attempt_is_in_doubt(refusal: KvError) -> None:
     async with Member(fail(refusal), LEADER_CHANGED, fail(refusal), answer) as member, connect(member) as client:
         assert not (await error_of(client.put("k", "v"))).outcome_unknown
         await client.put("k", "v")
 
 
-async def test_a_write_moves_on_from_a_learner() -> None:
+async def test_write_fails_over_from_a_learner_to_a_voter() -> None:
     async with Member(fail(table.NOT_SUPPORTED_FOR_LEARNER)) as learner, Member() as voter:
         async with connect(learner, voter) as client:
             await client.put("k", "v")
         assert (len(learner.arrived), len(voter.arrived)) == (1, 1)
 
 
-async def test_a_write_that_was_applied_without_its_response_is_not_repeated() -> None:
+async def test_write_is_not_repeated_if_it_was_applied_but_its_response_was_dropped() -> None:
     applied = table.applied_without_response(7, table.RESPONSE_DROPPED)
     async with Member(fail(applied)) as member, connect(member) as client:
         assert (await error_of(client.put("k", "v"))).revision == 7
         assert len(member.arrived) == 1
 
 
-async def test_a_key_with_a_wrong_time_is_replaced_if_nothing_was_applied() -> None:
+async def test_key_with_a_wrong_timestamp_is_replaced_if_nothing_was_applied() -> None:
     async with Member(answer, fail(KEY_OUT_OF_TIME), answer) as member, connect(member) as client:
         await client.put("k", "v")
         member.features.log_time_ms *= 2
@@ -235,14 +239,14 @@ async def test_a_key_with_a_wrong_time_is_replaced_if_nothing_was_applied() -> N
 
 
 @pytest.mark.parametrize(("level", "retry_writes"), [(2, True), (3, False)])
-async def test_without_the_feature_a_write_is_sent_once(level: int, retry_writes: bool) -> None:
+async def test_write_is_sent_once_if_retries_are_unsupported_or_disabled(level: int, retry_writes: bool) -> None:
     async with Member(LEADER_CHANGED, level=level) as first, Member() as second:
         async with connect(first, second, retry_writes=retry_writes) as client:
             assert (await error_of(client.put("k", "v"))).outcome_unknown
         assert (first.keys, second.keys) == ([None], [])
 
 
-async def test_a_call_that_ignores_keys_is_sent_once() -> None:
+async def test_call_without_idempotency_support_is_sent_once() -> None:
     async with Member(LEADER_CHANGED) as member, connect(member) as client:
         assert (await error_of(client.member_add(["http://127.0.0.1:1"]))).outcome_unknown
         assert member.keys == [None]
@@ -257,7 +261,7 @@ async def test_a_write_is_not_repeated_at_a_cluster_that_may_not_know_its_key(ot
         assert not second.arrived
 
 
-async def test_the_key_outlasts_a_token() -> None:
+async def test_idempotency_key_stays_the_same_after_a_token_refresh() -> None:
     async with Member(LEADER_CHANGED, fail(table.INVALID_AUTH_TOKEN), answer) as member:
         async with connect(member, user="ann", password="secret") as client:
             await client.put("k", "v")
@@ -274,7 +278,7 @@ async def test_a_login_at_a_partitioned_member_does_not_hold_up_the_write() -> N
 
 
 async def test_a_write_is_not_repeated_as_another_user() -> None:
-    """Keys are per user, and authentication is enabled between the attempts."""
+    """Idempotency keys are scoped to a user, and here authentication is enabled between the two attempts."""
     async with Member(LEADER_CHANGED, fail(table.USER_EMPTY), answer) as member:
         member.logins.append(fail(table.AUTH_NOT_ENABLED))
         async with connect(member, user="ann", password="secret") as client:
@@ -284,7 +288,7 @@ async def test_a_write_is_not_repeated_as_another_user() -> None:
 
 @pytest.mark.parametrize("call", ["get", "put"])
 @pytest.mark.parametrize("level", [2, 3])
-async def test_a_rate_limit_is_waited_out_at_the_same_member(call: str, level: int) -> None:
+async def test_rate_limited_call_waits_and_retries_at_the_same_member(call: str, level: int) -> None:
     limited = fail(table.rate_limited("too many", 50))
     async with Member(limited, answer, level=level) as first, Member() as second, connect(first, second) as client:
         started = time.monotonic()
@@ -293,7 +297,7 @@ async def test_a_rate_limit_is_waited_out_at_the_same_member(call: str, level: i
         assert (len(first.arrived), len(second.arrived)) == (2, 0)
 
 
-async def test_a_wait_beyond_the_deadline_and_a_full_quota_are_raised_at_once() -> None:
+async def test_full_quota_and_rate_limit_beyond_the_deadline_raise_immediately() -> None:
     refusals = fail(table.rate_limited("too many", 60_000)), fail(table.quota_exceeded("full"))
     async with Member(*refusals) as member, connect(member) as client:
         limited, full = await error_of(client.put("k", "v")), await error_of(client.put("k", "v"))

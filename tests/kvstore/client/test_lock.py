@@ -1,4 +1,4 @@
-"""Locks and elections of the client, alone and together with the Lock and Election services."""
+"""Tests the client's locks and elections, alone and together with the Lock and Election services."""
 
 import asyncio
 import gc
@@ -21,7 +21,7 @@ TIMEOUT_SECONDS = 20.0
 
 
 async def queued(client: Client, prefix: str, count: int) -> list[bytes]:
-    """Wait until there are `count` keys. Returns them, oldest first."""
+    """Wait until the prefix has `count` keys, and return them oldest first."""
 
     async def filled() -> GetResult | None:
         found = await client.get(prefix, prefix=True, sort_by="create", order="ascend")
@@ -31,7 +31,7 @@ async def queued(client: Client, prefix: str, count: int) -> list[bytes]:
     return [kv.key for kv in found.kvs]
 
 
-async def test_one_holder_at_a_time_in_the_order_of_their_coming(cluster: Cluster) -> None:
+async def test_lock_is_exclusive_and_granted_in_arrival_order(cluster: Cluster) -> None:
     seen: list[tuple[int, int]] = []
     inside = 0
 
@@ -73,13 +73,13 @@ async def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster) -> None
         assert not session.is_lost
 
 
-async def test_an_error_of_a_release_that_nobody_waits_for_is_not_logged() -> None:
+async def test_failed_release_is_not_logged_after_its_caller_was_cancelled() -> None:
     told: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
     leaving, over = asyncio.Event(), asyncio.Event()
 
     class Cut:
-        """A claim that cannot be deleted, because no member answers."""
+        """A contender whose key cannot be deleted, because no member responds."""
 
         async def delete(self) -> None:
             leaving.set()
@@ -98,7 +98,7 @@ async def test_an_error_of_a_release_that_nobody_waits_for_is_not_logged() -> No
     assert not told
 
 
-async def test_a_lost_session_is_told(cluster: Cluster) -> None:
+async def test_holder_and_waiter_are_notified_when_their_sessions_are_lost(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         async with client.session(ttl=3) as session, client.lock("l/three", session=session) as held:
             waiting = asyncio.create_task(enter(client.lock("l/three", ttl=3)))
@@ -114,7 +114,7 @@ async def test_a_lost_session_is_told(cluster: Cluster) -> None:
             pass
 
 
-async def test_who_was_taken_out_of_the_queue_does_not_hold(cluster: Cluster) -> None:
+async def test_waiter_whose_key_was_deleted_does_not_acquire_the_lock(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         async with client.lock("l/six"):
             waiting = asyncio.create_task(enter(client.lock("l/six")))
@@ -129,7 +129,7 @@ async def enter(lock: Lock) -> None:
         raise AssertionError("not ours")
 
 
-async def test_a_leader_change_costs_neither_holder_nor_waiter(cluster: Cluster) -> None:
+async def test_lock_passes_to_the_waiter_across_a_leader_change(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         statuses = [await client.status(endpoint) for endpoint in cluster.endpoints]
         leader = next(number for number, status in enumerate(statuses) if status.is_leader)
@@ -169,7 +169,7 @@ async def held_once(lock: Lock) -> None:
         pass
 
 
-async def test_election(cluster: Cluster) -> None:
+async def test_election_leadership_passes_in_order_and_is_observed(cluster: Cluster) -> None:
     async with (
         Client(cluster.endpoints) as client,
         Client(cluster.endpoints) as other,
@@ -209,7 +209,7 @@ async def test_election(cluster: Cluster) -> None:
         observer.cancel()
 
 
-async def test_a_leader_whose_key_was_taken_is_told(cluster: Cluster) -> None:
+async def test_proclaim_raises_not_leader_after_the_leaders_key_is_deleted(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client, client.election("f") as election:
         await election.campaign("one")
         await client.delete(election.key)

@@ -24,7 +24,7 @@ def address(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 @pytest.mark.parametrize("seconds", [1e10, 1e300, math.inf])
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_each_kind_of_call_returns(address, monkeypatch, transport, seconds):
+async def test_each_kind_of_call_accepts_a_huge_timeout(address, monkeypatch, transport, seconds):
     monkeypatch.setattr("kvstore.rpc._chosen", [transport])
     options = {"timeout": seconds, "dial_timeout": seconds, "user": "root", "password": "secret"}
     async with asyncio.timeout(30), Client(address, **options) as client:

@@ -1,4 +1,4 @@
-"""A message loses an attempt only by its own fault, and a poison message is dead-lettered alone."""
+"""Only a message's own failure uses up its attempts, and a poison message is dead-lettered without its neighbours."""
 
 import asyncio
 import subprocess
@@ -79,7 +79,9 @@ def test_an_interruption_fails_no_message(client: SyncClient, error: BaseExcepti
 
 
 @pytest.mark.parametrize(("retries", "crashes"), [(0, 1), (1, 3)])
-def test_a_message_that_kills_its_consumer(address: str, client: SyncClient, retries: int, crashes: int) -> None:
+def test_message_that_kills_its_consumer_is_dead_lettered_alone(
+    address: str, client: SyncClient, retries: int, crashes: int
+) -> None:
     name = f"crash{retries}"
     fill(client, name, retries=retries)
     for _ in range(crashes):
@@ -91,7 +93,9 @@ def test_a_message_that_kills_its_consumer(address: str, client: SyncClient, ret
     assert [one.message.value for one in client.dead_letters(name)] == [b"2"]
 
 
-async def test_a_hung_handler_costs_its_prefetched_messages_nothing(address: str, client: SyncClient) -> None:
+async def test_hung_handler_does_not_use_up_attempts_of_its_prefetched_messages(
+    address: str, client: SyncClient
+) -> None:
     fill(client, "hung", retries=0, run_timeout=1)
     async with Client(address) as both, both.consume("hung") as hung, both.consume("hung") as healthy:
         first = await anext(aiter(hung))
@@ -104,11 +108,11 @@ async def test_a_hung_handler_costs_its_prefetched_messages_nothing(address: str
         await both.publish("hung", "5")
         await both.publish("hung", "6")
         await healthy.__aexit__(None, None, None)
-        assert (await anext(aiter(hung))).value in (b"5", b"6")  # it takes messages again
+        assert (await anext(aiter(hung))).value in (b"5", b"6")  # the consumer that hung receives messages again
     assert [one.message.value for one in client.dead_letters("hung")] == [first.value]
 
 
-async def test_an_ack_that_cannot_succeed_raises(address: str, client: SyncClient, monkeypatch) -> None:
+async def test_permanently_rejected_ack_raises(address: str, client: SyncClient, monkeypatch) -> None:
     async def deny(_: object) -> None:
         raise PermissionDenied("permission denied")
 

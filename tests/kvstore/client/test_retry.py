@@ -1,4 +1,4 @@
-"""Which requests are sent again after a failure, counted by the members that receive them."""
+"""Tests which requests the client retries after a failure, by counting the requests that fake members receive."""
 
 import asyncio
 import socket
@@ -55,13 +55,13 @@ async def test_a_mutation_that_arrived_is_never_sent_again(call: Call, script: A
 
 @pytest.mark.parametrize("call", READS.values(), ids=READS)
 @pytest.mark.parametrize("script", [die, UNAVAILABLE], ids=["connection lost", "unavailable"])
-async def test_a_read_is_asked_again_elsewhere(call: Call, script: Any) -> None:
+async def test_failed_read_is_retried_at_another_member(call: Call, script: Any) -> None:
     async with FakeMember(script) as first, FakeMember() as second, Client([first.url, second.url]) as client:
         await call(client)
         assert (len(first.arrived), len(second.arrived)) == (1, 1)
 
 
-async def test_while_a_cluster_is_upgraded_a_member_is_found_that_knows_its_peers() -> None:
+async def test_peers_call_finds_a_member_that_supports_it_during_an_upgrade() -> None:
     class Upgraded(PeersServicer):
         async def List(self, request: Any, context: Any) -> ListPeersResponse:
             return ListPeersResponse(voters_wanted=3)
@@ -75,7 +75,7 @@ async def test_while_a_cluster_is_upgraded_a_member_is_found_that_knows_its_peer
         assert (await all_.peers()).voters_wanted == 3
 
 
-async def test_a_task_is_submitted_again_elsewhere() -> None:
+async def test_task_submission_is_retried_at_another_member() -> None:
     async with FakeMember(die) as first, FakeMember() as second, Client([first.url, second.url]) as client:
         await client.tasks.submit([Task()])
         assert first.arrived == second.arrived
@@ -83,7 +83,7 @@ async def test_a_task_is_submitted_again_elsewhere() -> None:
 
 @pytest.mark.parametrize("script", [hang, refuse(grpc.StatusCode.FAILED_PRECONDITION, "no")], ids=["silent", "no"])
 @pytest.mark.load_sensitive
-async def test_after_a_lost_answer_nobody_knows_whether_there_is_a_task(script: Any) -> None:
+async def test_submit_outcome_is_unknown_after_a_lost_response(script: Any) -> None:
     async with FakeMember(die) as first, FakeMember(script) as second, Client([first.url, second.url]) as client:
         with pytest.raises(ClientError) as caught:
             await client.tasks.submit([Task()], timeout=1.0)
@@ -95,7 +95,7 @@ async def test_after_a_lost_answer_nobody_knows_whether_there_is_a_task(script: 
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-async def test_attempts_that_end_together_are_told_in_one_request(is_old: bool) -> None:
+async def test_concurrent_completions_are_batched_into_one_request(is_old: bool) -> None:
     """A completion is resent alone if the member rejects it in a batch or does not support batches."""
 
     async def member(_: FakeMember, request: Any, context: Any) -> Any:
@@ -117,7 +117,7 @@ async def test_attempts_that_end_together_are_told_in_one_request(is_old: bool) 
 
 
 @pytest.mark.load_sensitive
-async def test_a_read_leaves_a_member_that_does_not_answer() -> None:
+async def test_read_fails_over_from_an_unresponsive_member() -> None:
     async with FakeMember(hang) as first, FakeMember() as second:
         async with Client([first.url, second.url], timeout=1.0) as client:
             await client.get("k")
@@ -125,7 +125,7 @@ async def test_a_read_leaves_a_member_that_does_not_answer() -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_a_mutation_without_an_answer_ends_at_its_deadline() -> None:
+async def test_mutation_without_a_response_fails_at_its_deadline() -> None:
     async with FakeMember(hang) as first, FakeMember() as second, Client([first.url, second.url]) as client:
         with pytest.raises(errors.DeadlineExceeded) as caught:
             await client.put("k", "v", timeout=0.3)
@@ -134,15 +134,15 @@ async def test_a_mutation_without_an_answer_ends_at_its_deadline() -> None:
 
 
 @pytest.mark.parametrize("call", MUTATIONS.values(), ids=MUTATIONS)
-async def test_a_mutation_goes_on_where_no_connection_was(call: Call) -> None:
+async def test_mutation_fails_over_if_the_connection_is_refused(call: Call) -> None:
     [port] = free_ports(1)
     async with FakeMember() as second, Client([f"127.0.0.1:{port}", second.url]) as client:
         await call(client)
         assert len(second.arrived) == 1
 
 
-async def test_a_mutation_goes_on_from_a_port_that_hangs_up() -> None:
-    """It closes each connection before HTTP/2 has begun, so no request can have been sent."""
+async def test_mutation_fails_over_if_the_connection_closes_before_the_handshake() -> None:
+    """The server closes each connection before HTTP/2 has begun, so no request can have been sent."""
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
@@ -155,7 +155,7 @@ async def test_a_mutation_goes_on_from_a_port_that_hangs_up() -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_a_mutation_goes_on_from_a_port_that_never_accepts() -> None:
+async def test_mutation_fails_over_if_the_connection_is_never_accepted() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen(0)
@@ -165,7 +165,7 @@ async def test_a_mutation_goes_on_from_a_port_that_never_accepts() -> None:
             assert len(second.arrived) == 1
 
 
-async def test_without_any_member_nothing_was_sent() -> None:
+async def test_call_raises_not_connected_if_no_member_is_reachable() -> None:
     urls = [f"127.0.0.1:{port}" for port in free_ports(2)]
     async with Client(urls, dial_timeout=0.3) as client:
         for call in (client.put("k", "v"), client.get("k")):
@@ -174,7 +174,7 @@ async def test_without_any_member_nothing_was_sent() -> None:
             assert not caught.value.outcome_unknown
 
 
-async def test_a_member_that_comes_back_is_found() -> None:
+async def test_call_waits_for_a_member_that_starts_late() -> None:
     async with FakeMember() as second:
         [port] = free_ports(1)
         async with Client([f"127.0.0.1:{port}"], timeout=5.0, dial_timeout=5.0) as client:
@@ -198,7 +198,7 @@ async def test_a_member_that_comes_back_is_found() -> None:
         (5, "etcdserver: requested lease not found", errors.LeaseNotFound, False),
         (8, "etcdserver: mvcc: database space exceeded", errors.NoSpace, False),
         (8, "etcdserver: too many requests", errors.Overloaded, False),
-        # Also what grpc reports if the answer is too large to receive, and then the request was applied.
+        # gRPC also reports this if the response is too large to receive, in which case the request was applied.
         (8, "Received message larger than max", ClientError, True),
         (8, "grpc: received message larger than max (3000000000 vs. 2147483647)", ClientError, True),
         (8, "grpc: trying to send message larger than max (3000000 vs. 2097152)", ClientError, True),
@@ -212,7 +212,9 @@ async def test_a_member_that_comes_back_is_found() -> None:
         (13, "", ClientError, True),
     ],
 )
-async def test_every_status_has_its_class(code: int, text: str, expected: type[ClientError], unknown: bool) -> None:
+async def test_each_grpc_status_maps_to_its_error_class(
+    code: int, text: str, expected: type[ClientError], unknown: bool
+) -> None:
     status = next(status for status in grpc.StatusCode if status.value[0] == code)
     async with FakeMember(refuse(status, text)) as member, Client([member.url]) as client:
         with pytest.raises(ClientError) as caught:
@@ -228,7 +230,7 @@ async def test_an_empty_list_of_endpoints_is_refused() -> None:
         Client([])
 
 
-async def test_endpoints_may_be_one_text_with_commas() -> None:
+async def test_endpoints_can_be_a_comma_separated_string() -> None:
     async with FakeMember(die) as first, FakeMember() as second, Client(f"{first.url}, {second.url}") as client:
         await client.get("k")
         assert (len(first.arrived), len(second.arrived)) == (1, 1)

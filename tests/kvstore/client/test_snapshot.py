@@ -17,7 +17,7 @@ BLOBS = [b"a" * 512, b"b" * 512]
 HASH = hashlib.sha256(b"".join(BLOBS)).digest()
 
 
-async def test_a_whole_file(cluster: Cluster, tmp_path: Path) -> None:
+async def test_snapshot_downloads_a_complete_file(cluster: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "file"
     async with Client(cluster.endpoints) as client:
         revision = (await client.put("snapshot", b"v" * 200_000)).header.revision
@@ -31,7 +31,7 @@ async def test_a_whole_file(cluster: Cluster, tmp_path: Path) -> None:
 
 
 class Member(rpc_pb2_grpc.MaintenanceServicer):
-    """A member that sends the given blobs. breaks: whether the stream then fails."""
+    """A fake member that sends the given blobs. With `breaks`, the stream then fails."""
 
     def __init__(self, blobs: list[bytes], *, breaks: bool = False) -> None:
         self.blobs, self.breaks = blobs, breaks
@@ -62,14 +62,14 @@ def member(blobs: list[bytes], *, breaks: bool = False) -> Member:
     [BLOBS, [*BLOBS, b"x" * 32], [BLOBS[0], HASH], [*BLOBS, HASH, b""], []],
     ids=["no hash", "another hash", "a piece is missing", "more behind the hash", "nothing"],
 )
-async def test_what_is_not_whole(blobs: list[bytes]) -> None:
+async def test_incomplete_or_corrupt_snapshot_raises_data_loss(blobs: list[bytes]) -> None:
     async with member(blobs) as one, Client([one.url]) as client:
         with pytest.raises(errors.DataLoss, match="corrupt or incomplete"):
             [part async for part in client.snapshot()]
 
 
-async def test_a_stream_that_breaks_does_not_go_on_elsewhere() -> None:
-    """Every member's file is different."""
+async def test_broken_snapshot_stream_is_not_resumed_at_another_member() -> None:
+    """Each member's snapshot file is different, so parts from two members cannot be combined."""
     async with (
         member(BLOBS[:1], breaks=True) as one,
         member([*BLOBS, HASH]) as other,

@@ -1,4 +1,4 @@
-"""`append` is a compare-and-append on a stream's true version."""
+"""`append` checks the expected version against the event stream's version, whatever other keys exist or are deleted."""
 
 import asyncio
 import pickle
@@ -43,18 +43,18 @@ async def test_concurrent_appends_get_distinct_numbers(client: Client) -> None: 
     assert sorted(await asyncio.gather(*[client.append("s", "x") for _ in range(10)])) == list(range(1, 11))
 
 
-async def test_as_many_events_as_a_transaction_holds(client: Client) -> None:  # noqa: F811
+async def test_append_accepts_as_many_events_as_a_txn_has_operations(client: Client) -> None:  # noqa: F811
     assert await client.append("s", *["x"] * 128) == 128
     assert await client.append("s", "x", expected=128) == 129
 
 
 @pytest.mark.parametrize("id_", ["", "an id"])
-async def test_a_conflict_of_publish_names_the_version(client: Client, id_: str) -> None:  # noqa: F811
+async def test_publish_conflict_reports_the_expected_and_actual_versions(client: Client, id_: str) -> None:  # noqa: F811
     await client.publish("orders", "x", key="ann")
     assert await conflict(client.publish("orders", "y", key="ann", expected=4, id=id_)) == (4, 1)
 
 
-async def test_permissions_on_the_stream_alone_suffice() -> None:
+async def test_append_needs_permissions_only_on_the_streams_prefix() -> None:
     with Member() as member:
         async with Client(member.address) as anybody:
             for name in ("root", "ann"):

@@ -20,7 +20,7 @@ async def client(tmp_path: Path) -> AsyncIterator[Client]:
 
 
 async def add_up(client: Client, orders: Subscription, count: int) -> None:
-    """A read model: the sum of all orders, and how often it has changed."""
+    """Handle `count` changes by adding each order's value to the key `total`."""
     async for change in orders:
         total = int((await client.get("total")).value or 0) + int(change.event.kv.value)
         assert await orders.done(change, [txn.put("total", str(total))])
@@ -29,18 +29,18 @@ async def add_up(client: Client, orders: Subscription, count: int) -> None:
             return
 
 
-async def test_a_new_reader_goes_on_where_the_last_one_was(client: Client) -> None:
+async def test_new_subscriber_resumes_at_the_stored_offset(client: Client) -> None:
     for number in range(1, 5):
         await client.txn(then=[txn.put(f"orders/{number}/{part}", str(number)) for part in "ab"])
     await client.compact((await client.get("x")).header.revision)
-    for count in (3, 1, 4):  # one stops within a revision
+    for count in (3, 1, 4):  # the first subscriber stops in the middle of a revision
         async with client.subscribe("totals", "orders/", prefix=True) as orders:
             await add_up(client, orders, count)
     found = (await client.get("total")).kvs[0]
     assert (found.value, found.version) == (b"20", 8)
 
 
-async def test_a_change_becomes_a_task_once(client: Client) -> None:
+async def test_repeated_done_submits_its_task_once(client: Client) -> None:
     await client.put("uploads/cat", "...")
     async with client.subscribe("thumbnails", "uploads/", prefix=True) as uploads:
         change = await anext(aiter(uploads))
@@ -51,7 +51,7 @@ async def test_a_change_becomes_a_task_once(client: Client) -> None:
     assert [task.name for task in tasks] == ["thumbnail"]
 
 
-async def test_one_that_was_given_up_changes_nothing(client: Client) -> None:
+async def test_subscriber_whose_lease_was_revoked_cannot_commit(client: Client) -> None:
     await client.put("orders/1", "5")
     async with client.subscribe("totals", "orders/", prefix=True) as slow:
         change = await anext(aiter(slow))
@@ -80,7 +80,7 @@ async def test_a_standby_subscriber_waits_and_only_new_skips_old_changes(client:
     await second.__aexit__(None, None, None)
 
 
-async def test_an_end_that_arrives_after_its_repetition_does_nothing(
+async def test_delayed_commit_has_no_effect_after_its_retry_succeeded(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     late = []
@@ -100,7 +100,7 @@ async def test_an_end_that_arrives_after_its_repetition_does_nothing(
 
 
 @pytest.mark.load_sensitive
-async def test_many_acknowledgements_store_the_place_once(client: Client) -> None:
+async def test_many_acks_are_batched_into_one_offset_write(client: Client) -> None:
     await client.txn(then=[txn.put(f"orders/{number}", str(number)) for number in range(9)])
     async with client.subscribe("totals", "orders/", prefix=True) as orders:
         async for change in orders:
@@ -109,12 +109,12 @@ async def test_many_acknowledgements_store_the_place_once(client: Client) -> Non
                 break
     assert (await client.get("kvstore/subscriptions/totals")).kvs[0].version == 1
     async with client.subscribe("totals", "orders/", prefix=True) as orders:
-        with pytest.raises(TimeoutError):  # a reader that waits can be cancelled
+        with pytest.raises(TimeoutError):  # a waiting subscriber can be cancelled
             await asyncio.wait_for(add_up(client, orders, 3), 1)
     assert (await client.get("total")).value == b"15"
 
 
-async def test_a_change_that_was_passed_writes_nothing_and_says_so(client: Client) -> None:
+async def test_done_raises_if_the_offset_has_passed_the_change(client: Client) -> None:
     await client.txn(then=[txn.put("orders/1", "5"), txn.put("orders/2", "7")])
     async with client.subscribe("totals", "orders/", prefix=True) as orders:
         changes = aiter(orders)
@@ -124,8 +124,8 @@ async def test_a_change_that_was_passed_writes_nothing_and_says_so(client: Clien
             await orders.done(first, [txn.put("total", "5")])
 
 
-async def test_a_lock_is_lost_with_its_client(client: Client) -> None:
-    """Nobody renews its lease any more, and nobody can be asked to release it."""
+async def test_lock_is_lost_when_its_client_closes(client: Client) -> None:
+    """A closed client can neither renew the lock's lease nor release the lock."""
     async with asyncio.timeout(30), client.lock("door") as lock:
         await client.close()
         assert lock.is_lost

@@ -1,4 +1,7 @@
-"""An ordered subscription retries a failing change before any later one, and dead-letters it alone if asked to."""
+"""An ordered subscription retries a failing change before any later change.
+
+If its retries are limited, it then dead-letters only that change.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -59,7 +62,7 @@ async def test_a_failed_change_is_retried_in_place_dead_lettered_and_redelivered
     assert [(one.waiting, one.running, one.dead_letters) for one in await client.tasks.subscriptions()] == [(0, 0, 0)]
 
 
-async def test_without_retries_nothing_is_skipped(client: Client) -> None:
+async def test_failing_change_is_never_skipped_without_a_retry_limit(client: Client) -> None:
     for _ in range(5):
         with pytest.raises(KeyError):
             async with subscribe(client, None) as orders:
@@ -73,7 +76,7 @@ async def test_without_retries_nothing_is_skipped(client: Client) -> None:
     assert await dead(client) == []
 
 
-async def test_a_failure_of_an_earlier_change_is_not_passed_by_a_later_one(client: Client) -> None:
+async def test_later_change_cannot_complete_after_an_earlier_change_fails(client: Client) -> None:
     async with subscribe(client) as orders:
         changes = aiter(orders)
         first, second = await anext(changes), await anext(changes)
@@ -82,7 +85,7 @@ async def test_a_failure_of_an_earlier_change_is_not_passed_by_a_later_one(clien
         assert [await anext(changes), await anext(changes)] == [first, second]
 
 
-async def test_an_exception_counts_against_the_change_in_the_blocking_loop(
+async def test_exception_in_a_blocking_loop_uses_up_an_attempt_of_the_change(
     client: Client, member: RunningMember
 ) -> None:
     seen = []
@@ -106,7 +109,7 @@ async def test_an_exception_counts_against_the_change_in_the_blocking_loop(
 
 @pytest.mark.parametrize("retries", [0, 2])
 async def test_a_change_that_kills_its_subscriber_is_dead_lettered_alone(client: Client, retries: int) -> None:
-    """Revoking the lease fences the subscriber as its death would, and drops the acknowledgements that it batched."""
+    """Revoking the lease fences the subscriber as a crash would, and drops its batched acknowledgements."""
     seen = []
     while b"end" not in seen:
         with suppress(SessionExpired):
@@ -122,7 +125,7 @@ async def test_a_change_that_kills_its_subscriber_is_dead_lettered_alone(client:
     assert await dead(client) == [(b"poison", retries + 1)]
 
 
-async def test_a_handler_that_hangs_loses_its_change_to_the_standby(client: Client) -> None:
+async def test_standby_subscriber_dead_letters_a_change_whose_handler_hangs(client: Client) -> None:
     async with client.subscribe("view", topic="orders", retries=0, run_timeout=0.01) as hanging:
         change = await anext(aiter(hanging))
         async with client.subscribe("view"):
@@ -143,7 +146,7 @@ async def test_an_acknowledgement_that_is_refused_raises(client: Client, member:
 
 
 @pytest.mark.parametrize("value", [b'\0{"a":' + b"[" * 100_000 + b"\n", b"\0{\xff\n", b'\0{"a":1}\nx', b"\0{"], ids=len)
-async def test_malformed_headers_are_part_of_the_message(client: Client, value: bytes) -> None:
+async def test_malformed_headers_are_delivered_as_part_of_the_value(client: Client, value: bytes) -> None:
     await client.put(b"kvstore/topics/odd/\xff", value)
     async with client.subscribe("view", topic="odd") as changes, client.consume("group", topic="odd") as messages:
         assert Message.of(await anext(aiter(changes))).value == (await anext(aiter(messages))).value == value

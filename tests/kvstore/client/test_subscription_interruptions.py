@@ -1,4 +1,4 @@
-"""Subscriptions under timeouts, outages, unusual exceptions and options that cannot work."""
+"""Tests subscriptions with timeouts, outages, unusual exceptions and invalid options."""
 
 import asyncio
 import time
@@ -49,7 +49,7 @@ async def test_a_subscriber_continues_after_an_outage(client: Client, monkeypatc
         assert [(await anext(changes)).event.kv.value for _ in range(3)] == [b"a", b"b", b"c"]
 
 
-def test_any_class_of_exception_is_a_failure_unless_it_is_an_interruption() -> None:
+def test_every_exception_except_an_interruption_counts_as_a_failure() -> None:
     class Panic(BaseException):
         pass
 
@@ -58,7 +58,7 @@ def test_any_class_of_exception_is_a_failure_unless_it_is_an_interruption() -> N
     assert not failure_of(BaseExceptionGroup("", [Unavailable("no leader"), asyncio.CancelledError()]))
 
 
-async def test_options_that_cannot_work_are_refused(client: Client) -> None:
+async def test_invalid_or_conflicting_options_are_rejected(client: Client) -> None:
     wrong: list[dict[str, Any]] = [
         {"key": "config"},
         {"only_new": True, "from_revision": 2},
@@ -88,7 +88,7 @@ async def test_a_change_of_another_subscription_does_not_move_the_offset(client:
             await orders.__aenter__()
 
 
-async def test_arguments_of_the_wrong_kind_are_named(client: Client) -> None:
+async def test_error_names_the_argument_with_the_wrong_type(client: Client) -> None:
     for start in ("2h ago", time.time(), int(time.time())):
         with pytest.raises(InvalidOption, match="from_time"):
             client.consume("mail", topic="orders", from_time=start)

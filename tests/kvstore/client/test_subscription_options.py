@@ -1,4 +1,4 @@
-"""What a subscription's options refuse before anything is sent."""
+"""Invalid subscription options are rejected before anything is sent."""
 
 from typing import Any
 
@@ -9,6 +9,6 @@ from kvstore.client.subscription_options import subscription_request
 
 
 @pytest.mark.parametrize("name", [None, 7])
-def test_a_name_must_be_text(name: Any) -> None:
+def test_subscription_name_must_be_text(name: Any) -> None:
     with pytest.raises(InvalidOption, match="must be text"):
         subscription_request(name, "", keep=True, topic="orders")

@@ -1,4 +1,4 @@
-"""Subscribers go on after outages, expired leases, blocked loops and pauses, and deliver each change once."""
+"""Subscribers survive outages, expired leases, blocked event loops and pauses, and deliver each change once."""
 
 import asyncio
 import math
@@ -31,7 +31,7 @@ async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         yield client
 
 
-async def test_a_subscriber_outlasts_an_outage_that_is_longer_than_its_ttl(tmp_path: Path) -> None:
+async def test_subscriber_survives_an_outage_longer_than_its_ttl(tmp_path: Path) -> None:
     with Member(tmp_path, **QUICK) as member:
         async with Client(member.address, timeout=2, dial_timeout=0.1) as client:
             for value in "ab":
@@ -47,7 +47,7 @@ async def test_a_subscriber_outlasts_an_outage_that_is_longer_than_its_ttl(tmp_p
                 await asyncio.wait([second], timeout=0.4)
                 assert not second.done(), "a standby may be active by now"
                 with Member(tmp_path, int(member.address.rpartition(":")[2]), **QUICK):
-                    if not await done:  # the lease has expired before the client reconnected
+                    if not await done:  # the lease expired before the client reconnected
                         assert await orders.done(await second, [txn.put("seen", "a")])
                         second = asyncio.create_task(anext(changes))
                     assert (await second).event.kv.value == b"b"
@@ -81,7 +81,9 @@ async def test_an_expired_lease_is_replaced_unless_another_subscriber_has_taken_
     await standby.__aexit__(None, None, None)
 
 
-async def test_a_handler_may_block_its_loop_beyond_the_ttl_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lease_is_renewed_for_a_limited_time_while_a_handler_blocks_the_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def block_until_expired(other: SyncClient, lease: int) -> None:
         while other.lease_time_to_live(lease).ttl >= 0:
             time.sleep(0.05)
@@ -101,7 +103,7 @@ async def test_a_handler_may_block_its_loop_beyond_the_ttl_but_not_for_ever(monk
             block_until_expired(other, ordered._session.lease)
 
 
-async def test_a_second_thread_or_task_is_refused_while_one_iterates(client: Client) -> None:
+async def test_subscription_rejects_concurrent_iteration_from_a_second_thread_or_task(client: Client) -> None:
     async def take(changes: Any) -> bytes:
         async for change in changes:
             await changes.done(change)
@@ -126,7 +128,7 @@ async def test_a_second_thread_or_task_is_refused_while_one_iterates(client: Cli
     await asyncio.to_thread(in_threads)
 
 
-async def test_tasks_that_share_a_consumer_get_each_message_once(client: Client) -> None:
+async def test_asyncio_tasks_that_share_a_consumer_get_each_message_once(client: Client) -> None:
     seen = []
 
     async def handle() -> None:
@@ -141,7 +143,7 @@ async def test_tasks_that_share_a_consumer_get_each_message_once(client: Client)
     assert sorted(seen) == [b"a", b"b", b"c"]
 
 
-async def test_the_end_of_the_block_ends_a_loop_in_another_task(client: Client) -> None:
+async def test_leaving_the_with_block_stops_iteration_in_another_task(client: Client) -> None:
     async with client.subscribe("view", topic="quiet") as quiet:
         waiting = asyncio.create_task(anext(aiter(quiet), "ended"))
         await client.get("key")
@@ -168,7 +170,7 @@ async def test_an_ordered_subscription_can_be_paused(client: Client) -> None:
         await client.tasks.set_queue(QUEUE, rate=1)
 
 
-async def test_retries_can_be_unlimited_again_and_the_backoff_zero(client: Client) -> None:
+async def test_subscription_can_be_reset_to_unlimited_retries_and_zero_backoff(client: Client) -> None:
     await client.set_subscription("view", topic="orders", ordered=True, retries=0, backoff=60)
     await client.set_subscription("view", retries=math.inf, backoff=0)
     assert (await client.tasks.subscriptions())[0].backoff == 0.001

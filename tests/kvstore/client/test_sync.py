@@ -1,4 +1,4 @@
-"""The client for programs without asyncio: all of Client's calls, threads, forks and Ctrl-C."""
+"""Tests the blocking client: parity with Client, threads, forks and Ctrl-C."""
 
 import asyncio
 import inspect
@@ -49,7 +49,7 @@ def client(endpoint: str) -> Iterator[SyncClient]:
         (Differences, sync.SyncDifferences),
     ],
 )
-def test_it_has_the_same_calls_with_the_same_arguments(asynchronous: type, ordinary: type) -> None:
+def test_blocking_classes_mirror_the_async_methods_and_arguments(asynchronous: type, ordinary: type) -> None:
     for name, method in inspect.getmembers(asynchronous):
         if name.startswith("_") or name in ASYNC_ONLY:
             continue
@@ -61,7 +61,7 @@ def test_it_has_the_same_calls_with_the_same_arguments(asynchronous: type, ordin
     assert list(inspect.signature(SyncClient).parameters) == list(inspect.signature(Client).parameters)
 
 
-def test_keys(client: SyncClient) -> None:
+def test_blocking_client_reads_and_writes_keys_and_history(client: SyncClient) -> None:
     put = client.put("a", "1")
     client.txn([txn.value("a").equals("1")], [txn.put("b", "2")])
     assert [kv.value for kv in client.get("", prefix=True).kvs] == [b"1", b"2"]
@@ -103,7 +103,7 @@ def test_threads_share_a_client(client: SyncClient) -> None:
     assert client.get("count").value == b"40"
 
 
-def test_sessions_and_elections(client: SyncClient) -> None:
+def test_blocking_client_supports_sessions_and_elections(client: SyncClient) -> None:
     with client.session(ttl=10) as session, client.election("boss", session=session) as election:
         election.campaign("me")
         leader = election.leader()
@@ -115,7 +115,7 @@ def test_sessions_and_elections(client: SyncClient) -> None:
     assert client.election("boss").leader() is None
 
 
-def test_a_forked_process_goes_on_by_itself(client: SyncClient) -> None:
+def test_forked_child_can_use_the_client_without_disturbing_the_parent(client: SyncClient) -> None:
     with client.lock("lock") as lock, client.watch("from/", prefix=True) as watch:
         child = os.fork()
         if child == 0:
@@ -125,7 +125,7 @@ def test_a_forked_process_goes_on_by_itself(client: SyncClient) -> None:
                 client.put("from/child", str(os.getpid()))
                 with pytest.raises(RuntimeError, match="forked"):
                     watch.next()
-                lock.__exit__(None, None, None)  # as at the end of the block
+                lock.__exit__(None, None, None)  # as if the child left the `with` block
                 code = 0
             finally:
                 os._exit(code)
@@ -136,7 +136,7 @@ def test_a_forked_process_goes_on_by_itself(client: SyncClient) -> None:
         assert client.get(lock.key).count == 1
 
 
-def test_ctrl_c_ends_a_call_and_gives_up_its_place(client: SyncClient) -> None:
+def test_ctrl_c_cancels_waiting_for_a_lock_and_leaves_the_queue(client: SyncClient) -> None:
     with client.lock("lock"):
         main = threading.main_thread().ident
         assert main is not None
@@ -151,7 +151,7 @@ def test_ctrl_c_ends_a_call_and_gives_up_its_place(client: SyncClient) -> None:
         assert client.get("lock/", prefix=True).count == 1
 
 
-def test_tasks_are_submitted(endpoint: str, client: SyncClient) -> None:
+def test_blocking_app_submits_tasks_and_commits_transactions(endpoint: str, client: SyncClient) -> None:
     app = App(endpoint)
 
     @app.task
@@ -182,7 +182,7 @@ def test_tasks_are_submitted(endpoint: str, client: SyncClient) -> None:
     assert not thread.is_alive()
 
 
-def test_a_program_ends_although_nothing_was_closed(endpoint: str, tmp_path: Path) -> None:
+def test_program_exits_cleanly_without_closing_its_client(endpoint: str, tmp_path: Path) -> None:
 
     program = f"""
 from kvstore.client import SyncClient

@@ -1,4 +1,4 @@
-"""How a blocking client ends: closed under a waiting loop, dropped, or still open when the program exits."""
+"""Tests a blocking client that is closed during iteration, garbage-collected, or still open when the program exits."""
 
 import gc
 import subprocess
@@ -26,7 +26,7 @@ unfinished = messages()
 next(unfinished)
 """
 
-# The C library sleeps after the interpreter has been destroyed, so a timer of the loop is sure to be due by then.
+# The C library sleeps after the interpreter is destroyed, which ensures that a timer of the event loop falls due.
 SLOW_EXIT = """
 import atexit, ctypes, os, sys, threading, time
 from kvstore.client import SyncClient
@@ -88,7 +88,7 @@ def put():
 client = SyncClient(sys.argv[1])
 threading.Thread(target=put).start()
 """
-EXITS = {  # a program and its output
+EXITS = {  # each case is a program and its expected output
     "open client": ("client = connect()", ""),
     "calls in a daemon thread": (CALLS_IN_A_DAEMON_THREAD, ""),
     "call in an exit handler": ("atexit.register(lambda: print(client.get('exit').count)); client = connect()", "1\n"),
@@ -110,7 +110,7 @@ def address() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
-def test_closing_the_client_ends_a_waiting_loop(address: str, kind: str) -> None:
+def test_closing_the_client_interrupts_a_thread_that_waits_for_a_message(address: str, kind: str) -> None:
     client = SyncClient(address, timeout=3600, dial_timeout=3600)
     client.publish(kind, "1")
     with getattr(client, kind)(kind, topic=kind) as reader:
@@ -123,12 +123,12 @@ def test_closing_the_client_ends_a_waiting_loop(address: str, kind: str) -> None
             waiting.result(60)
 
 
-def test_a_consumer_must_be_entered(address: str) -> None:
+def test_iterating_a_consumer_outside_a_with_block_raises(address: str) -> None:
     with SyncClient(address) as client, pytest.raises(RuntimeError, match="has not been entered"):
         next(iter(client.consume("forgotten", topic="forgotten")))
 
 
-def test_a_dropped_client_is_closed_once_nothing_uses_it(address: str) -> None:
+def test_unreferenced_client_is_closed_once_its_watch_is_gone(address: str) -> None:
     client = SyncClient(address)
     with client.watch("dropped") as watch:
         channel = client._target._pool.endpoints[0].channel
@@ -159,7 +159,7 @@ def test_the_background_loop_does_not_crash_an_exiting_program(address: str, nam
 
 
 @pytest.mark.parametrize("missing", [[], ["uvloop"]])
-def test_a_name_is_resolved_after_the_main_thread_has_ended(address: str, missing: list[str]) -> None:
+def test_hostname_is_resolved_after_the_main_thread_has_exited(address: str, missing: list[str]) -> None:
     command = [sys.executable, "-c", OUTLIVES_THE_MAIN_THREAD, address.replace("127.0.0.1", "localhost"), *missing]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     assert (ended.stdout, ended.stderr) == ("written\n", "")

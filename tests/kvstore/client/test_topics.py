@@ -64,7 +64,7 @@ async def test_a_message_has_a_key_and_headers_and_is_published_once(client: Cli
     ]
 
 
-async def test_each_key_has_one_holder_and_its_messages_come_in_order(client: Client) -> None:
+async def test_messages_of_one_key_are_handled_in_order_by_one_consumer_at_a_time(client: Client) -> None:
     keys = ("ann", "bob", "eve", "")
     for number in range(48):
         await client.publish("orders", str(number), key=keys[number % 4])
@@ -111,7 +111,7 @@ async def test_each_key_has_one_holder_and_its_messages_come_in_order(client: Cl
     assert all(numbers == sorted(numbers) for key, numbers in had.items() if key)
 
 
-async def test_what_fails_too_often_is_parked_and_can_be_read_again(client: Client) -> None:
+async def test_message_is_dead_lettered_after_its_retries_and_can_be_redelivered(client: Client) -> None:
     await client.publish("orders", "bad", key="ann")
     await client.publish("orders", "good", key="ann")
     async with client.consume("mail", topic="orders", retries=1, backoff=0.001) as messages:
@@ -135,7 +135,7 @@ async def test_what_fails_too_often_is_parked_and_can_be_read_again(client: Clie
         assert [one.dead_letters for one in await client.tasks.subscriptions()] == [0]
 
 
-async def test_changes_of_ordinary_keys_begin_where_they_should(client: Client) -> None:
+async def test_group_on_ordinary_keys_starts_at_the_requested_revision(client: Client) -> None:
     await client.put("config/a", "1")
     await client.put("config/a", "2")
     second = (await client.get("config/a")).kvs[0].mod_revision
@@ -154,7 +154,7 @@ async def test_changes_of_ordinary_keys_begin_where_they_should(client: Client) 
         await client.consume("a/b", topic="orders").__aenter__()
 
 
-async def test_a_message_ends_together_with_what_was_made_of_it(client: Client) -> None:
+async def test_done_commits_its_writes_atomically_with_the_acknowledgement(client: Client) -> None:
     await client.publish("orders", "a cat")
     async with client.consume("stock", topic="orders") as messages:
         message = await anext(aiter(messages))
@@ -166,7 +166,7 @@ async def test_a_message_ends_together_with_what_was_made_of_it(client: Client) 
     assert await client.topics() == ["orders", "sold"]
 
 
-async def test_messages_that_end_together_have_an_outcome_each(client: Client) -> None:
+async def test_concurrent_done_calls_each_get_their_own_result(client: Client) -> None:
     for number in range(4):
         await client.publish("orders", str(number))
     async with client.consume("mail", topic="orders") as messages:
@@ -185,7 +185,7 @@ async def test_messages_that_end_together_have_an_outcome_each(client: Client) -
     assert [one.key for one in (await client.get("b", "d")).kvs] == [b"b"]
 
 
-async def test_a_reader_that_leaves_gives_back_what_it_had(client: Client) -> None:
+async def test_closing_a_consumer_returns_its_unacknowledged_messages(client: Client) -> None:
     await client.publish("orders", "a cat")
     async with client.consume("mail", topic="orders") as first:
         late = await anext(aiter(first))
@@ -199,7 +199,7 @@ async def test_a_reader_that_leaves_gives_back_what_it_had(client: Client) -> No
     assert await client.tasks.subscriptions() == []
 
 
-async def test_events_of_a_stream_have_numbers(client: Client) -> None:
+async def test_append_numbers_the_events_of_a_stream_consecutively(client: Client) -> None:
     assert await client.append("accounts/7", "opened", "100 in") == 2
     assert await client.append("accounts/7", "30 out", expected=2) == 3
     for wrong in (1, 2, 9):
@@ -210,7 +210,7 @@ async def test_events_of_a_stream_have_numbers(client: Client) -> None:
         assert [one.value for one in await take(messages, 4)] == [b"opened", b"100 in", b"30 out", b"closed"]
 
 
-async def test_acknowledgements_arrive_after_a_refusal_and_before_the_reader_leaves(
+async def test_rejected_acks_are_retried_and_flushed_before_the_consumer_closes(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse_once(_: object) -> None:
@@ -223,15 +223,15 @@ async def test_acknowledgements_arrive_after_a_refusal_and_before_the_reader_lea
     async with client.consume("mail", topic="orders") as messages:
         async for message in messages:
             await messages.ack(message)
-            await messages.ack(replace(message, token=10**9))  # an attempt that is over holds up no other
+            await messages.ack(replace(message, token=10**9))  # an ack with a stale token does not block the other acks
             if message.value == b"24":
                 break
     (left,) = await client.tasks.subscriptions()
     assert left.waiting + left.delayed + left.running == 5
 
 
-async def test_a_short_list_of_tasks_is_of_one_moment(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise it would show an acknowledged message beside the next one with its key."""
+async def test_short_task_listing_is_a_consistent_snapshot(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the list could show an acknowledged message together with the next message of the same key."""
     for value in "12":
         await client.publish("orders", value, key="ann")
     async with client.consume("mail", topic="orders") as messages:
@@ -244,11 +244,12 @@ async def test_a_short_list_of_tasks_is_of_one_moment(client: Client, monkeypatc
 
         monkeypatch.setattr(Budget, "pause_if_spent", meanwhile)
         running, after = await client.tasks.find("kvstore/subscription/mail", "running")
-        monkeypatch.undo()  # or the next apply would call `meanwhile`, and wait for its own successor
+        # Otherwise the next apply would call `meanwhile`, which waits for a later apply and so would deadlock.
+        monkeypatch.undo()
         assert ([one.id for one in running], after) == ([first.task], "")
 
 
-async def test_only_who_may_read_a_message_acknowledges_it() -> None:
+async def test_acknowledging_a_message_requires_permission_to_read_it() -> None:
     with Member() as member:
         async with Client(member.address) as anybody:
             for name in ("root", "eve"):
@@ -259,7 +260,7 @@ async def test_only_who_may_read_a_message_acknowledges_it() -> None:
         async with root, eve, root.consume("mail", topic="orders") as messages:
             await root.publish("orders", "x")
             message = await anext(reader := aiter(messages))
-            for _ in range(2):  # the long way, and the short one once the member knows that it is alone
+            for _ in range(2):  # first the general path, then the fast path, once the member knows that it has no peers
                 with pytest.raises(PermissionDenied):
                     await eve.tasks.complete_many([(message.task, message.token)])
             await root.tasks.complete_many([(message.task, message.token)])
@@ -278,7 +279,7 @@ async def test_headers_and_ids_that_are_not_text_are_refused(client: Client) -> 
 
 
 @pytest.mark.parametrize("wrong", [{"a": 1}, 5, None])
-def test_a_message_of_the_wrong_type_is_refused_by_name(wrong: object) -> None:
+def test_error_names_the_message_field_with_the_wrong_type(wrong: object) -> None:
     with pytest.raises(InvalidRequest, match="value must be str or bytes"):
         txn.message("orders", wrong)
     with pytest.raises(InvalidRequest, match="key must be str or bytes"):

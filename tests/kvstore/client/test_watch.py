@@ -38,7 +38,7 @@ def revisions(*responses: WatchResponse) -> list[int]:
 
 
 def scripted(*streams: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
-    """Runs one script for each stream, in order. After it, the stream fails with Unavailable."""
+    """Return a watch handler that runs the next script for each stream, and then fails the stream with UNAVAILABLE."""
     left = list(streams)
 
     async def watch(member: FakeMember, requests: Any, context: Any) -> None:
@@ -48,7 +48,7 @@ def scripted(*streams: Callable[..., Awaitable[None]]) -> Callable[..., Awaitabl
     return watch
 
 
-async def test_resumes_behind_the_last_revision_on_another_member() -> None:
+async def test_watch_resumes_after_the_last_revision_on_another_member() -> None:
     starts = []
 
     async def first(requests: Any, context: Any) -> None:
@@ -92,7 +92,7 @@ async def test_a_watch_without_events_resumes_where_it_was_created() -> None:
     assert starts == [71]
 
 
-async def test_a_revision_in_fragments_comes_whole_or_again() -> None:
+async def test_fragmented_revision_is_delivered_whole_or_requested_again() -> None:
     starts = []
 
     async def first(requests: Any, context: Any) -> None:
@@ -113,7 +113,7 @@ async def test_a_revision_in_fragments_comes_whole_or_again() -> None:
     assert starts == [6]
 
 
-async def test_compaction_is_an_error_that_says_from_where_to_go_on() -> None:
+async def test_compacted_watch_raises_with_the_compact_revision() -> None:
     async def stream(requests: Any, context: Any) -> None:
         await create(requests, context, 0)
         await context.write(response(0, canceled=True, compact_revision=12))
@@ -127,7 +127,7 @@ async def test_compaction_is_an_error_that_says_from_where_to_go_on() -> None:
     assert member.watch_streams == 1
 
 
-async def test_a_refused_watch_says_why() -> None:
+async def test_rejected_watch_raises_with_the_reason() -> None:
     async def stream(requests: Any, context: Any) -> None:
         await anext(aiter(requests))
         await context.write(response(-1, created=True, canceled=True, cancel_reason="etcdserver: permission denied"))
@@ -139,7 +139,7 @@ async def test_a_refused_watch_says_why() -> None:
                 await anext(watch)
 
 
-async def test_a_reader_that_does_not_read_is_cut_off_and_resumed() -> None:
+async def test_watch_with_a_full_buffer_is_cancelled_and_resumed() -> None:
     last = BUFFERED_EVENTS_MAX + 10
     seen: dict[str, Any] = {}
 
@@ -148,7 +148,7 @@ async def test_a_reader_that_does_not_read_is_cut_off_and_resumed() -> None:
         await context.write(response(7, *range(1, last + 1)))
         await context.write(response(7, last + 1))
         seen["cancel"] = (await anext(aiter(requests))).cancel_request.watch_id
-        # Sent before the member sees the cancel: the watch gets it after it is resumed.
+        # The member sends this event before it sees the cancellation. The watch receives the event after resuming.
         await context.write(response(7, last + 2))
         seen["resumed at"] = (await create(requests, context, 8, at=last + 2)).start_revision
         await context.write(response(8, last + 1, last + 2))
@@ -162,7 +162,7 @@ async def test_a_reader_that_does_not_read_is_cut_off_and_resumed() -> None:
     assert member.watch_streams == 1
 
 
-async def test_watches_share_one_stream_and_are_told_apart() -> None:
+async def test_watches_share_one_stream_and_receive_only_their_own_events() -> None:
     async def stream(requests: Any, context: Any) -> None:
         await create(requests, context, 0)
         await create(requests, context, 1)
@@ -179,7 +179,7 @@ async def test_watches_share_one_stream_and_are_told_apart() -> None:
     assert member.watch_streams == 1
 
 
-async def test_no_loss_and_nothing_twice_while_members_are_killed(cluster: Cluster) -> None:
+async def test_no_event_is_lost_or_duplicated_while_members_are_killed(cluster: Cluster) -> None:
     """Each member in turn is killed with SIGKILL and restarted during writes."""
     async with Client(cluster.endpoints) as client, Client(cluster.endpoints) as writer:
         header = (await writer.put("w/start", "")).header

@@ -71,7 +71,7 @@ async def query_async():
 
 @pytest.fixture
 def configure(kvstore):
-    """A function that changes the backend's options."""
+    """Yield a function that changes the backend's options."""
 
     def configure(queues=("default", "mail"), **options):
         backend = {"BACKEND": "kvstore.contrib.django.KvstoreBackend", "QUEUES": queues}
@@ -95,7 +95,7 @@ def store(kvstore, configure):
 
 
 def work(*results, **options):
-    """Run the worker until the tasks that are due and these results have finished."""
+    """Run the worker until all due tasks, and the tasks of the given results, have finished."""
 
     def drained():
         call_command("kvstore_worker", batch=True, verbosity=0, **options)
@@ -106,7 +106,7 @@ def work(*results, **options):
     wait_for(drained)
 
 
-def test_a_result_follows_its_task_and_leaves_no_key(store):
+def test_result_reflects_the_state_of_its_task_and_leaves_no_key_behind(store):
     result = note.using(queue_name="mail", priority=-100).enqueue((1, "ü"), args=2, function=3)
     assert note.get_result(result.id) == result
     running = read_own_result.enqueue()
@@ -117,7 +117,7 @@ def test_a_result_follows_its_task_and_leaves_no_key(store):
     assert not store.get("django/", prefix=True).kvs
 
 
-def test_priorities_queues_and_run_after():
+def test_worker_honours_priorities_queues_and_run_after():
     for priority in (0, -100, 100, 1):
         note.using(priority=priority).enqueue(priority)
     note.using(queue_name="mail").enqueue("mail")
@@ -128,13 +128,13 @@ def test_priorities_queues_and_run_after():
     assert [note.get_result(result.id) for result in later] == later
 
 
-def test_a_run_after_that_is_too_late_is_named():
+def test_run_after_beyond_2069_is_rejected():
     note.using(run_after=datetime(2069, 11, 30, tzinfo=UTC)).enqueue()
     with pytest.raises(ValueError, match="run_after must be before December 2069, not 9999-01-01"):
         note.using(run_after=datetime(9999, 1, 1, tzinfo=UTC)).enqueue()
 
 
-def test_naive_times_without_use_tz():
+def test_times_are_naive_without_use_tz():
     with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
         before = datetime.now()
         result = note.using(run_after=before + timedelta(milliseconds=30)).enqueue()
@@ -142,7 +142,7 @@ def test_naive_times_without_use_tz():
         assert before <= result.enqueued_at <= result.finished_at < before + timedelta(minutes=10)
 
 
-def test_an_exception_is_retried_only_on_request(configure, store):
+def test_failed_task_is_retried_only_if_configured_or_it_raises_retry(configure, store):
     configure(backoff=0.001)
     once, asked = fail_until.enqueue(2), fail_until.enqueue(2, "Retry")
     configure(backoff=0.001, retries=2)
@@ -180,7 +180,7 @@ def test_signals_are_sent_and_a_broken_receiver_fails_no_task(configure, request
     assert seen[3][1] is ValueError
 
 
-def test_a_timeout_and_a_cancellation_are_errors(configure, store):
+def test_timeout_and_cancellation_are_reported_as_task_errors(configure, store):
     configure(run_timeout=0.05, retries=0)
     late, cancelled = hang.enqueue(), note.enqueue()
     store.tasks.cancel(cancelled.id)
@@ -196,7 +196,7 @@ def test_database_connections_are_closed_after_each_task(tmp_path, monkeypatch):
     assert [one.connection for one in seen] == [None, None]
 
 
-def test_only_tasks_run_and_an_unknown_one_waits_for_a_newer_worker(store, tmp_path):
+def test_worker_runs_only_declared_tasks_and_leaves_unknown_ones_queued(store, tmp_path):
     calls = [("os.mkdir", [str(tmp_path / "made")]), ("shop.tasks.newer", []), (note.module_path, ["from kvctl"])]
     plain, unknown, known = store.tasks.submit([make_task(name, args, {}, {}) for name, args in calls]).ids
     work()
@@ -215,14 +215,14 @@ def test_another_programs_task_has_no_result(store, name):
         task_backends["default"].get_result(id_)
 
 
-def test_a_failed_import_of_djangos_own_task_is_not_hidden(store):
+def test_get_result_raises_import_error_if_a_django_task_cannot_be_imported(store):
     task = make_task("shop.tasks.gone", [], {"django.tasks": {"backend": "default"}}, {"queue": "other"})
     with pytest.raises(ImportError) as raised:
         task_backends["default"].get_result(store.tasks.submit([task]).ids[0])
     assert not isinstance(raised.value, exceptions.TaskResultDoesNotExist)
 
 
-def test_a_task_that_cannot_be_stored_is_invalid(store):
+def test_task_that_cannot_be_stored_raises_invalid_task(store):
     with pytest.raises(InvalidTask, match="run_after"):
         note.using(run_after=datetime(9999, 1, 1, tzinfo=UTC)).enqueue("late")
     with pytest.raises(InvalidTask):
@@ -230,7 +230,7 @@ def test_a_task_that_cannot_be_stored_is_invalid(store):
 
 
 @pytest.mark.parametrize("id_", ["", "123", "x" * 5000, "\udc80"], ids=["empty", "short", "long", "surrogate"])
-def test_an_unknown_id(id_):
+def test_unknown_id_raises_task_result_does_not_exist(id_):
     with pytest.raises(exceptions.TaskResultDoesNotExist):
         note.get_result(id_)
 
@@ -242,7 +242,7 @@ def test_sigterm_lets_the_running_task_finish():
     assert signal.getsignal(signal.SIGTERM) == before
 
 
-def test_mistakes_in_the_settings_and_flags_are_named(configure):
+def test_errors_name_the_invalid_setting_or_flag(configure):
     assert checks.run_checks() == []
     for flags, text in [({"queues": "male"}, "'male'"), ({"backend": "x"}, "'x'"), ({"concurrency": 0}, "--concur")]:
         with pytest.raises(CommandError, match=text):

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.slow
-def test_the_example_project_and_the_backend(tmp_path: Path) -> None:
+def test_django_example_and_backend_tests_pass(tmp_path: Path) -> None:
     options = ["-p", "kvstore.testing.plugin", "-p", "no:cacheprovider", "-c", os.devnull, "--noconftest"]
     files = [ROOT / "examples/django/test_shop.py", Path(__file__).with_name("django_cases.py")]
     done = subprocess.run(

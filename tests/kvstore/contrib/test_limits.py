@@ -1,4 +1,4 @@
-"""The storage for `limits`, with a real store."""
+"""Tests the storage backend for the `limits` library against a real member."""
 
 import asyncio
 import importlib
@@ -22,13 +22,13 @@ def limiter(strategy, address, query=""):
     return limits.aio.strategies.STRATEGIES[strategy](storage_from_string(f"async+kvstore://{address}{query}"))
 
 
-def test_the_example_project(kvstore, monkeypatch):
+def test_example_project_passes_its_test(kvstore, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLE)
     importlib.import_module("test_search").test_two_servers_share_the_limit_of_each_visitor(kvstore)
 
 
 @STRATEGIES
-async def test_concurrent_hits_are_exact(kvstore, strategy):
+async def test_concurrent_hits_are_counted_exactly(kvstore, strategy):
     limiters, item = [limiter(strategy, kvstore) for _ in range(3)], limits.parse("25/hour")
     for allowed in (9, 3, 0):
         count = 3 if allowed == 9 else 8
@@ -39,7 +39,7 @@ async def test_concurrent_hits_are_exact(kvstore, strategy):
     assert (await limiters[2].get_window_stats(item, "a")).remaining == 25
 
 
-async def test_a_moving_window_frees_each_hit_by_itself(kvstore):
+async def test_moving_window_expires_each_hit_separately(kvstore):
     moving, item = limiter("moving-window", kvstore), limits.parse("5/hour")
     assert [await moving.hit(item, cost=cost) for cost in (3, 3, 2, 0, 1)] == [True, False, True, True, False]
     async with Client(kvstore) as client:
@@ -54,7 +54,7 @@ async def test_a_sliding_window_weighs_the_previous_period(kvstore):
     assert await sliding.hit(item, cost=10)
     async with Client(kvstore) as client:
         (first,) = (await client.get("limits/", prefix=True)).kvs
-        await client.expire(first.key, 0.45 * 3600)  # as after 1.55 hours
+        await client.expire(first.key, 0.45 * 3600)  # as if 1.55 hours had passed
         assert sum(await asyncio.gather(*(sliding.hit(item) for _ in range(12)))) == 6
         previous, _, current, ttl = await sliding.storage.get_sliding_window(item.key_for(), 3600)
         assert (previous, current, ttl) == (10, 6, pytest.approx(1.45 * 3600, abs=120))
@@ -87,7 +87,7 @@ def test_a_forked_process_shares_the_storage(kvstore):
     assert storage.get("key") == 11
 
 
-def test_credentials_and_errors(kvstore):
+def test_uri_credentials_are_used_and_errors_can_be_wrapped(kvstore):
     with SyncClient(kvstore) as client:
         client.auth.user_add("root", "p@ss?/")
         client.auth.user_grant_role("root", "root")
@@ -112,11 +112,11 @@ def test_credentials_and_errors(kvstore):
         ("me:sec?ret@db1:1", "percent-encode"),
     ],
 )
-def test_a_mistake_in_the_uri_is_named(rest, text):
+def test_error_names_the_mistake_in_the_uri(rest, text):
     with pytest.raises(ConfigurationError, match=text):
         AsyncKvstoreStorage(f"async+kvstore://{rest}")
 
 
-def test_a_missing_certificate_is_named(tmp_path):
+def test_error_names_a_missing_certificate_file(tmp_path):
     with pytest.raises(ConfigurationError, match="missing"):
         storage_from_string("kvstores://db1:1", ca_file=tmp_path / "missing")

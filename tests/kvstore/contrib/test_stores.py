@@ -1,4 +1,4 @@
-"""The backends for LangGraph and py-key-value, in what their hosts' own tests (`make backend-tests`) do not cover."""
+"""Tests the backends for LangGraph and py-key-value, beyond those libraries' own suites (`make backend-tests`)."""
 
 import asyncio
 import itertools
@@ -68,11 +68,11 @@ def saver(client: SyncClient) -> KvstoreSaver:
 
 @pytest.fixture
 def keys_read(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The keys that members have sent to the backends."""
+    """A list that records the keys that the backends read."""
     keys, get = [], Client.get
 
     async def counting(self, *args, **options):
-        assert options.get("order") != "descend"  # a member would read the whole range
+        assert options.get("order") != "descend"  # a descending sort would make the member read the whole range
         result = await get(self, *args, **options)
         keys.extend(kv.key for kv in result.kvs)
         return result
@@ -122,7 +122,7 @@ def ids(found):
 # ---- the checkpointer ----
 
 
-def test_a_checkpoint_with_more_parts_than_a_txn_has_operations(saver, client):
+def test_checkpoint_can_have_more_parts_than_a_txn_has_operations(saver, client):
     value = os.urandom((TXN_OPS + 1) * REQUEST_BYTES)
     put(saver, "1", value, note="x" * LARGE)
     assert value_of(saver) == value
@@ -135,7 +135,7 @@ def test_a_checkpoint_with_more_parts_than_a_txn_has_operations(saver, client):
     assert parts(client) == []
 
 
-def test_many_and_large_writes(saver, client):
+def test_many_and_large_pending_writes_are_returned_in_order(saver, client):
     at = put(saver, "1")
     writes = [(f"channel {number}", os.urandom(500)) for number in range(200)]
     saver.put_writes(at, writes, "large", "~")
@@ -148,7 +148,7 @@ def test_many_and_large_writes(saver, client):
     assert keys(client) == []
 
 
-async def test_regular_writes_stay_and_special_ones_are_replaced(saver):
+async def test_repeated_put_writes_keeps_regular_writes_and_replaces_error_writes(saver):
     at = put(saver, "1")
     await saver.aput_writes(at, [("a", 1), (ERROR, "first")], "task")
     await asyncio.gather(
@@ -207,7 +207,7 @@ def test_a_crashed_upload_is_invisible(saver, client, monkeypatch):
 
 
 @pytest.mark.parametrize("rival", [lambda saver: saver.delete_thread("t"), lambda saver: put(saver, "1", b"r" * LARGE)])
-def test_an_upload_starts_again_if_its_parts_are_deleted(saver, client, monkeypatch, rival):
+def test_upload_restarts_if_its_parts_are_deleted(saver, client, monkeypatch, rival):
     value = os.urandom(LARGE)
     before_call(monkeypatch, "put", b"/00000002", lambda: rival(saver))
     put(saver, "1", value)
@@ -215,8 +215,8 @@ def test_an_upload_starts_again_if_its_parts_are_deleted(saver, client, monkeypa
     assert len({key.split(b"/")[-2] for key in parts(client)}) == 1
 
 
-def test_a_reader_is_overtaken(saver, monkeypatch):
-    put(saver, "1", os.urandom(2 * LARGE))  # the second page of its parts begins after part 7
+def test_read_restarts_if_the_checkpoint_is_replaced_or_deleted_meanwhile(saver, monkeypatch):
+    put(saver, "1", os.urandom(2 * LARGE))  # the second page of the checkpoint's parts begins after part 7
     newer = os.urandom(2 * LARGE)
     before_call(monkeypatch, "get", b"/00000007", lambda: put(saver, "1", newer))
     assert value_of(saver) == newer
@@ -224,14 +224,14 @@ def test_a_reader_is_overtaken(saver, monkeypatch):
     assert value_of(saver) is None
 
 
-def test_a_lost_part_is_an_error(saver, client):
+def test_missing_part_raises_data_loss(saver, client):
     put(saver, "1", os.urandom(LARGE))
     client.delete(parts(client)[1])
     with pytest.raises(DataLoss, match="parts"):
         value_of(saver)
 
 
-def test_any_text_names_a_thread_or_a_namespace(saver, client):
+def test_thread_ids_and_namespaces_can_be_any_string(saver, client):
     places = [(text, "") for text in TEXTS] + [("t", text) for text in TEXTS]
     for number, place in enumerate(places):
         put(saver, "1", number + 1, config(*place))
@@ -243,14 +243,14 @@ def test_any_text_names_a_thread_or_a_namespace(saver, client):
         assert len(keys(client)) == 3 * (len(TEXTS) + left)
 
 
-def test_ids_need_not_be_texts(saver):
+def test_thread_ids_need_not_be_strings(saver):
     for thread in (0, uuid4()):
         put(saver, "1", "found", config(thread))
         assert value_of(saver, config(str(thread))) == "found"
         assert ids(saver.list(config(thread))) == ["1"]
 
 
-def test_the_newest_checkpoint_is_first_in_any_namespace(saver):
+def test_checkpoints_are_listed_newest_first_across_namespaces(saver):
     for id_, namespace in [("a", ""), ("ab", "child"), ("b", ""), ("aa", ""), ("ä", "child")]:
         put(saver, id_, at=config("t", namespace))
     thread = {"configurable": {"thread_id": "t"}}
@@ -272,7 +272,7 @@ def test_listing_reads_only_the_checkpoints_that_it_returns(saver, keys_read):
     assert len([key for key in keys_read if b"/records/" in key]) == 1
 
 
-def test_a_copy_has_its_own_parts_and_runs_leave_nothing(saver, client):
+def test_copied_thread_is_independent_and_deleting_its_run_removes_all_keys(saver, client):
     value = os.urandom(LARGE)
     saver.put_writes(put(saver, "1", value, run_id="run"), [("c", value)], "task")
     saver.copy_thread("t", "copy")
@@ -300,7 +300,7 @@ def test_pruning_keeps_what_a_delta_channel_needs(saver):
     assert graph.get_state(config()).values == {"log": [0, "echo", 1, "echo", 2, "echo", 3, "echo"], "turns": 4}
 
 
-def test_mistakes_are_named(saver, address):
+def test_saver_rejects_invalid_arguments_with_a_clear_error(saver, address):
     with pytest.raises(TypeError, match="list of ids"):
         saver.prune("thread", strategy="delete")
     with pytest.raises(ValueError, match="strategy"):
@@ -329,7 +329,7 @@ def test_numbers_and_numeric_strings_are_ordered_as_in_langgraphs_own_store(clie
     assert ours.search(("dates",), filter={"day": {"$gt": "2026-02-28"}})
 
 
-def test_the_store_agrees_with_langgraphs_own(client):
+def test_store_returns_the_same_results_as_langgraphs_in_memory_store(client):
     ours, theirs = KvstoreStore(client), InMemoryStore()
     namespaces = [("a",), ("a", "b"), ("a", "b", "c"), ("a", "c"), ("ab",), ("b", "b", "c"), ("b", "x", "c", "d")]
     items = [PutOp(one, str(n), {"n": n, "in": {"list": [n, 1]}}) for one in namespaces for n in range(3)]
@@ -351,7 +351,7 @@ def test_the_store_agrees_with_langgraphs_own(client):
         ours.search(("empty",), filter={"n": {"$like": 1}})
 
 
-async def test_any_text_names_an_item(client):
+async def test_item_namespaces_and_keys_can_be_any_string(client):
     store = KvstoreStore(client)
     places = [((label,), key) for label in TEXTS for key in ("", "/")] + [(("a", "b"), key) for key in TEXTS]
     await store.abatch(PutOp(*place, {"place": repr(place)}) for place in places)
@@ -374,7 +374,7 @@ def test_an_update_keeps_the_time_of_creation_and_a_bad_batch_writes_nothing(cli
     assert second.updated_at > first.updated_at
 
 
-def test_mistakes_in_the_ttl_settings_are_named(client):
+def test_store_rejects_invalid_ttl_settings_with_a_clear_error(client):
     with pytest.raises(TypeError, match="default_ttl"):
         KvstoreStore(client, ttl=60)
     with pytest.raises(ValueError, match="no setting 'default'"):
@@ -398,7 +398,7 @@ def test_items_expire_unless_they_are_read(client):
     wait_for(lambda: store.list_namespaces() == [])
 
 
-def test_the_store_skips_what_it_does_not_return(client, keys_read):
+def test_listing_and_searching_read_few_keys_beyond_their_results(client, keys_read):
     store = KvstoreStore(client)
     store.batch(PutOp((label,), str(number), {}) for label in "abc" for number in range(70))
     assert store.list_namespaces() == [("a",), ("b",), ("c",)]
@@ -409,7 +409,7 @@ def test_the_store_skips_what_it_does_not_return(client, keys_read):
 # ---- py-key-value ----
 
 
-async def test_any_text_names_a_collection_or_an_entry(address, client):
+async def test_collection_names_and_keys_can_be_any_string(address, client):
     client.put("keyvalue2/other", "stays")
     async with keyvalue.KvstoreStore(address, prefix="keyvalue") as store:
         collections = [text for text in TEXTS if text]  # the library replaces "" with its default collection
@@ -424,7 +424,7 @@ async def test_any_text_names_a_collection_or_an_entry(address, client):
     assert keys(client) == [b"keyvalue2/other"]
 
 
-async def test_batches_exceed_the_limits_of_a_txn(address, client):
+async def test_batches_can_exceed_the_limits_of_a_txn(address, client):
     many = [str(number) for number in range(100)]
     async with keyvalue.KvstoreStore(address) as store:
         with pytest.raises(SerializationError):
@@ -480,7 +480,7 @@ def test_event_loops_and_forked_processes_share_the_stores(address, client):
     assert len(keys(client)) == 8
 
 
-async def test_errors_are_both_the_librarys_and_the_clients(address, client, tmp_path):
+async def test_errors_are_instances_of_both_the_librarys_and_the_clients_classes(address, client, tmp_path):
     client.put("keyvalue/default_collection/binary", b"\xff")
     store, absent = keyvalue.KvstoreStore(address), keyvalue.KvstoreStore(f"unix://{tmp_path}/s", timeout=0.05)
     client.set_prefix_quota("keyvalue/full/", max_bytes=1)
@@ -501,7 +501,7 @@ async def test_errors_are_both_the_librarys_and_the_clients(address, client, tmp
 
 
 @pytest.mark.slow
-def test_the_example_projects() -> None:
+def test_example_projects_pass_their_tests() -> None:
     plugins = ["-p", "kvstore.testing.plugin", "-p", "no:cacheprovider"]
     done = subprocess.run(
         [sys.executable, "-P", "-m", "pytest", *plugins, "-c", os.devnull, "--rootdir=.", "langgraph", "keyvalue"],

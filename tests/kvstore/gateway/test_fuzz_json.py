@@ -1,6 +1,6 @@
-"""Any bytes to any path of the JSON gateway: a typed answer, and nothing left behind.
+"""Fuzzes the JSON gateway: any body on any path gets a well-formed response, and leaks no stream or task.
 
-The handlers are a front's own, of every kind; what they answer is random too, so that writing is looked at as well.
+The handlers are stubs for every kind of RPC.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ pieces = st.lists(bodies, min_size=1, max_size=4)
 
 
 class Methods:
-    """Every path is served by a hot method that answers what it was asked, whatever kind of message that is."""
+    """Serves every route with a stub that sends an empty message in response to each request."""
 
     def __init__(self) -> None:
         self.local = LocalMethods()
@@ -101,7 +101,7 @@ async def post(gateway: Gateway, path: str, parts: list[bytes]) -> tuple[int, by
 
 @settings(max_examples=EXAMPLES, deadline=None, suppress_health_check=list(HealthCheck))
 @given(path=st.sampled_from(sorted(ROUTES)), parts=pieces)
-def test_any_body(path: str, parts: list[bytes]) -> None:
+def test_any_body_gets_a_well_formed_response_and_leaks_nothing(path: str, parts: list[bytes]) -> None:
     async def run() -> None:
         methods = Methods()
         status, body = await asyncio.wait_for(post(Gateway(methods.local, LIMIT), path, parts), 20)

@@ -1,4 +1,4 @@
-"""/health, /version and /metrics, asked of members as they are."""
+"""Tests /health, /version, /metrics and the probe endpoints against real members."""
 
 import asyncio
 import gzip
@@ -33,7 +33,7 @@ class Answer:
 
 
 async def ask(app: Starlette, target: str, method: str = "GET", headers: Iterable[tuple[bytes, bytes]] = ()) -> Answer:
-    """As a server calls the application."""
+    """Send one request to the ASGI application, as an HTTP server would."""
     path, _, query = target.partition("?")
     answer = Answer()
 
@@ -80,7 +80,7 @@ def app_of(member: LiveMember, **options: bool) -> Starlette:
     return make_app(Pages(member.server), **options)
 
 
-async def test_health_version_and_what_is_not_there(live: Live) -> None:
+async def test_health_version_and_debug_vars_are_served_and_other_paths_return_404(live: Live) -> None:
     app = app_of(await live.follower())
     for target in ("/health", "/health?serializable=true", "/health?exclude=NOSPACE", "/health?serializable=x"):
         answer = await ask(app, target)
@@ -90,7 +90,7 @@ async def test_health_version_and_what_is_not_there(live: Live) -> None:
     assert version.short == (200, '{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}')
     assert version.headers["content-type"] == "application/json"
     for part in json.loads(version.body).values():
-        assert [int(digits) for digits in part.split(".")]  # some clients do this
+        assert [int(digits) for digits in part.split(".")]  # some clients parse the versions this way
     for target in ("/", "/nope", "/health/", "/v3/kv/range"):
         answer = await ask(app, target)
         assert answer.short == (404, "404 page not found\n")
@@ -115,7 +115,7 @@ async def test_health_version_and_what_is_not_there(live: Live) -> None:
     assert (await ask(only, "/version")).status == (await ask(only, "/debug/vars")).status == 404
 
 
-async def test_without_a_quorum_a_member_is_unhealthy_unless_it_is_asked_for_itself(live: Live) -> None:
+async def test_member_without_a_quorum_is_healthy_only_for_a_serializable_check(live: Live) -> None:
     survivor = await live.follower()
     app = app_of(survivor)
     for member in live.running:
@@ -131,7 +131,9 @@ async def test_without_a_quorum_a_member_is_unhealthy_unless_it_is_asked_for_its
     assert not [name for name in found if name.startswith("etcd_network_active_peers")]
 
 
-async def test_a_read_that_fails_or_never_ends_is_unhealthy(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_health_check_fails_if_a_linearizable_read_fails_or_hangs(
+    live: Live, monkeypatch: pytest.MonkeyPatch
+) -> None:
     leader = await live.leader()
     app = app_of(leader)
 
@@ -151,7 +153,7 @@ async def test_a_read_that_fails_or_never_ends_is_unhealthy(live: Live, monkeypa
     )
 
 
-async def test_metrics_tell_the_state(live: Live) -> None:
+async def test_metrics_reflect_the_state_of_the_member(live: Live) -> None:
     leader = await live.leader()
     follower = await live.follower()
     app, other = app_of(leader), app_of(follower)
@@ -181,7 +183,7 @@ async def test_metrics_tell_the_state(live: Live) -> None:
     assert len(peers) == 2
     assert peers <= set(found)
     assert found["process_resident_memory_bytes"] > 0
-    # By these types dashboards know them.
+    # Dashboards rely on these metric types.
     assert "# TYPE etcd_server_proposals_committed_total gauge" in text
     assert "# TYPE etcd_server_leader_changes_seen_total counter" in text
     call.cancel()
@@ -196,7 +198,7 @@ async def test_metrics_tell_the_state(live: Live) -> None:
     assert found["etcd_server_is_leader"] == 1
 
 
-async def test_metrics_are_compressed_for_who_can_read_it(live: Live) -> None:
+async def test_metrics_are_compressed_if_the_client_accepts_gzip(live: Live) -> None:
     app = app_of(await live.follower())
     plain = await ask(app, "/metrics")
     small = await ask(app, "/metrics", headers=[(b"accept-encoding", b"gzip")])
@@ -206,7 +208,7 @@ async def test_metrics_are_compressed_for_who_can_read_it(live: Live) -> None:
     assert len(small.body) < len(plain.body) / 4
 
 
-async def test_a_request_without_a_result_is_counted_as_failed(live: Live) -> None:
+async def test_proposal_that_never_commits_is_counted_as_failed(live: Live) -> None:
     leader = await live.leader()
     app = app_of(leader)
     before = metrics_of((await ask(app, "/metrics")).body.decode())["etcd_server_proposals_failed_total"]
@@ -221,7 +223,7 @@ async def test_a_request_without_a_result_is_counted_as_failed(live: Live) -> No
     assert metrics_of((await ask(app, "/metrics")).body.decode())["etcd_server_proposals_failed_total"] == before + 1
 
 
-async def test_livez_and_readyz(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_livez_and_readyz_report_each_check(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
     survivor = await live.follower()
     app = app_of(survivor)
     names = ["data_corruption", "serializable_read", "linearizable_read", "non_learner"]
@@ -238,7 +240,8 @@ async def test_livez_and_readyz(live: Live, monkeypatch: pytest.MonkeyPatch) -> 
     for name in names:
         less = whole.replace(f"[+]{name} ok\n", "")
         assert (await ask(app, f"/readyz?verbose&exclude={name}")).short == (200, f"{less}ok\n")
-        alone = await ask(app, f"/readyz/{name}?verbose&exclude={name}")  # asked for by its own path it is looked at
+        # A check that is requested by its own path runs even if it is excluded.
+        alone = await ask(app, f"/readyz/{name}?verbose&exclude={name}")
         assert alone.short == (200, f"[+]{name} ok\nok\n")
     every = "&".join(f"exclude={name}" for name in names)
     assert (await ask(app, f"/readyz?verbose&{every}")).short == (200, "ok\n")
@@ -267,7 +270,7 @@ async def test_livez_and_readyz(live: Live, monkeypatch: pytest.MonkeyPatch) -> 
     assert (await ask(app, "/livez")).status == 200
 
 
-async def test_metrics_of_the_network_and_the_disk(live: Live) -> None:
+async def test_metrics_report_network_and_disk_activity(live: Live) -> None:
     leader = await live.leader()
     follower = await live.follower()
     await leader.kv.Put(pb.PutRequest(key=b"k", value=b"v"))
@@ -285,8 +288,8 @@ async def test_metrics_of_the_network_and_the_disk(live: Live) -> None:
     assert 0 < found["os_fd_used"] <= found["os_fd_limit"]
 
 
-async def test_metrics_of_what_was_applied(live: Live) -> None:
-    """On every member, whoever was asked."""
+async def test_metrics_count_applied_requests(live: Live) -> None:
+    """Every member counts the requests, whichever member received them."""
     leader, follower = await live.leader(), await live.follower()
     apps = [app_of(leader), app_of(follower)]
     before = [metrics_of((await ask(app, "/metrics")).body.decode()) for app in apps]

@@ -1,4 +1,4 @@
-"""The past over JSON."""
+"""Tests the history API through the JSON gateway."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ from tests.kvstore.services.member import RunningMember
 
 @pytest.fixture
 async def port(tmp_path: Path) -> AsyncIterator[int]:
-    """Of a member where k was 1, then 2, and then deleted."""
+    """Yield the gateway port of a member on which the key k was set to 1, then to 2, and then deleted."""
     async with RunningMember(tmp_path / "state") as member:
         handover = Http1Handover(Access(None, Gateway(member.local, 1 << 20)))
         listener = Http1Listener(handover)
@@ -31,9 +31,9 @@ async def port(tmp_path: Path) -> AsyncIterator[int]:
         await handover.stop(0)
 
 
-async def test_what_there_was(port: int) -> None:
+async def test_state_diff_read_and_follow_work_over_json(port: int) -> None:
     async def ask(path: str, lines: int, **document: object) -> list[Any]:
-        """The answers after the header, without what differs from run to run."""
+        """Send a request, and return the results in the first `lines` lines of the streamed response."""
         reader, writer = await begin(port, f"/v3/history/{path}", json.dumps({"key": "aw==", **document}).encode())
         async with asyncio.timeout(SECONDS):
             assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")

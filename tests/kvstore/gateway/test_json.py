@@ -1,4 +1,4 @@
-"""The JSON gateway: what is read and written, whom it calls and for how long, and who may ask."""
+"""Tests the JSON gateway: parsing, serialization, deadlines, streams, WebSockets and access checks."""
 
 import asyncio
 import base64
@@ -31,14 +31,14 @@ LIMIT = 1000
 
 
 def gate(path: str) -> Gate:
-    """Nobody is asked who it is; a txn is not served."""
+    """Return a gate that requires no authentication and rejects every Txn."""
     rules = Rules()
     rules.refusal = {"/etcdserverpb.KV/Txn": COMPACTED}.get
     return Gate(rules, path)
 
 
 class Methods:
-    """Put is answered at once, Range when it is asked to; Watch says back what it hears."""
+    """Stub handlers: Put responds at once, Range stays pending, and Watch echoes the watch id of each request."""
 
     def __init__(self) -> None:
         self.local = LocalMethods()
@@ -122,7 +122,7 @@ async def finish(reader: asyncio.StreamReader) -> tuple[int, Any]:
 
 
 async def line(reader: asyncio.StreamReader) -> Any:
-    """Of an answer that goes on: each line is a chunk of its own."""
+    """Read the next JSON line of a streamed response, in which each line is one HTTP chunk."""
     size = int(await reader.readline(), 16)
     content = await reader.readexactly(size + 2)
     assert content.endswith(b"\n\r\n")
@@ -138,7 +138,7 @@ async def post(port: int, path: str, body: bytes, **headers: str) -> tuple[int, 
         writer.close()
 
 
-def test_every_path_of_the_table_is_an_rpc_with_that_name() -> None:
+def test_routes_map_paths_to_rpcs_of_the_right_streaming_kind() -> None:
     assert len(ROUTES) == 95
     assert ROUTES["/v3/kv/put"].method == "/etcdserverpb.KV/Put"
     both = {"/v3/watch", "/v3/lease/keepalive", "/v3/tasks/work"}
@@ -162,13 +162,13 @@ def test_every_path_of_the_table_is_an_rpc_with_that_name() -> None:
         (b'{"[a.b]":1,"@type":"x","\\ud800":1,"Key":5}', pb.RangeRequest()),
     ],
 )
-def test_what_is_read(document: bytes, wanted: pb.RangeRequest) -> None:
+def test_valid_json_is_parsed_into_the_request(document: bytes, wanted: pb.RangeRequest) -> None:
     assert parse(pb.RangeRequest, document) == wanted
 
 
 @pytest.mark.parametrize("length", [0, 1, 2, 3, 56, 57, 58, 100, 5000])
-def test_base64_comes_in_lines(length: int) -> None:
-    """As Ruby, Perl, Python's encodebytes and the program base64 write it; some leave the end out, or use - and _."""
+def test_base64_with_line_breaks_and_other_variants_is_accepted(length: int) -> None:
+    """Ruby, Perl, Python's encodebytes and `base64` insert line breaks. Other encoders omit padding or use - and _."""
     value = bytes([n * 7 % 256 for n in range(length)])
     lines = base64.encodebytes(value).decode()
     for text in (lines, lines.replace("\n", "\r\n"), lines.replace("=", ""), lines.translate({43: "-", 47: "_"})):
@@ -184,7 +184,7 @@ def test_base64_comes_in_lines(length: int) -> None:
         *(b"[" * 100_000, b'{"a":' * 100_000, b'{"key":"\\ud800"}', b'{"sort_order":"\\ud800"}'),
     ],
 )
-def test_what_is_refused(document: bytes) -> None:
+def test_invalid_json_request_is_rejected(document: bytes) -> None:
     with pytest.raises(MappingError):
         parse(pb.RangeRequest, document)
 
@@ -192,18 +192,18 @@ def test_what_is_refused(document: bytes) -> None:
 @pytest.mark.parametrize(
     "document", [b'{"compare":"x"}', b'{"compare":["x"]}', b'{"success":[[]]}', b'{"success":[5]}']
 )
-def test_a_message_is_an_object(document: bytes) -> None:
+def test_nested_message_must_be_a_json_object(document: bytes) -> None:
     with pytest.raises(MappingError):
         parse(pb.TxnRequest, document)
 
 
-def test_a_txn_may_not_be_too_deep() -> None:
+def test_too_deeply_nested_txn_is_rejected() -> None:
     deep = b'{"success":[{"request_txn":' * 200 + b"{}" + b"}]}" * 200
     with pytest.raises(MappingError):
         parse(pb.TxnRequest, deep)
 
 
-async def test_what_is_written() -> None:
+async def test_response_is_serialized_with_base64_bytes_and_quoted_integers() -> None:
     kv = {"key": b"\xff\xef", "version": 2**62}
     message = pb.RangeResponse(kvs=[kv], count=1, header=pb.ResponseHeader(member_id=2**64 - 1))  # type: ignore[list-item]
     document = await Converter(ResponseBudget()).document(pb.RangeResponse, message.SerializeToString())
@@ -216,7 +216,7 @@ async def test_what_is_written() -> None:
     assert len(await Converter(ResponseBudget()).document(pb.RangeResponse, big)) > 130_000
 
 
-async def test_keys_are_written_as_all_else_is() -> None:
+async def test_key_values_are_serialized_as_protobuf_would_serialize_them() -> None:
     full = KeyValue(key=b"a\xff", value=b"<b>", create_revision=2, mod_revision=2**62, version=1, lease=-5)
     message = pb.RangeResponse(kvs=[full, KeyValue(), KeyValue(key=b"b")], more=True, count=3)
     message.header.revision = 9
@@ -226,7 +226,7 @@ async def test_keys_are_written_as_all_else_is() -> None:
     assert [*found["kvs"][0]] == [*expected["kvs"][0]]
 
 
-def test_documents_come_in_pieces() -> None:
+def test_json_documents_are_reassembled_from_chunks_of_any_size() -> None:
     text = b' {"a":"}{\\"]\\\\"} \n[{"b":{}}]{}{"c":"\\\\"}'
     whole = [b' {"a":"}{\\"]\\\\"}', b' \n[{"b":{}}]', b"{}", b'{"c":"\\\\"}']
     for size in range(1, len(text) + 1):
@@ -239,7 +239,7 @@ def test_documents_come_in_pieces() -> None:
         Documents(10).feed(b'{"a":"bbbbbbbb')
 
 
-async def test_a_call_is_told_who_calls(port: int, methods: Methods) -> None:
+async def test_http_headers_become_call_metadata(port: int, methods: Methods) -> None:
     headers = {"authorization": "Bearer secret", "grpc_metadata_hasleader": "true", "grpc_timeout": "50S"}
     assert await post(port, "/v3/kv/put", b'{"key":"YQ=="}', **headers) == (200, {"header": {"revision": "7"}})
     [call] = methods.calls
@@ -255,7 +255,7 @@ async def test_a_call_is_told_who_calls(port: int, methods: Methods) -> None:
     assert methods.calls[1].time_remaining is None
 
 
-async def test_errors_have_every_field(port: int) -> None:
+async def test_error_response_has_error_message_code_and_details(port: int) -> None:
     text = COMPACTED.message
     wanted = {"error": text, "message": text, "code": 11, "details": []}
     assert await post(port, "/v3/kv/txn", b"{}") == (400, wanted)
@@ -269,13 +269,13 @@ async def test_an_empty_idempotency_key_is_refused(port: int, methods: Methods) 
     assert (status, "idempotency key must be" in body["message"], methods.calls) == (400, True, [])
 
 
-async def test_a_deadline_ends_a_call(port: int, methods: Methods) -> None:
+async def test_call_is_cancelled_at_its_deadline(port: int, methods: Methods) -> None:
     status, body = await post(port, "/v3/kv/range", b"{}", grpc_timeout="10m")
     assert (status, body["message"]) == (504, "context deadline exceeded")
     assert methods.calls[0].cancelled
 
 
-async def test_a_client_that_goes_away_cancels_its_call(port: int, methods: Methods) -> None:
+async def test_call_is_cancelled_when_its_client_disconnects(port: int, methods: Methods) -> None:
     _, writer = await begin(port, "/v3/kv/range", b"{}")
     await until(lambda: methods.calls)
     assert not methods.calls[0].cancelled
@@ -284,7 +284,7 @@ async def test_a_client_that_goes_away_cancels_its_call(port: int, methods: Meth
 
 
 @pytest.mark.parametrize("size", [LIMIT + 200, 10 * LIMIT])
-async def test_a_request_that_is_too_large(port: int, methods: Methods, size: int) -> None:
+async def test_oversized_request_is_rejected(port: int, methods: Methods, size: int) -> None:
     body = json.dumps({"key": "YQ==", "value": "A" * (size // 4 * 4)}).encode()
     status, answer = await post(port, "/v3/kv/put", body.replace(b"A" * 1200, b"A" * 1600))
     assert (status, answer["code"]) == (429, Code.RESOURCE_EXHAUSTED)
@@ -292,8 +292,8 @@ async def test_a_request_that_is_too_large(port: int, methods: Methods, size: in
     assert not methods.calls
 
 
-async def test_a_stream_is_line_by_line_and_asks_on(port: int, methods: Methods) -> None:
-    """Answers come while the client still sends, and its end is heard."""
+async def test_stream_responds_line_by_line_while_requests_still_arrive(port: int, methods: Methods) -> None:
+    """The handler is also notified when the client finishes sending."""
     reader, writer = await begin(port, "/v3/watch", b"", transfer_encoding="chunked")
     async with asyncio.timeout(SECONDS):
         for number in range(1, 4):
@@ -312,7 +312,7 @@ async def test_a_stream_is_line_by_line_and_asks_on(port: int, methods: Methods)
     await until(lambda: stream.is_closed)
 
 
-async def test_a_stream_ends_with_its_error(port: int, methods: Methods) -> None:
+async def test_stream_error_is_sent_as_the_last_line(port: int, methods: Methods) -> None:
     body = b'{"create_request":{}} {"cancel_request":{"watch_id":9}}'
     reader, writer = await begin(port, "/v3/watch", body)
     async with asyncio.timeout(SECONDS):
@@ -326,7 +326,7 @@ async def test_a_stream_ends_with_its_error(port: int, methods: Methods) -> None
     writer.close()
 
 
-async def test_a_client_that_goes_away_in_the_middle_of_its_body(port: int, methods: Methods) -> None:
+async def test_stream_closes_if_the_client_disconnects_in_the_middle_of_its_body(port: int, methods: Methods) -> None:
     body = b'{"create_request":{}}'
     _, writer = await begin(port, "/v3/watch", b"%x\r\n%b\r\n" % (len(body), body), transfer_encoding="chunked")
     await until(lambda: methods.streams)
@@ -334,7 +334,7 @@ async def test_a_client_that_goes_away_in_the_middle_of_its_body(port: int, meth
     await until(lambda: methods.streams[0].is_closed)
 
 
-async def test_websocket(port: int, methods: Methods) -> None:
+async def test_websocket_carries_a_stream_and_its_bearer_token(port: int, methods: Methods) -> None:
     def talk() -> None:
         with WebSocket("127.0.0.1", port, "/v3/watch", ["Bearer", "secret"]) as spoken:
             assert spoken.subprotocol == "Bearer"
@@ -349,7 +349,7 @@ async def test_websocket(port: int, methods: Methods) -> None:
     await until(lambda: stream.is_closed)
 
 
-async def test_websocket_that_is_closed_by_us(port: int) -> None:
+async def test_server_closes_the_websocket_after_a_unary_response(port: int) -> None:
     def talk() -> list[str | None]:
         with WebSocket("127.0.0.1", port, "/v3/kv/put") as spoken:
             assert spoken.subprotocol is None
@@ -362,14 +362,16 @@ async def test_websocket_that_is_closed_by_us(port: int) -> None:
 @pytest.mark.parametrize(
     ("path", "origin", "status"), [("/v3/nope", None, 404), ("/v3/watch", "http://evil.example", 403)]
 )
-async def test_websocket_refused(port: int, path: str, origin: str | None, status: int) -> None:
-    """A page of another origin would be let in by the browser: WebSockets know no CORS."""
+async def test_websocket_is_rejected_for_an_unknown_path_or_foreign_origin(
+    port: int, path: str, origin: str | None, status: int
+) -> None:
+    """Browsers do not apply CORS to WebSockets, so the server must reject pages of other origins itself."""
     with pytest.raises(ConnectionRefusedError) as refused:
         await asyncio.to_thread(WebSocket, "127.0.0.1", port, path, None, origin)
     assert refused.value.args == (status,)
 
 
-async def test_a_websocket_that_nobody_reads_makes_place() -> None:
+async def test_stalled_websocket_is_evicted_for_a_new_connection() -> None:
     methods = Methods()
     limits = Http1Limits(connections_max=1, still_seconds=0.1)
     handover = Http1Handover(Access(None, Gateway(methods.local, 1 << 20)), limits)
@@ -397,7 +399,7 @@ async def test_a_websocket_that_nobody_reads_makes_place() -> None:
 
 
 async def ask(app: Access, path: str = "/v3/kv/put", method: str = "POST", scheme: str = "http", **headers: str) -> Any:
-    """Status and headers."""
+    """Send a request to the application, and return the status and headers of the response."""
     found: list[Any] = []
 
     async def receive() -> dict[str, object]:
@@ -413,7 +415,7 @@ async def ask(app: Access, path: str = "/v3/kv/put", method: str = "POST", schem
     return found
 
 
-async def test_who_may_ask(methods: Methods) -> None:
+async def test_access_is_restricted_by_host_and_origin(methods: Methods) -> None:
     gateway = Gateway(methods.local, LIMIT)
     open_ = Access(None, gateway)
     assert (await ask(open_, host="anything"))[0] == 200
@@ -422,7 +424,7 @@ async def test_who_may_ask(methods: Methods) -> None:
         assert (await ask(listed, host=host))[0] == status, host
     assert (await ask(listed, host="evil.example", scheme="https"))[0] == 200
     assert (await ask(Access(None, gateway, hosts=frozenset()), host="x"))[0] == 200
-    # A page of another host gets nothing done, and is shown nothing.
+    # A request from a page of another origin reaches no handler, and gets no CORS header.
     before = len(methods.calls)
     status, headers = await ask(open_, host="h:1", origin="http://evil.example")
     assert status == 403

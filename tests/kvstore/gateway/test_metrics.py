@@ -1,4 +1,4 @@
-"""/metrics, beside what etcd's alert rules and dashboards make of it."""
+"""Tests that /metrics gives etcd's alert rules and dashboards the values that they expect."""
 
 import asyncio
 import random
@@ -17,7 +17,7 @@ from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.waiting import until
 
 QUOTA = 4 << 20
-VALUE = random.Random(0).randbytes(64 << 10)  # in a blob file, and incompressible
+VALUE = random.Random(0).randbytes(64 << 10)  # incompressible, and large enough to be stored in a blob file
 
 
 async def scrape(member: LiveMember) -> dict[str, float]:
@@ -25,7 +25,7 @@ async def scrape(member: LiveMember) -> dict[str, float]:
 
 
 async def size(member: LiveMember) -> float:
-    """Of the database, as Status and /metrics say it, when no alert rule would fire."""
+    """Return the database size, after checking that Status and /metrics agree and that no alert rule would fire."""
     found = await scrape(member)
     total = found["etcd_mvcc_db_total_size_in_bytes"]
     in_use = found["etcd_mvcc_db_total_size_in_use_in_bytes"]
@@ -36,8 +36,8 @@ async def size(member: LiveMember) -> float:
     return total
 
 
-async def test_alert_rules_see_what_clients_can_read(tmp_path: Path) -> None:
-    """Ten times the quota goes through one key. History keeps a part of it, and no rule may mind."""
+async def test_database_size_counts_only_data_that_is_not_compacted(tmp_path: Path) -> None:
+    """Ten times the quota is written to one key. The history keeps part of that data, which must trigger no alert."""
     async with Live(tmp_path, 1, quota_backend_bytes=QUOTA) as live:
         member = await live.leader()
         empty = await size(member)
@@ -48,7 +48,8 @@ async def test_alert_rules_see_what_clients_can_read(tmp_path: Path) -> None:
             for _ in range(40):
                 put = await member.kv.Put(pb.PutRequest(key=b"k", value=VALUE))
                 written += len(VALUE)
-            assert await size(member) >= before + 39 * len(VALUE)  # a growth that a rule can foretell from
+            # The size grows steadily, so an alert rule can extrapolate it
+            assert await size(member) >= before + 39 * len(VALUE)
             await member.kv.Compact(pb.CompactionRequest(revision=put.header.revision))
             assert len(VALUE) < await size(member) < 2 * len(VALUE)
         await member.maintenance.Defragment(pb.DefragmentRequest())
@@ -66,7 +67,7 @@ async def test_alert_rules_see_what_clients_can_read(tmp_path: Path) -> None:
         assert await size(member) == empty
 
 
-async def test_what_later_releases_of_etcd_tell(tmp_path: Path) -> None:
+async def test_metrics_of_newer_etcd_releases_are_exposed(tmp_path: Path) -> None:
     """Types, labels and buckets are those of etcd 3.7.4."""
     async with Live(tmp_path, 1, lease_checkpoint=True) as live:
         member = await live.leader()
@@ -92,7 +93,7 @@ async def test_what_later_releases_of_etcd_tell(tmp_path: Path) -> None:
 
         requests = "etcd_server_request_duration_seconds"
         for type_, success, count in (
-            ("Put", "true", 21),  # with the one that apply has refused
+            ("Put", "true", 21),  # includes the put that was rejected when it was applied
             ("LeaseGrant", "true", 1),
             ("Range", "true", 3),
             ("Range", "false", 1),
@@ -124,7 +125,7 @@ def snapshots_rest(member: LiveMember) -> bool:
     return [one.under_way for one in member.server.peers.traffic.snapshots.values()] == [0]
 
 
-async def test_snapshots_between_members(tmp_path: Path) -> None:
+async def test_snapshot_transfers_are_counted_by_sender_and_receiver(tmp_path: Path) -> None:
     small = {"snapshot_count": 20, "snapshot_catchup_entries": 5, "snapshot_catchup_bytes": 10_000}
     async with Live(tmp_path, 1, log_segment_bytes=1 << 20, **small) as live:
         leader = await live.leader()
@@ -148,7 +149,7 @@ async def test_snapshots_between_members(tmp_path: Path) -> None:
         assert (await scrape(leader))[known] == 0
 
 
-def test_a_snapshot_that_does_not_arrive() -> None:
+def test_failed_snapshot_transfer_is_counted() -> None:
     transport: Any = SimpleNamespace()
     traffic = PeerTraffic(transport)
     transfers = traffic.snapshots["send", 7]

@@ -8,8 +8,8 @@ from tests.support.cluster import Cluster
 CLIENTS = 500
 
 
-async def test_many_first_requests_at_once(tmp_path: Path) -> None:
-    """What answers HTTP/1.1 is loaded for the first one, and clients that lost a member come back together."""
+async def test_many_simultaneous_first_requests_all_succeed(tmp_path: Path) -> None:
+    """The first request loads the HTTP/1.1 server, and clients that lost a member all reconnect at the same time."""
     with Cluster(1, tmp_path) as cluster:
         port = cluster.members[0].client_port
 

@@ -1,4 +1,4 @@
-"""Tasks over JSON, from their making to their end, and what /metrics tells of them."""
+"""Tests the lifecycle of a task through the JSON gateway, and the task metrics."""
 
 import asyncio
 import base64
@@ -36,12 +36,12 @@ async def port(member: RunningMember) -> AsyncIterator[int]:
 
 
 def metrics(member: RunningMember) -> dict[tuple[str, ...], float]:
-    """By the metric's name and the values of its labels."""
+    """Return the task metrics, keyed by the metric's name and the values of its labels."""
     families = task_metrics(member.server.tasks.ledger, member.server.wall_clock())
     return {(one.name, *one.labels.values()): one.value for family in families for one in family.samples}
 
 
-async def test_the_life_of_a_task(port: int, member: RunningMember) -> None:
+async def test_task_lifecycle_works_over_json_and_updates_the_metrics(port: int, member: RunningMember) -> None:
     async def ask(verb: str, **document: Any) -> Any:
         status, answer = await post(port, f"/v3/tasks/{verb}", json.dumps(document).encode())
         assert status == 200, answer
@@ -87,7 +87,7 @@ async def test_the_life_of_a_task(port: int, member: RunningMember) -> None:
     assert found["kvstore_task_attempts_failed_total", "images"] == 1
 
 
-async def test_errors_have_their_status(port: int) -> None:
+async def test_task_errors_map_to_http_statuses(port: int) -> None:
     for verb, document, wanted, text in (
         ("submit", b"{}", 400, "the request has no task"),
         ("get", b'{"id": "nope"}', 404, "no such task"),

@@ -13,7 +13,7 @@ from tests.kvstore.services.member import RunningMember
 NOT_FOUND = (404, "404 page not found\n")
 
 
-async def test_the_files() -> None:
+async def test_ui_files_are_served_with_content_types_and_security_headers() -> None:
     app = Starlette(routes=ui.routes())
     answer = await ask(app, "/ui")
     assert (answer.status, answer.headers["location"]) == (307, "ui/")
@@ -32,14 +32,14 @@ async def test_the_files() -> None:
     assert (again.status, again.body) == (304, b"")
 
 
-async def test_nothing_else_is_served() -> None:
+async def test_paths_other_than_ui_files_return_404() -> None:
     app = Starlette(routes=ui.routes())
     for name in ("none.js", "..", "../version.py", "%2e%2e/version.py", "a\0.js", ".js", "lit-html.LICENSE", "A.JS"):
         answer = await ask(app, f"/ui/{name}")
         assert answer.status == 404, name
 
 
-async def test_it_can_be_switched_off(tmp_path: Path) -> None:
+async def test_web_ui_can_be_disabled(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member:
         for flags, status in (({}, 200), ({"enable-ui": "false"}, 404), ({"enable-grpc-gateway": "false"}, 404)):
             handovers = Handovers(resolve(flags, {}), member.server, member.local)  # type: ignore[arg-type]

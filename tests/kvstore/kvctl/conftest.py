@@ -1,7 +1,7 @@
-"""One cluster for all of these tests, of etcd or of ours.
+"""The shared cluster of the kvctl tests, which runs either etcd or kvstore.
 
-kvctl against a real etcd is for `make test-all`: each command is a process, and etcdctl's answers are compared with
-kvctl's on our members anyway.
+Only `make test-all` runs kvctl against a real etcd, because each command starts a process, and because kvctl's output
+is compared with etcdctl's on kvstore members anyway.
 """
 
 import os
@@ -18,7 +18,7 @@ WANTED = os.environ.get("KVSTORE_TEST_SERVERS", ",".join(SERVERS)).split(",")
     scope="module", params=[pytest.param(name, marks=pytest.mark.long) if name == "etcd" else name for name in WANTED]
 )
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One suite over real etcd and over ours. Tests leave all members running."""
+    """Each test runs against both etcd and kvstore. Tests must leave all members running."""
     running = Cluster(request.param, tmp_path_factory.mktemp(request.param))
     try:
         running.start()

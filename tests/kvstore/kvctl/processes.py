@@ -1,4 +1,4 @@
-"""kvctl and etcdctl as users run them: real processes."""
+"""Runs kvctl and etcdctl as real processes, the way users do."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ def run(tool: str, *arguments: str, stdin: bytes = b"", timeout: float = 30, **m
 
 
 def program(tool: str) -> str:
-    """For subprocess, where a test does something while it runs."""
+    """Return the path of the tool, for tests that start it with subprocess and act while it runs."""
     return shared_kvctl() if tool == "kvctl" else str(BIN / tool)
 
 
@@ -45,7 +45,7 @@ class Outcome:
         return self.out
 
     def failed(self, code: int, *texts: str) -> None:
-        """With one line on stderr that has these texts."""
+        """Assert that the command exited with `code`, and that its last line on stderr is an error with all `texts`."""
         assert self.code == code, (self.code, self.error)
         last = self.error.splitlines()[-1]
         assert last.startswith("Error: "), self.error
