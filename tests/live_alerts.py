@@ -1,7 +1,7 @@
 """`make alerts`: a real Prometheus scrapes three voters and a learner under load, and no alert may fire.
 
 Prometheus has the configuration of docs/operations/monitoring.md, with the members' addresses as its targets. The run
-also fails if its silence proves nothing: if a rule was not evaluated, or a metric that a rule reads had no series.
+also fails if an alert could not have fired: if a rule was not evaluated, or a metric that a rule reads had no series.
 """
 
 import json
@@ -30,7 +30,7 @@ ROOT = Path(__file__).parent.parent
 POLL_SECONDS = 5
 METRIC = re.compile(r"\b(?:up|(?:etcd|kvstore|process)_\w+)\b")
 ONLY_IN_TROUBLE = {"etcd_debugging_server_alarms"}
-# These commands give series to the rules about quotas, subscriptions and backup jobs.
+# These commands create the metric series that the alert rules for quotas, subscriptions and backup jobs read.
 SET_UP = (
     "quota set --prefix load/ --max-bytes 1GB",
     "quota set --for-user * --max-rate 10000",
@@ -40,7 +40,7 @@ SET_UP = (
 
 
 def with_peer_tls(*arguments: Any) -> Member:
-    """Return a member that has a certificate to report, while its client port is plain as in the manual."""
+    """Return a member with peer TLS, so that it has a certificate to report. Its client port stays plain HTTP."""
     member = Member(*arguments)
     member.peer_url = member.peer_url.replace("http:", "https:")
     return member
@@ -91,7 +91,7 @@ def running(program: str, folder: Path, targets: list[str]) -> Iterator[Promethe
 
 
 def watch(prometheus: Prometheus, minutes: float) -> list[str]:
-    """Let the time pass, print what Prometheus has seen, and return the reasons for a failure."""
+    """Poll Prometheus for `minutes`, print a summary, and return the problems found."""
     wait_for(lambda: prometheus.number("count(up)") == 4, "the first scrape of each member", 120)
     evaluations: dict[str, set[str]] = defaultdict(set)
     problems = set()

@@ -161,7 +161,7 @@ def _keys() -> Iterator[str]:
     """Yield the keys that a --config-file may contain."""
     yield from (flag for flag in SETTINGS if _is_read({flag: ""}))
     for section, prefix in FILE_SECTIONS.items():
-        beginning = prefix or "peer-"  # both sections of TLS have the same keys
+        beginning = prefix or "peer-"  # the client and peer TLS sections have the same keys
         for flag in SETTINGS:
             key = flag.removeprefix(beginning).replace("cert-allowed-", "allowed-")
             if flag.startswith(beginning) and _is_read({section: {key: ""}}):

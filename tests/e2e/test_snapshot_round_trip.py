@@ -41,7 +41,7 @@ MakeCluster = Callable[..., Cluster]
 
 
 def restored(cluster: Cluster, snapshot: Path, *flags: str) -> Cluster:
-    """Give each member a directory from the file; as an operator would, one after the other."""
+    """Restore each member's data directory from the snapshot file, as an operator would, and start the cluster."""
     for member in cluster.members:
         said = restore(
             snapshot,
@@ -61,7 +61,7 @@ def database(path: Path) -> dict[bytes, dict[bytes, bytes]]:
 
 
 async def same_everywhere(first: str, others: list[str], revisions: list[int]) -> None:
-    """Full dumps at these revisions, and the leases with their keys."""
+    """Assert that all clusters have the same keys at each of the revisions, and the same leases."""
     for revision in revisions:
         expected = await dump(first, revision)
         for url in others:
@@ -73,11 +73,13 @@ async def same_everywhere(first: str, others: list[str], revisions: list[int]) -
     print(f"{len(leases)} leases with {sum(len(keys) for _, keys in leases.values())} keys, equal")
 
 
-# Some are deleted again: of 115,000 more than 100,000 are left.
+# `fill` deletes some keys, so it needs 115,000 to leave more than 100,000.
 @pytest.mark.parametrize(
     "keys", [5000, pytest.param(115_000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])], ids=["5k", "100k"]
 )
-def test_round_trip(make_cluster: MakeCluster, tmp_path: Path, keys: int) -> None:
+def test_data_is_unchanged_after_a_round_trip_from_etcd_to_kvstore_and_back(
+    make_cluster: MakeCluster, tmp_path: Path, keys: int
+) -> None:
     first_file, second_file = tmp_path / "first.db", tmp_path / "second.db"
     ours = make_cluster(3)
     with Etcd(tmp_path / "first") as first:
@@ -112,7 +114,7 @@ def test_round_trip(make_cluster: MakeCluster, tmp_path: Path, keys: int) -> Non
 
 
 def same_users(before: dict[bytes, dict[bytes, bytes]], after: dict[bytes, dict[bytes, bytes]]) -> None:
-    """An absent authEnabled means the same as 0."""
+    """Assert that both databases have the same auth settings, users and roles. A missing authEnabled counts as 0."""
     off = {b"authEnabled": b"\0"}
     assert off | after[b"auth"] == off | before[b"auth"]
     for bucket, kind in ((b"authUsers", User), (b"authRoles", Role)):
@@ -144,7 +146,7 @@ def add_users(url: str) -> None:
 
 
 def answers_about_users(url: str) -> list[str]:
-    """What etcdctl says to root about users and roles, and to others about what they may do."""
+    """Return etcdctl's output for root's queries about users and roles, and for other users' reads and writes."""
 
     def said(user: str, *arguments: str) -> str:
         done = etcdctl(url, f"--user={user}", *arguments, check=False)
@@ -162,8 +164,8 @@ def _without_header(text: str) -> str:
     return re.sub(r'"header":\{[^}]*\},?', "", text)
 
 
-def test_users_and_roles(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """Passwords, roles, ranges, and that they are asked for: the same on all three."""
+def test_users_and_roles_survive_a_round_trip(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """Passwords, roles and permissions are enforced identically by etcd, by kvstore and by the restored etcd."""
     save = ["--user=root:secret", "snapshot", "save"]
     first_file, second_file = tmp_path / "first.db", tmp_path / "second.db"
     with Etcd(tmp_path / "first") as first:
@@ -177,7 +179,7 @@ def test_users_and_roles(make_cluster: MakeCluster, tmp_path: Path) -> None:
     url = ours.members[0].client_url
     assert answers_about_users(url) == expected
     denied = etcdctl(url, "--user=bob:builder", "snapshot", "save", str(second_file), check=False)
-    assert "etcdserver: permission denied" in denied.stderr  # 3.5.1 says so in other words, later ones in these
+    assert "etcdserver: permission denied" in denied.stderr  # the wording of etcd after 3.5.1
     etcdctl(url, *save, str(second_file))
     before, after = database(first_file), database(second_file)
     same_users(before, after)
@@ -196,20 +198,21 @@ def small(make_cluster: MakeCluster) -> Cluster:
     return cluster
 
 
-def test_the_database_of_a_running_etcd(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """A copy of member/snap/db has no hash, and free pages in it."""
+def test_restore_accepts_a_copy_of_a_running_etcds_database(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """Unlike a snapshot file, a copy of member/snap/db has no hash and contains free pages."""
     with Etcd(tmp_path / "first") as first:
         asyncio.run(fill(first.client_url, 500, seed=3))
         newest = asyncio.run(revisions_of(first.client_url))
         expected = asyncio.run(dump(first.client_url, newest))
-        etcdctl(first.client_url, "snapshot", "save", str(tmp_path / "flushed.db"))  # commits what waits
+        # Makes etcd commit its pending writes
+        etcdctl(first.client_url, "snapshot", "save", str(tmp_path / "flushed.db"))
         copy = tmp_path / "copy.db"
         copy.write_bytes((tmp_path / "first/member/snap/db").read_bytes())
     ours = restored(make_cluster(1), copy, "--skip-hash-check")
     assert asyncio.run(dump(ours.members[0].client_url, newest)) == expected
 
 
-def test_the_programs_of_etcd_3_4(small: Cluster, tmp_path: Path) -> None:
+def test_etcd_3_4_restores_a_kvstore_snapshot(small: Cluster, tmp_path: Path) -> None:
     if not ETCD_34.exists() or not ETCDCTL_34.exists():
         pytest.skip("etcd 3.4 is not installed (Debian packages etcd-server, etcd-client)")
     url, file = small.members[0].client_url, tmp_path / "file.db"
@@ -220,10 +223,12 @@ def test_the_programs_of_etcd_3_4(small: Cluster, tmp_path: Path) -> None:
         assert etcdctl(old.client_url, "put", "more", "1").stdout == "OK\n"
 
 
-@pytest.mark.long  # no package has these programs, and `make etcd` takes ten minutes to build them
+@pytest.mark.long  # these programs are not packaged, and `make etcd` takes ten minutes to build them
 @pytest.mark.skipif(not ETCD_NEWER, reason="ETCD_NEWER names no folder with programs of etcd 3.6 or newer")
-def test_the_programs_of_a_newer_etcd(small: Cluster, make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """Both ways; and what a file says of its version, which 3.5 does not ask for."""
+def test_snapshots_are_exchanged_with_etcd_3_6_or_newer(
+    small: Cluster, make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    """Restores work in both directions, and the file states its storage version, which etcd 3.5 does not need."""
     etcd, ctl, utl = (Path(ETCD_NEWER, name) for name in ("etcd", "etcdctl", "etcdutl"))
     url, first_file, second_file = small.members[0].client_url, tmp_path / "first.db", tmp_path / "second.db"
     etcdctl(url, "snapshot", "save", str(first_file), program=ctl)
@@ -237,8 +242,10 @@ def test_the_programs_of_a_newer_etcd(small: Cluster, make_cluster: MakeCluster,
         asyncio.run(same_everywhere(new.client_url, [ours.members[0].client_url], [5, 11, 12]))
 
 
-def test_a_revision_is_never_used_again(small: Cluster, make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """etcd #16028: who remembers a revision of the old cluster is told that it is gone, by get and by watch."""
+def test_restore_with_bump_revision_never_reuses_a_revision(
+    small: Cluster, make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    """etcd#16028: a get or a watch at a revision of the old cluster fails with Compacted."""
     file = tmp_path / "file.db"
     etcdctl(small.members[0].client_url, "snapshot", "save", str(file))
     ours = restored(make_cluster(3), file, "--bump-revision=1000", "--mark-compacted")
@@ -268,14 +275,16 @@ def test_a_revision_is_never_used_again(small: Cluster, make_cluster: MakeCluste
 
     async def hashed(url: str) -> tuple[int, int]:
         async with Client([url]) as client:
-            await client.get("k")  # what was acknowledged is applied there
+            await client.get("k")  # waits until this member has applied all acknowledged writes
         return await hash_kv_of(url, 1012)
 
     assert len({asyncio.run(hashed(member.client_url)) for member in ours.members}) == 1
 
 
-def test_a_new_member_of_a_restored_cluster(small: Cluster, make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """What was restored is in no log: the new member gets it as a snapshot."""
+def test_member_added_to_a_restored_cluster_gets_the_restored_data(
+    small: Cluster, make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    """The restored data is in no log, so the new member must receive it as a snapshot."""
     file = tmp_path / "file.db"
     etcdctl(small.members[0].client_url, "snapshot", "save", str(file))
     ours = restored(make_cluster(1), file)
@@ -290,21 +299,21 @@ def names(folder: Path) -> list[str]:
 
 
 def spooled(member: Member) -> list[str]:
-    """Open files of the member's directory that have no name."""
+    """Return the files in the data directory that the member holds open although they are unlinked."""
     found: list[str] = []
     for path in Path(f"/proc/{member.pid}/fd").iterdir():
-        with suppress(FileNotFoundError):  # closed since
+        with suppress(FileNotFoundError):  # the descriptor was closed meanwhile
             found.append(str(path.readlink()))
     return [name for name in found if str(member.data_dir) in name and name.endswith("(deleted)")]
 
 
-def test_killed_while_it_sends_a_snapshot(small: Cluster) -> None:
+def test_member_killed_while_it_sends_a_snapshot_leaves_no_file_behind(small: Cluster) -> None:
     (member,) = small.members
-    for number in range(40):  # more than sockets and windows hold
+    for number in range(40):  # more data than the socket buffers and HTTP/2 windows hold
         small.kv(member).Put(rpc_pb2.PutRequest(key=b"large%d" % number, value=bytes(1 << 20)))
     before = [name for name in names(member.data_dir) if "/" not in name]
     stub = rpc_pb2_grpc.MaintenanceStub(member.channel)
-    # Four clients that do not read on are all there may be; when they go, their files go.
+    # At most FILES_MAX downloads run at a time. When a client cancels its download, its temporary file is released.
     streams = [stub.Snapshot(rpc_pb2.SnapshotRequest()) for _ in range(FILES_MAX)]
     assert len({next(stream).remaining_bytes for stream in streams}) == 1
     assert len(spooled(member)) == FILES_MAX
@@ -324,7 +333,7 @@ def test_killed_while_it_sends_a_snapshot(small: Cluster) -> None:
 
     stream, first = wait_for(admitted, "the files of clients that are gone make room")
     assert first.remaining_bytes > 40_000_000
-    # The file has no name, and its blocks go with the process.
+    # The temporary file is unlinked, so its space is freed when the process dies.
     assert len(spooled(member)) == 1
     assert [name for name in names(member.data_dir) if "/" not in name] == before
     member.kill()
@@ -336,8 +345,8 @@ def test_killed_while_it_sends_a_snapshot(small: Cluster) -> None:
     assert len(list(rpc_pb2_grpc.MaintenanceStub(member.channel).Snapshot(rpc_pb2.SnapshotRequest()))) > 1000
 
 
-def test_kvctl_killed_while_it_saves(small: Cluster, tmp_path: Path) -> None:
-    """FILE is never half of one; what is left is FILE.part, and the next save replaces it."""
+def test_kvctl_killed_during_snapshot_save_leaves_the_old_file_intact(small: Cluster, tmp_path: Path) -> None:
+    """FILE is never partly written. The kill leaves FILE.part behind, and the next save replaces that."""
     (member,) = small.members
     url, file, part = member.client_url, tmp_path / "file.db", tmp_path / "file.db.part"
     save = [

@@ -29,11 +29,11 @@ FLAGS = [
     "--log-segment-bytes=30000",
 ]
 VALUE = b"x" * 1000
-IN_FLIGHT = Config(node_id=1).inflight_appends_max  # may lie in sockets and queues on the way to a paused member
+IN_FLIGHT = Config(node_id=1).inflight_appends_max  # appends that may be buffered on the way to a paused member
 
 
 class Load:
-    """Clients that write unique keys, one after another each, to the members that are given."""
+    """Client threads that each write unique keys, one at a time, to the given members."""
 
     _numbers = itertools.count(1)
 
@@ -72,7 +72,7 @@ class Load:
 
 
 class Watch:
-    """Everything that happens, as one member tells it."""
+    """Collects the responses of a watch of all keys on one member."""
 
     def __init__(self, member: Member) -> None:
         self.responses: list[rpc_pb2.WatchResponse] = []
@@ -88,7 +88,7 @@ class Watch:
             yield request
 
     def _read(self) -> None:
-        with contextlib.suppress(grpc.RpcError):  # the end; what is missing then is what the test looks for
+        with contextlib.suppress(grpc.RpcError):  # the stream closed; the test checks for missing events
             for response in self._call:
                 self.responses.append(response)
 
@@ -103,13 +103,13 @@ class Watch:
 
 
 def compacted_to(member: Member) -> int:
-    """The entry up to which the log may go, as the member says."""
+    """Return the index of the member's latest log compaction, read from its log output."""
     found = re.findall(r'compacted the log", "index": (\d+)', member.log())
     return int(found[-1]) if found else 0
 
 
 def wait_log_gone(cluster: Cluster, away: Member, entries: int) -> None:
-    """Until the log that `away` would have to be sent begins `entries` after where all are now."""
+    """Wait until the leader has compacted its log to `entries` beyond its current last index."""
     leader = cluster.wait_leader(other_than=away)
     status = leader.status()
     assert status is not None
@@ -130,15 +130,15 @@ def check_equal(cluster: Cluster, load: Load) -> None:
     wait_for(lambda: same_hash(cluster), "equal hashes")
 
 
-def test_a_paused_member_comes_back_by_snapshot_and_its_watch_goes_on(make_cluster: MakeCluster) -> None:
-    """S-52 (etcd#15271): a watch that is open on it misses nothing, gets nothing twice and never goes back."""
+def test_paused_member_catches_up_by_snapshot_and_its_watch_continues(make_cluster: MakeCluster) -> None:
+    """S-52 (etcd#15271): a watch on that member misses no event, repeats none, and never goes back in revision."""
     with make_cluster(3, flags=FLAGS) as cluster:
         leader = cluster.wait_leader()
         away, *others = [member for member in cluster.members if member is not leader]
         load = Load(cluster, [leader, *others])
         through = Load(
             cluster, [away], clients=2
-        )  # its requests are inside the snapshot: the answer may not be a guess
+        )  # these writes may be applied as part of the snapshot, and the member must not guess their results
         watch = Watch(away)
         try:
             load.wait_more(30)
@@ -165,8 +165,8 @@ def test_a_paused_member_comes_back_by_snapshot_and_its_watch_goes_on(make_clust
 
 
 @pytest.mark.slow
-def test_a_member_that_was_killed_comes_back_by_snapshot_again_and_again(make_cluster: MakeCluster) -> None:
-    """S-24, S-27: and what it has installed is what it starts with afterwards."""
+def test_killed_member_catches_up_by_snapshot_repeatedly(make_cluster: MakeCluster) -> None:
+    """S-24, S-27: after a restart, the member also starts from the snapshot that it installed."""
     with make_cluster(3, flags=FLAGS) as cluster:
         away = next(member for member in cluster.members if member is not cluster.wait_leader())
         load = Load(cluster, [member for member in cluster.members if member is not away])
@@ -192,8 +192,10 @@ def test_a_member_that_was_killed_comes_back_by_snapshot_again_and_again(make_cl
 
 
 @pytest.mark.slow
-def test_a_slow_transfer_disturbs_nobody_and_survives_a_kill_of_its_receiver(make_cluster: MakeCluster) -> None:
-    """S-21: no election, writes go on; S-25: a member that dies while it receives begins again."""
+def test_slow_snapshot_transfer_causes_no_election_and_survives_a_kill_of_the_receiver(
+    make_cluster: MakeCluster,
+) -> None:
+    """S-21: writes continue during the transfer. S-25: a member that dies while receiving starts a new transfer."""
     with make_cluster(3, flags=[*FLAGS, "--snapshot-bytes-per-second=65536"]) as cluster:
         leader = cluster.wait_leader()
         away = next(member for member in cluster.members if member is not leader)
@@ -203,7 +205,7 @@ def test_a_slow_transfer_disturbs_nobody_and_survives_a_kill_of_its_receiver(mak
         before = leader.status()
         assert before is not None
         away.kill()
-        # Small values: what is written meanwhile is sent too, and how much that is depends on the machine.
+        # Small values, because they enlarge the snapshot, and a fast machine writes many of them.
         load = Load(cluster, [member for member in cluster.members if member is not away], clients=1, value=b"")
         try:
             wait_log_gone(cluster, away, 100)
@@ -226,8 +228,8 @@ def test_a_slow_transfer_disturbs_nobody_and_survives_a_kill_of_its_receiver(mak
 
 
 @pytest.mark.long
-def test_members_of_an_earlier_build_get_and_give_snapshots(make_cluster: MakeCluster) -> None:
-    """They know nothing of followers that give them: the leader sends its own."""
+def test_snapshots_are_exchanged_with_members_of_an_earlier_build(make_cluster: MakeCluster) -> None:
+    """The earlier build cannot fetch a snapshot from followers or serve such a fetch, so the leader sends its own."""
     try:
         build = build_of(commit_of("59e664d"))
     except OSError as error:

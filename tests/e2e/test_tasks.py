@@ -24,9 +24,9 @@ TASKS = int(os.environ.get("TASKS", "400"))
 WORKERS = int(os.environ.get("TASK_WORKERS", "2"))
 WORKER_LIVES_SECONDS = 3.0
 LEADER_LIVES_SECONDS = 10.0
-CONCURRENCY = 4  # of a worker
-RUNNING_MAX = WORKERS * CONCURRENCY - 2  # of the queue at once
-RANKED = TASKS // 4  # tasks that wait before any may start, with ...
+CONCURRENCY = 4  # tasks that one worker runs at a time
+RUNNING_MAX = WORKERS * CONCURRENCY - 2  # the queue's concurrency limit
+RANKED = TASKS // 4  # tasks that get a priority and are submitted before any may start
 PRIORITIES = 5
 PRODUCERS = 20
 BATCH = 10  # tasks in a request
@@ -40,7 +40,7 @@ class Workers:
         self.killed = 0
 
     def _start(self, number: int) -> Born:
-        """Each prefers another member."""
+        """Start a worker. The endpoint list is rotated so that each worker prefers a different member."""
         first = number % len(self._urls)
         endpoints = ",".join(self._urls[first:] + self._urls[:first])
         arguments = ["tests.e2e.counting_app:app", f"--concurrency={CONCURRENCY}", f"--endpoints={endpoints}"]
@@ -70,14 +70,14 @@ async def submit(app: App, numbers: range) -> None:
                 try:
                     await app.client.tasks.submit(tasks)
                     break
-                except Unavailable:  # the same tasks again: their ids make that harmless
+                except Unavailable:  # retrying is safe, because the task IDs make it idempotent
                     await asyncio.sleep(0.1)
 
     await asyncio.gather(*[produce(first) for first in range(PRODUCERS)])
 
 
 async def break_things(cluster: Cluster, workers: Workers, app: App) -> int:
-    """Until all is done. Returns how many leaders were killed."""
+    """Kill workers and leaders until all tasks have completed. Return the number of leaders killed."""
     rng = random.Random(TASKS)
     leaders, next_worker, next_leader = 0, time.monotonic() + 2, time.monotonic() + 4
     down: Member | None = None
@@ -107,7 +107,7 @@ async def break_things(cluster: Cluster, workers: Workers, app: App) -> int:
 
 @pytest.mark.alone
 @pytest.mark.timeout(600 + TASKS // 20)
-def test_every_task_takes_effect_once(tmp_path: Path) -> None:
+def test_writes_of_every_task_commit_exactly_once(tmp_path: Path) -> None:
     with Cluster(3, tmp_path) as cluster:
         cluster.wait_leader()
         urls = [member.client_url for member in cluster.members]

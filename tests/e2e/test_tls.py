@@ -35,7 +35,7 @@ def front(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def own(tmp_path: Path) -> Certificates:
-    """A set that a test may change."""
+    """A private set of certificates, which the test may modify."""
     folder = tmp_path / "certificates"
     folder.mkdir()
     return Certificates(folder)
@@ -56,7 +56,7 @@ def show(certificates: Certificates, who: str = "client") -> list[str]:
 
 
 def get(url: str, certificates: Certificates, who: str | Pair | None = "client") -> tuple[int, str]:
-    """By HTTP/1.1: status and body. Raises OSError."""
+    """Send an HTTP/1.1 GET and return the status and body. Raises OSError if the connection fails."""
     context = client_context(certificates.ca)
     if who is not None:
         pair = getattr(certificates, who) if isinstance(who, str) else who
@@ -68,7 +68,7 @@ def get(url: str, certificates: Certificates, who: str | Pair | None = "client")
         return error.code, error.read().decode()
 
 
-def test_three_members_let_in_who_shows_a_certificate(
+def test_tls_cluster_serves_clients_with_a_valid_certificate(
     front: str, make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
     with make_cluster(3, tls=certificates, flags=transport_flags(front)) as cluster:
@@ -78,14 +78,14 @@ def test_three_members_let_in_who_shows_a_certificate(
             assert tool(name, endpoints, *show(certificates), "get", name).stdout == f"{name}\nv\n"
             health = tool(name, endpoints, *show(certificates), "endpoint", "health", "--cluster")
             assert health.returncode == 0, health
-        # Without a scheme the flags are enough; and they are environment variables too.
+        # The TLS options also work as environment variables, and enable TLS for an endpoint without a scheme.
         bare = f"--endpoints={cluster.members[0].target}"
         pair = certificates.client
         variables = {"ETCDCTL_CACERT": certificates.ca, "ETCDCTL_CERT": pair.cert, "ETCDCTL_KEY": pair.key}
         found = tool("kvctl", bare, "get", "kvctl", **{name: str(value) for name, value in variables.items()})
         assert found.stdout == "kvctl\nv\n", found
 
-        # A leader that goes is replaced: members reach each other over TLS in every direction.
+        # A killed leader is replaced and rejoins, which shows that peer TLS works in every direction.
         leader = cluster.wait_leader()
         leader.kill()
         cluster.wait_leader(other_than=leader)
@@ -105,7 +105,7 @@ def test_three_members_let_in_who_shows_a_certificate(
     ],
     ids=["plain", "without a certificate", "certificate of another authority", "believes another authority"],
 )
-def test_who_is_not_let_in(
+def test_client_with_missing_or_wrong_tls_credentials_is_rejected(
     front: str, one_secure: Callable[[str], Member], certificates: Certificates, given: list[str]
 ) -> None:
     member = one_secure(front)
@@ -128,7 +128,7 @@ def test_who_is_not_let_in(
 def one_secure(
     tmp_path_factory: pytest.TempPathFactory, certificates: Certificates, request: pytest.FixtureRequest
 ) -> Callable[[str], Member]:
-    """A running member with this transport, shared by all tests."""
+    """A factory that returns a running TLS member for a given transport. The tests of this file share the members."""
     clusters: dict[str, Cluster] = {}
 
     def make(front: str) -> Member:
@@ -143,7 +143,7 @@ def one_secure(
 
 
 def peers(member: Member) -> set[str]:
-    """To whom it has said that it is connected."""
+    """Return the names of the peers that the member has logged as connected."""
     lines = [json.loads(line) for line in member.log().splitlines() if line.startswith("{")]
     return {line["peer"] for line in lines if line["msg"] == "peer connected"}
 
@@ -154,7 +154,7 @@ def test_a_member_with_a_certificate_of_another_ca_is_rejected(
     cluster = make_cluster(3, tls=certificates, flags=transport_flags(front))
     stranger = cluster.members[2]
     theirs = tls_flags(certificates, certificates.server)
-    # It believes the others; they must not believe it.
+    # The stranger trusts the other members' CA, but they must not trust its certificate.
     mine = [flag.replace("/server.", "/other.") if flag.startswith("--peer-") else flag for flag in theirs]
     stranger.arguments = [mine[theirs.index(flag)] if flag in theirs else flag for flag in stranger.arguments]
     for member in cluster.members:
@@ -180,7 +180,7 @@ def test_a_member_with_a_certificate_of_another_ca_is_rejected(
         ({"trusted-ca-file": "{key}"}, "must be PEM files"),
     ],
 )
-def test_unusable_files_are_told_before_a_directory_is_made(
+def test_unusable_tls_files_are_reported_before_the_data_directory_is_created(
     tmp_path: Path, certificates: Certificates, flags: dict[str, str], text: str
 ) -> None:
     [port, peer] = free_ports(2)
@@ -205,7 +205,7 @@ def test_unusable_files_are_told_before_a_directory_is_made(
     assert not member.data_dir.exists()
 
 
-def test_http_on_a_port_of_its_own_asks_for_a_certificate_as_well(
+def test_separate_http_port_also_requires_a_client_certificate(
     front: str, make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
     own_port, metrics = free_ports(2)
@@ -234,10 +234,10 @@ def test_http_on_a_port_of_its_own_asks_for_a_certificate_as_well(
         assert serial() == own.server.serial
 
 
-def test_a_certificate_shown_at_the_metrics_port_is_of_the_callers_address(
+def test_metrics_port_requires_the_client_certificate_to_match_the_callers_address(
     make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
-    """etcd 3.5.1 asks this there, and nowhere else of clients."""
+    """etcd 3.5.1 checks a client certificate's address on the metrics port, and on no other client port."""
     [metrics] = free_ports(1)
     elsewhere = own.authority.sign("elsewhere", names=[x509.IPAddress(ipaddress.ip_address("10.9.9.9"))])
     nameless = own.authority.sign("nameless", names=[])
@@ -252,7 +252,7 @@ def test_a_certificate_shown_at_the_metrics_port_is_of_the_callers_address(
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
-def test_http_on_the_port_of_grpc(
+def test_grpc_port_also_serves_http_except_with_grpcio(
     front: str, make_cluster: Callable[..., Cluster], certificates: Certificates, secure: bool
 ) -> None:
     with make_cluster(1, tls=certificates if secure else None, flags=transport_flags(front)) as cluster:
@@ -275,7 +275,7 @@ def test_http_on_the_port_of_grpc(
         assert "Traceback" not in member.log()
 
 
-def test_kvctl_believes_any_server_when_it_is_told_to(
+def test_kvctl_accepts_any_server_certificate_with_insecure_skip_tls_verify(
     one_secure: Callable[[str], Member], certificates: Certificates
 ) -> None:
     member = one_secure("grpcio")
@@ -284,7 +284,7 @@ def test_kvctl_believes_any_server_when_it_is_told_to(
     assert tool("kvctl", f"--endpoints={member.client_url}", *flags, "put", "k", "v").stdout == "OK\n"
 
 
-def test_a_renewed_certificate_is_shown_without_a_restart(
+def test_renewed_certificate_is_served_without_a_restart(
     front: str, make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
     with make_cluster(1, tls=own, flags=transport_flags(front)) as cluster:
@@ -298,7 +298,7 @@ def test_a_renewed_certificate_is_shown_without_a_restart(
         stub.Put(rpc_pb2.PutRequest(key=b"k", value=b"1"), timeout=10)
         own.renew_server()
         wait_for(lambda: serial() != before, "the renewed certificate is shown")
-        stub.Put(rpc_pb2.PutRequest(key=b"k", value=b"2"), timeout=10)  # connections of before go on
+        stub.Put(rpc_pb2.PutRequest(key=b"k", value=b"2"), timeout=10)  # existing connections keep working
         assert member.running
 
 
@@ -318,7 +318,7 @@ def test_the_ca_is_replaced_without_a_restart(
 
 
 def accepts(port: int, certificates: Certificates, pair: Pair) -> bool:
-    """Whether the port speaks HTTP/2 with a client that shows this certificate."""
+    """Return whether the port accepts an HTTP/2 connection from a client that presents this certificate."""
     context = client_context(certificates.ca)
     context.load_cert_chain(pair.cert, pair.key)
     context.set_alpn_protocols(["h2"])
@@ -333,7 +333,7 @@ def accepts(port: int, certificates: Certificates, pair: Pair) -> bool:
         return False
 
 
-def test_s74_a_clients_certificate_does_not_speak_raft(
+def test_s74_peer_port_rejects_a_client_certificate(
     make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
     """The trusted CA has signed the certificate, but its name is not a member's."""
@@ -345,8 +345,10 @@ def test_s74_a_clients_certificate_does_not_speak_raft(
         cluster.kv(member).Put(rpc_pb2.PutRequest(key=b"k"), timeout=10)
 
 
-def test_s76_a_certificate_is_revoked_under_traffic(make_cluster: Callable[..., Cluster], own: Certificates) -> None:
-    """Members and clients go on; who is on the list of its port cannot connect any more."""
+def test_s76_revoked_certificate_is_rejected_without_a_restart(
+    make_cluster: Callable[..., Cluster], own: Certificates
+) -> None:
+    """Once a certificate is on the port's revocation list, it cannot connect. Members and other clients continue."""
     crl = own.revoke()
     flags = [f"--client-crl-file={crl}", f"--peer-crl-file={crl}"]
     with make_cluster(3, tls=own, flags=flags) as cluster:
@@ -367,7 +369,7 @@ def test_s76_a_certificate_is_revoked_under_traffic(make_cluster: Callable[..., 
         assert "is revoked" in leader.log()
 
 
-def test_members_that_make_their_certificates(make_cluster: Callable[..., Cluster]) -> None:
+def test_auto_tls_generates_certificates_and_keeps_them_across_restarts(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(3, flags=["--auto-tls", "--peer-auto-tls", "--self-signed-cert-validity=2"])
     for member in cluster.members:
         member.arguments = [flag.replace("http://", "https://") for flag in member.arguments]
@@ -392,7 +394,7 @@ def test_members_that_make_their_certificates(make_cluster: Callable[..., Cluste
 @pytest.mark.parametrize(
     "flag", ["--client-crl-file={crl}", "--tls-min-version=TLS1.3", "--client-cert-allowed-hostname=a"]
 )
-def test_what_grpcio_does_not_know_is_refused(tmp_path: Path, own: Certificates, flag: str) -> None:
+def test_tls_options_that_grpcio_does_not_support_prevent_startup(tmp_path: Path, own: Certificates, flag: str) -> None:
     [port, peer] = free_ports(2)
     member = Member("m1", tmp_path, port, peer, own)
     member.arguments = [

@@ -30,7 +30,7 @@ class Readers:
         self.killed = 0
 
     def _start(self, number: int) -> "subprocess.Popen[bytes]":
-        """Each prefers another member."""
+        """Start a consumer. The endpoint list is rotated so that each consumer prefers a different member."""
         first = number % len(self._urls)
         command = [sys.executable, "-m", "tests.e2e.counting_reader", ",".join(self._urls[first:] + self._urls[:first])]
         with self._log.open("ab") as log:
@@ -56,12 +56,15 @@ async def publish(client: Client, key: str, count: int) -> None:
             try:
                 await client.publish("numbers", str(number), key=key, id=f"{key} {number}", expected=number)
                 break
-            except Unavailable:  # the same message again: its id makes that harmless
+            except Unavailable:  # retrying is safe, because the message ID makes it idempotent
                 await asyncio.sleep(0.1)
 
 
 async def break_things(cluster: Cluster, readers: Readers, client: Client, total: int, kills: tuple[int, int]) -> None:
-    """Run until all is consumed. kills: of consumers and of leaders, spread over the messages."""
+    """Kill consumers and leaders at even intervals until all messages are consumed.
+
+    `kills` is (number of consumer kills, number of leader kills).
+    """
     rng = random.Random(total)
     leaders, read = 0, 0
     down: Member | None = None
@@ -90,8 +93,10 @@ async def break_things(cluster: Cluster, readers: Readers, client: Client, total
 @pytest.mark.alone
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("count", "kills"), [(30, (3, 1)), pytest.param(1000, (40, 12), marks=pytest.mark.long)])
-def test_every_message_takes_effect_once_and_in_order(tmp_path: Path, count: int, kills: tuple[int, int]) -> None:
-    """count: messages of each key."""
+def test_writes_of_every_message_commit_exactly_once_and_in_order(
+    tmp_path: Path, count: int, kills: tuple[int, int]
+) -> None:
+    """`count` is the number of messages per key."""
     with Cluster(3, tmp_path) as cluster:
         cluster.wait_leader()
         urls = [member.client_url for member in cluster.members]

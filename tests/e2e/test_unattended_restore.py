@@ -1,4 +1,4 @@
-"""--backup-on-bootstrap with three real members."""
+"""Tests --backup-on-bootstrap with three real members."""
 
 import shutil
 from collections.abc import Callable
@@ -49,7 +49,7 @@ def test_members_restore_by_themselves_only_if_all_have_lost_their_data(
 
 @pytest.mark.long
 @pytest.mark.parametrize("action", ["refuse", "restore"])
-def test_a_late_member_starts_and_one_that_lost_its_disk_does_not(
+def test_late_initial_member_starts_but_a_member_that_lost_its_disk_does_not(
     make_cluster: Callable[..., Cluster], tmp_path: Path, action: str
 ) -> None:
     (folder := tmp_path / "shared").mkdir()
@@ -67,7 +67,7 @@ def test_a_late_member_starts_and_one_that_lost_its_disk_does_not(
 
 
 @pytest.mark.long
-def test_a_member_does_not_restore_beside_members_that_joined_later(
+def test_member_does_not_restore_while_a_member_that_joined_later_has_data(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
     (folder := tmp_path / "shared").mkdir()

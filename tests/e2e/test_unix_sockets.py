@@ -38,7 +38,7 @@ def _run(*command: str) -> str:
 
 
 @pytest.mark.parametrize("front", ["native", "grpcio"])
-async def test_clients_come_by_a_unix_socket(tmp_path_factory: pytest.TempPathFactory, front: str) -> None:
+async def test_clients_connect_through_a_unix_socket(tmp_path_factory: pytest.TempPathFactory, front: str) -> None:
     folder = tmp_path_factory.mktemp("unix")
     path, pages = folder / "s", folder / "http"
     url = f"unix://{path}"
@@ -67,7 +67,7 @@ async def test_clients_come_by_a_unix_socket(tmp_path_factory: pytest.TempPathFa
         assert not pages.exists()
 
 
-def test_members_meet_on_unix_sockets(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_members_connect_to_each_other_through_unix_sockets(tmp_path_factory: pytest.TempPathFactory) -> None:
     """A peer certificate has no effect on a Unix socket."""
     folder = tmp_path_factory.mktemp("unix")
 
@@ -97,7 +97,7 @@ def test_a_restart_for_a_repair_keeps_the_operators_umask() -> None:
     assert _run(*FOR_THE_GROUP, sys.executable, "-c", program).split()[-1] == "0o7"
 
 
-def test_http_beside_grpc_on_one_socket(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_one_unix_socket_serves_both_http_and_grpc(tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("unix")
     cluster = Cluster(1, folder)
     [member] = cluster.members
@@ -106,8 +106,8 @@ def test_http_beside_grpc_on_one_socket(tmp_path_factory: pytest.TempPathFactory
         assert b'"health":"true"' in _get(folder / "s", "/health")
 
 
-def test_tls_on_a_unix_socket(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """The member's own certificate is of the file, which etcd's clients look for in it."""
+def test_client_connects_with_tls_through_a_unix_socket(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """The generated certificate is issued for the socket file's name, which is the name that etcd's clients verify."""
     folder = tmp_path_factory.mktemp("unix")
     cluster = Cluster(1, folder, flags=["--auto-tls=true"])
     [member] = cluster.members

@@ -11,18 +11,18 @@ from tests.e2e.test_membership import gap
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster, Member
 
-BEFORE = "59e664d"  # it knows neither gossip nor --join
+BEFORE = "59e664d"  # a commit that has neither gossip nor --join
 LEASE_SECONDS = 30
 
 
 class Load:
-    """Writes one key after the other, and follows them."""
+    """Writes keys one at a time, and watches them."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self.written: dict[bytes, bytes] = {}
         self.answered: list[float] = []
-        self.unknown: list[str] = []  # of writes that may have been applied
+        self.unknown: list[str] = []  # errors of writes that may have been applied
         self.seen: list[tuple[bytes, int]] = []
 
     async def write(self) -> None:
@@ -44,7 +44,7 @@ class Load:
                 self.seen.append((event.kv.key, event.kv.mod_revision))
 
     async def more(self, count: int) -> None:
-        """Until so many more have been written."""
+        """Wait until `count` more keys have been written."""
         wanted = len(self.written) + count
         async with asyncio.timeout(60):
             while len(self.written) < wanted:
@@ -59,7 +59,7 @@ def upgrade(member: Member) -> None:
 
 
 async def all_answer(member: Member) -> None:
-    """To a member that gossips, also those that do not."""
+    """Wait until the upgraded member reports all peers as reachable, including old ones that do not gossip."""
     async with Client(member.client_url, timeout=30, dial_timeout=20) as client, asyncio.timeout(60):
         while not all(peer.answers for peer in (await client.peers()).peers):
             await asyncio.sleep(0.1)
@@ -77,7 +77,7 @@ async def upgrade_all(cluster: Cluster) -> Load:
             for member in cluster.members:
                 await load.more(100)
                 await asyncio.to_thread(upgrade, member)
-                # Whichever is asked first, and knows no such call.
+                # The client must fall back to the upgraded member if its first endpoint does not implement this RPC.
                 async with Client([cluster.members[-1].client_url, member.client_url], dial_timeout=20) as both:
                     assert len((await both.peers()).peers) == 3
                 await all_answer(member)
@@ -96,7 +96,7 @@ async def upgrade_all(cluster: Cluster) -> Load:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_an_upgrade_loses_nothing(make_cluster: Callable[..., Cluster]) -> None:
+def test_rolling_upgrade_loses_no_write_watch_event_or_lease(make_cluster: Callable[..., Cluster]) -> None:
     try:
         build = build_of(commit_of(BEFORE))
     except OSError as error:

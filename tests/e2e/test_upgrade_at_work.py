@@ -1,4 +1,4 @@
-"""A rolling upgrade from version 0.2, while its own workers and consumers run and keys expire, loses nothing."""
+"""Tests that a rolling upgrade from version 0.2 loses nothing while 0.2 workers and consumers run and keys expire."""
 
 import asyncio
 import subprocess
@@ -19,7 +19,7 @@ from tests.support.builds import build_of, commit_of
 from tests.support.cluster import clean_environment
 from tests.support.waiting import until
 
-RELEASED = "099fef2"  # it writes store format 9
+RELEASED = "099fef2"  # version 0.2, which writes store format 9
 PROGRAMS = (["kvstore", "worker", "counting_app:app", "--endpoints"], ["counting_reader"])
 
 
@@ -49,7 +49,7 @@ class Load:
 
 
 async def check_mixed(member):
-    """What 0.2 has works through members of both versions, and what is new is refused by both."""
+    """Check that, in a mixed cluster, this member serves the features of 0.2 and rejects newer ones."""
     async with Client(member.client_url, timeout=60, dial_timeout=60) as client:
         await client.set_prefix_quota("long/", max_keys=10**6)
         for new in (txn.put("long/0", "lost", keep_ttl=True), txn.submit(count.task(-1))):

@@ -1,4 +1,4 @@
-"""`kvstore worker` with an app that cannot be imported."""
+"""Tests `kvstore worker` with an app that cannot be imported."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.support.cluster import clean_environment
 
 
-def test_an_exit_during_the_import_is_a_failure_that_shows_its_place(tmp_path: Path) -> None:
+def test_sys_exit_during_the_app_import_fails_and_names_the_file(tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text("import old_script")
     (tmp_path / "old_script.py").write_text("import sys; sys.exit(0)")
     command = [sys.executable, "-m", "kvstore", "worker", "jobs:app"]

@@ -1,4 +1,4 @@
-"""`kvstore worker` as a process: blocked, signalled, killed and reloaded."""
+"""Tests `kvstore worker` as a real process that is blocked, signalled, killed or reloaded."""
 
 import asyncio
 import json
@@ -28,7 +28,7 @@ from tests.support.waiting import until
 ROOT = Path(__file__).parents[2]
 UNRULY = f"{unruly.__name__}:app"
 Start = Callable[..., psutil.Popen]
-# The command's TTL is ten seconds, which would make the test long.
+# A worker with a short lease. `kvstore worker` uses a TTL of ten seconds, which would make the test slow.
 SHORT_LEASE = """
 import asyncio, sys
 from kvstore.tasks import Worker
@@ -160,7 +160,7 @@ async def app() -> AsyncIterator[App]:
             yield app
 
 
-async def test_the_command_outlives_its_tasks_and_stops_gracefully(app: App, start: Start, tmp_path: Path) -> None:
+async def test_worker_survives_misbehaving_tasks_and_stops_gracefully(app: App, start: Start, tmp_path: Path) -> None:
     worker = start(UNRULY, f"--endpoints={app.endpoints}")
     isolated = await app.submit(unruly.start_family, str(tmp_path / "pids"))
     processes = await family(tmp_path / "pids")
@@ -172,7 +172,7 @@ async def test_the_command_outlives_its_tasks_and_stops_gracefully(app: App, sta
     assert await ping.result(60) == worker.pid
 
     everyone = worker.children(recursive=True)
-    for process in (worker, *everyone):  # as systemd does
+    for process in (worker, *everyone):  # signal every process, as systemd does
         process.terminate()
     await until(lambda: "waiting for running tasks" in (tmp_path / "log").read_text())
     (tmp_path / "pids").unlink()
@@ -186,7 +186,9 @@ async def test_the_command_outlives_its_tasks_and_stops_gracefully(app: App, sta
     assert any("time.sleep(3600)" in line.get("exception", "") for line in lines), "the log shows what blocked"
 
 
-async def test_a_careless_app_keeps_its_threads_and_its_log(app: App, start: Start, tmp_path: Path) -> None:
+async def test_worker_survives_an_app_that_leaks_threads_cancels_all_and_resets_logging(
+    app: App, start: Start, tmp_path: Path
+) -> None:
     (tmp_path / "careless.py").write_text(CARELESS)
     start("careless:app", f"--endpoints={app.endpoints}", "--queues=other, default")
     (id_,) = (await app.client.tasks.submit([Task(name="hang")])).ids
@@ -218,7 +220,7 @@ async def test_log_lines_name_their_task_in_any_format(app: App, start: Start, t
     assert f"0 task succeeded task='{tasks[0].id}'" in log
 
 
-async def test_what_an_isolated_partial_prints_outlives_its_process(
+async def test_output_of_an_isolated_task_is_kept_when_its_process_dies(
     app: App, start: Start, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "printing.py").write_text(PRINTING)
@@ -229,7 +231,9 @@ async def test_what_an_isolated_partial_prints_outlives_its_process(
     assert "last words" in capfd.readouterr().out
 
 
-async def test_long_lines_of_the_worker_and_its_children_stay_whole_in_a_pipe(app: App, tmp_path: Path) -> None:
+async def test_long_log_lines_of_the_worker_and_its_children_are_not_interleaved_in_a_pipe(
+    app: App, tmp_path: Path
+) -> None:
     (tmp_path / "verbose.py").write_text(VERBOSE)
     runs = {"a": "child", "b": "child", "c": "thread"}
     tasks = [Task(name=name, payload=json.dumps([[letter], {}]).encode()) for letter, name in runs.items()]
@@ -247,7 +251,9 @@ async def test_long_lines_of_the_worker_and_its_children_stay_whole_in_a_pipe(ap
     assert [messages.count(letter * 100_000) for letter in runs] == [20, 20, 20]
 
 
-async def test_a_thread_that_a_task_has_left_does_not_prevent_the_exit(app: App, start: Start, tmp_path: Path) -> None:
+async def test_thread_left_running_by_a_task_does_not_prevent_the_worker_from_exiting(
+    app: App, start: Start, tmp_path: Path
+) -> None:
     (tmp_path / "lingering.py").write_text(LINGERING)
     worker = start("lingering:app", f"--endpoints={app.endpoints}")
     (id_,) = (await app.client.tasks.submit([Task(name="linger")])).ids
@@ -256,7 +262,7 @@ async def test_a_thread_that_a_task_has_left_does_not_prevent_the_exit(app: App,
     assert await asyncio.to_thread(worker.wait, 60) == 0
 
 
-async def test_nothing_outlives_a_killed_worker(app: App, start: Start, tmp_path: Path) -> None:
+async def test_no_child_process_outlives_a_killed_worker(app: App, start: Start, tmp_path: Path) -> None:
     worker = start(UNRULY, f"--endpoints={app.endpoints}", "--log-level=WARNING")
     await app.submit(unruly.start_family, str(tmp_path / "pids"))
     await family(tmp_path / "pids")
@@ -267,7 +273,9 @@ async def test_nothing_outlives_a_killed_worker(app: App, start: Start, tmp_path
 
 
 @pytest.mark.load_sensitive
-async def test_a_held_gil_costs_nothing_but_a_stopped_worker_is_lost(start: Start, tmp_path: Path) -> None:
+async def test_worker_keeps_its_lease_while_the_gil_is_held_but_loses_it_when_suspended(
+    start: Start, tmp_path: Path
+) -> None:
     certificates = Certificates(tmp_path)
     with Cluster(1, tmp_path / "cluster", tls=certificates, flags=["--bcrypt-cost=4"]) as cluster:
         url, pair = cluster.members[0].client_url, certificates.client
@@ -297,7 +305,9 @@ async def test_a_held_gil_costs_nothing_but_a_stopped_worker_is_lost(start: Star
 
 
 @pytest.mark.long
-async def test_reload_follows_the_source_through_an_error(app: App, start: Start, tmp_path: Path) -> None:
+async def test_reload_picks_up_source_changes_and_recovers_from_a_syntax_error(
+    app: App, start: Start, tmp_path: Path
+) -> None:
     async def runs(version: int) -> bool:
         (id_,) = (await app.client.tasks.submit([Task(name="version")])).ids
         return await app.handle(id_).result(60) == version

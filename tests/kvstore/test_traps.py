@@ -53,7 +53,7 @@ TRAPS = {
         "kvstore/mvcc/test_watch.py::test_no_progress_while_a_watch_begins_in_the_future"
     ],
     "#15271 a watch goes back in time": [
-        "e2e/test_snapshots.py::test_a_paused_member_comes_back_by_snapshot_and_its_watch_goes_on",
+        "e2e/test_snapshots.py::test_paused_member_catches_up_by_snapshot_and_its_watch_continues",
         "kvstore/mvcc/test_watch_swap.py::test_progress_promises_nothing_that_was_not_delivered",
     ],
     "#17247 an event twice after a txn": [f"{HERE}::test_a_txn_is_delivered_once"],
@@ -74,7 +74,7 @@ TRAPS = {
     # Wire
     "one port: h2c, HTTP/1.1 and TLS": [
         "kvstore/rpc/test_http1.py::test_first_bytes_may_come_one_by_one_and_http2_stays",
-        "e2e/test_tls.py::test_http_on_the_port_of_grpc",
+        "e2e/test_tls.py::test_grpc_port_also_serves_http_except_with_grpcio",
     ],
     "pings each five seconds are allowed": [
         "kvstore/rpc/test_front.py::test_pings_without_calls_are_allowed_each_five_seconds"
@@ -96,7 +96,7 @@ TRAPS = {
     ],
     "all is validated before anything is applied": ["kvstore/state/test_applier.py::test_a_refused_txn_leaves_nothing"],
     "#16028 a restored cluster uses no revision again": [
-        "e2e/test_snapshot_round_trip.py::test_a_revision_is_never_used_again"
+        "e2e/test_snapshot_round_trip.py::test_restore_with_bump_revision_never_reuses_a_revision"
     ],
 }
 

@@ -1,4 +1,4 @@
-"""Clusters of real nodes for the tests of the driver, over memory or gRPC. A test can control clocks and disks."""
+"""Clusters of real Raft nodes, connected in memory or by gRPC, whose clocks and disks a test can control."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ async def until(condition: Callable[[], bool], seconds: float = 30.0) -> None:
 
 
 async def turns(count: int = 50) -> None:
-    """Let everything happen that can happen without a timer."""
+    """Yield to the event loop `count` times, so that all work that needs no timer gets done."""
     for _ in range(count):
         await asyncio.sleep(0)
 
@@ -61,7 +61,7 @@ class Reader(SnapshotReader):
 
 
 class Writer(SnapshotWriter):
-    """A MemoryWriter that a test can stop or break."""
+    """A MemoryWriter with hooks through which a test can block it or make it fail."""
 
     def __init__(self) -> None:
         self.memory = MemoryWriter()
@@ -84,7 +84,10 @@ class Writer(SnapshotWriter):
 
 
 class Machine(StateMachine):
-    """Records the commands, and waits while `gate` is closed. It survives a restart if the test keeps it."""
+    """A state machine that records its commands and blocks while `gate` is cleared.
+
+    It survives a restart of its node if the test puts it into `Cluster.machines`.
+    """
 
     def __init__(self) -> None:
         self.commands: list[bytes] = []
@@ -137,7 +140,7 @@ class Machine(StateMachine):
 
 
 class HandClock:
-    """A clock that the test moves."""
+    """A clock that only the test advances."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -173,7 +176,7 @@ class HeldExecutor(Executor):
 
 
 class RecordingTransport(MemoryTransport):
-    """Shows the test each message before it leaves."""
+    """A MemoryTransport that records each message and calls `on_send` before sending it."""
 
     def __init__(self, network: MemoryNetwork, node_id: NodeId) -> None:
         super().__init__(network, node_id)
@@ -196,7 +199,10 @@ class Member:
 
 
 class Cluster:
-    """Members by id. With `clock`, time passes only with `tick()`; with `hold`, saves go through executors."""
+    """A cluster of nodes, keyed by node ID.
+
+    With `clock`, time passes only through `tick()`. With `hold`, saves go through a HeldExecutor.
+    """
 
     def __init__(
         self,
@@ -226,7 +232,7 @@ class Cluster:
         self._random = random.Random(seed)
         self._core = core
         self._node = node or {}
-        self.machines: dict[NodeId, Machine] = {}  # those that are here outlive their node
+        self.machines: dict[NodeId, Machine] = {}  # state machines to reuse when their node restarts
         self._urls: dict[NodeId, list[str]] = {}
 
     async def __aenter__(self) -> "Cluster":
@@ -266,7 +272,7 @@ class Cluster:
         runtime = Runtime(
             clock=self.clocks[node_id] if self._clock else StallFreeClock(tick_ms=20),
             rng=SeededRng(self._random.random().__hash__()),
-            # A real thread would race with a clock that the test moves.
+            # A real thread would race with the manual clock.
             executor=self.executors[node_id] if self._hold or self._clock else None,
         )
         machine = self.machines.get(node_id) or Machine()
@@ -302,10 +308,10 @@ class Cluster:
         await self.members.pop(node_id).node.stop()
 
     async def crash(self, node_id: NodeId) -> None:
-        """End a node in the middle of its work. Everything that was not saved is lost."""
+        """Abort a node in the middle of its work. Everything that was not saved is lost."""
         member = self.members.pop(node_id)
         self.executors[node_id].held.clear()
-        self.executors[node_id].holding = False  # the next process opens the disk anew
+        self.executors[node_id].holding = False  # a restarted node's saves are not held
         node = member.node
         node._end(None)
         for task in node._tasks:
@@ -320,7 +326,7 @@ class Cluster:
         return transport.sent
 
     async def tick(self, *node_ids: NodeId, count: int = 1) -> None:
-        """Let ticks pass, one at a time, each with everything that follows from it. Needs `clock`."""
+        """Advance the clocks tick by tick, and let the nodes finish each tick's work. Requires `clock`."""
         for _ in range(count):
             for node_id in node_ids or tuple(self.members):
                 self.clocks[node_id].now += 20_000_000
@@ -348,7 +354,7 @@ class Cluster:
         return self.members[self.leaders()[0]]
 
     async def settled(self) -> Member:
-        """The leader, once it has committed an entry of its term: before that it refuses changes."""
+        """Return the leader once it has committed an entry of its term, so that it accepts membership changes."""
         leader = await self.leader()
         await leader.node.wait_applied(await leader.node.read_index())
         return leader

@@ -1,4 +1,4 @@
-"""Bench: a single node in a chosen state, to which a test gives messages to see what it sends."""
+"""A test bench: a single Raft node in a chosen state. A test feeds it messages and inspects what it sends."""
 
 from typing import TypeVar
 
@@ -16,13 +16,13 @@ M = TypeVar("M")
 
 
 def positions(text: str) -> list[Entry]:
-    """Entries from "1@1 2@1 3@2"."""
+    """Parse entries written as index@term, such as "1@1 2@1 3@2"."""
     pairs = [word.split("@") for word in text.split()]
     return [Entry(int(index), int(term), b"%d" % int(index)) for index, term in pairs]
 
 
 class Bench:
-    """Node 1 of `voters`. Everything that it sends is in `sent`, in order."""
+    """Node 1 of a cluster. The messages that it sends are collected in `sent`, in order."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class Bench:
             invariants.check(self.raw.raft)
 
     def begin(self) -> Ready:
-        """The first half of a Ready."""
+        """Take the next Ready and collect the messages that may be sent before it is saved. `save` completes it."""
         ready = self.raw.ready()
         self.sent += ready.messages
         self.reads.update({read.context: read.index for read in ready.reads})
@@ -72,7 +72,7 @@ class Bench:
         invariants.check(self.raw.raft)
 
     def work(self) -> list[Message]:
-        """Carry out all Readys. Returns the messages that were sent since the last call."""
+        """Process all Readys, and return the messages sent since the last call."""
         while self.raw.has_ready():
             self.save(self.begin())
         sent, self.sent = self.sent, []
@@ -90,7 +90,7 @@ class Bench:
         election.start(self.raw.raft)
 
     def restart(self) -> None:
-        self.starts += 1  # a new process draws other random numbers
+        self.starts += 1  # a restarted process gets a different random seed
         rng = SplitMixRng(self.starts)
         self.raw = RawNode(self.r.config, self.storage, self.storage.load(), self.raw.applied_index, rng, self.tracer)
 
@@ -108,7 +108,7 @@ def beat(sender: NodeId, term: Term, read_round: int = 0) -> HeartbeatResponse:
 
 
 def leader(log: str = "", *, term: Term = 1, voters: tuple[NodeId, ...] = (1, 2, 3), **more: int) -> Bench:
-    """Node 1 as the leader of `term`. Its no-op is on its own disk, and nobody has acknowledged it yet."""
+    """Return node 1 as the leader of `term`. It has saved its no-op entry, but no follower has acknowledged it."""
     bench = Bench(log, term=term - 1, voters=voters, pre_vote=False, **more)  # type: ignore[arg-type]
     bench.campaign()
     bench.work()

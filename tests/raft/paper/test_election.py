@@ -1,4 +1,6 @@
-"""Elections, rule by rule (thesis 3.3, 3.4, 3.6.1, 6.2, 9.6)."""
+"""Tests the election rules. The numbers in the docstrings are sections of the Raft thesis (3.3, 3.4, 3.6.1,
+6.2, 9.6).
+"""
 
 import pytest
 
@@ -13,7 +15,7 @@ def test_nodes_start_as_followers() -> None:
 
 
 def test_follower_campaigns_when_it_hears_nothing_for_an_election_timeout() -> None:
-    """3.4: no communication over the election timeout: increment the term, vote for self, ask all others."""
+    """3.4: after an election timeout, a follower increments its term, votes for itself and requests votes."""
     bench = Bench("1@1 2@2", term=2, pre_vote=False)
     bench.tick(20)
     asked = bench.sent_of(RequestVote)
@@ -34,7 +36,7 @@ def test_heartbeats_keep_a_follower_from_campaigning() -> None:
 
 
 def test_election_timeouts_are_random_within_n_and_2n() -> None:
-    """3.4: randomised election timeouts, so that split votes are rare."""
+    """3.4: election timeouts are randomised, so that split votes are rare."""
     bench = Bench(term=1)
     seen = set()
     for _ in range(200):
@@ -56,7 +58,7 @@ def test_candidate_wins_with_a_majority_of_votes() -> None:
 
 
 def test_votes_are_counted_per_sender() -> None:
-    """3.4, S-03: the same answer twice is one vote."""
+    """3.4, S-03: duplicate responses from one voter count as one vote."""
     bench = Bench(voters=(1, 2, 3, 4, 5), pre_vote=False)
     bench.campaign()
     bench.work()
@@ -65,7 +67,7 @@ def test_votes_are_counted_per_sender() -> None:
 
 
 def test_candidate_gives_up_when_a_majority_refuses() -> None:
-    """3.4: no majority is left to win."""
+    """3.4: once a majority has refused, the candidate cannot win."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     bench.work()
@@ -83,7 +85,7 @@ def test_split_vote_starts_a_new_election() -> None:
 
 
 def test_candidate_follows_a_leader_of_its_term() -> None:
-    """3.4: AppendEntries from a leader whose term is at least as large: return to follower."""
+    """3.4: a candidate becomes a follower on AppendEntries from a leader whose term is at least its own."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     bench.work()
@@ -103,21 +105,21 @@ def test_candidate_rejects_a_leader_of_an_older_term() -> None:
 
 
 def test_each_server_votes_for_at_most_one_candidate_in_a_term() -> None:
-    """3.4: first come, first served."""
+    """3.4: the first candidate that requests a vote gets it."""
     bench = Bench(term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0), RequestVote(1, 3, 2, 0, 0))
     assert [(m.to, m.granted) for m in bench.sent_of(RequestVoteResponse)] == [(2, True), (3, False)]
 
 
 def test_a_repeated_request_gets_the_same_vote() -> None:
-    """3.4: the answer may have been lost."""
+    """3.4: a candidate repeats its request if the response was lost."""
     bench = Bench(term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0), RequestVote(1, 2, 2, 0, 0))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True, True]
 
 
 def test_vote_survives_a_restart() -> None:
-    """3.8, S-01, S-02: currentTerm and votedFor are on stable storage before the answer leaves."""
+    """3.8, S-01, S-02: currentTerm and votedFor are on stable storage before the response is sent."""
     bench = Bench(term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0))
     ready = bench.begin()
@@ -130,7 +132,7 @@ def test_vote_survives_a_restart() -> None:
 
 
 def test_own_vote_counts_only_when_saved() -> None:
-    """3.8, S-10: a candidate whose own vote is not on disk does not lead, whoever voted for it."""
+    """3.8, S-10: a candidate does not become leader until its own vote is on disk, however many votes it has."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     ready = bench.begin()
@@ -141,7 +143,7 @@ def test_own_vote_counts_only_when_saved() -> None:
 
 
 def test_own_vote_of_a_lost_election_does_not_count() -> None:
-    """S-10: the save of an older term's vote comes back after the term has ended."""
+    """S-10: the save of the vote for an older term completes only after that term has ended."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     ready = bench.begin()
@@ -158,14 +160,14 @@ def test_own_vote_of_a_lost_election_does_not_count() -> None:
 def test_voter_refuses_a_candidate_whose_log_is_older_than_its_own(
     last_index: int, last_term: int, granted: bool
 ) -> None:
-    """3.6.1: the later last term is more up to date; with equal terms the longer log."""
+    """3.6.1: the log with the later last term is more up to date. If the terms are equal, the longer log is."""
     bench = Bench("1@1 2@2", term=3)
     bench.step(RequestVote(1, 2, 4, last_index, last_term))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [granted]
     assert bench.raw.term == 4
 
 
-def test_a_larger_term_turns_everybody_into_a_follower() -> None:
+def test_leader_steps_down_when_it_sees_a_higher_term() -> None:
     """3.3: a server that sees a larger term updates its own and reverts to follower."""
     bench = leader()
     bench.step(AppendEntriesResponse(1, 2, 9, 0, True))
@@ -173,15 +175,15 @@ def test_a_larger_term_turns_everybody_into_a_follower() -> None:
 
 
 def test_a_request_of_an_older_term_is_refused() -> None:
-    """3.3: a server rejects a request with a stale term number and tells its own (S-17)."""
+    """3.3, S-17: a server rejects a request with a stale term, and responds with its own term."""
     bench = Bench(term=5)
     bench.step(RequestVote(1, 2, 4, 9, 4))
     (answer,) = bench.sent_of(RequestVoteResponse)
     assert (answer.granted, answer.term) == (False, 5)
 
 
-def test_answers_of_an_older_term_are_ignored() -> None:
-    """3.3, S-17."""
+def test_responses_from_an_older_term_are_ignored() -> None:
+    """3.3, S-17: a response with a stale term is discarded."""
     bench = Bench(term=4, pre_vote=False)
     bench.campaign()
     bench.work()
@@ -215,7 +217,7 @@ def test_learners_do_not_campaign() -> None:
 
 
 def test_votes_of_learners_do_not_count() -> None:
-    """4.2.1, S-11."""
+    """4.2.1, S-11: a learner is not asked for its vote and is not part of any majority."""
     bench = Bench(voters=(1, 2, 3), learners=(4, 5), pre_vote=False)
     bench.campaign()
     assert {m.to for m in bench.sent_of(RequestVote)} == {2, 3}
@@ -224,14 +226,14 @@ def test_votes_of_learners_do_not_count() -> None:
 
 
 def test_a_learner_still_votes_when_asked() -> None:
-    """4.2.1, S-11: it may be a voter and not know it yet."""
+    """4.2.1, S-11: the learner may have been promoted without knowing it yet."""
     bench = Bench(voters=(2, 3), learners=(1,))
     bench.step(RequestVote(1, 2, 1, 0, 0))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
-def test_who_heard_a_leader_ignores_requests_for_votes() -> None:
-    """6.2 (4.2.3): within the minimum election timeout of hearing a leader, no vote and no new term."""
+def test_follower_ignores_vote_requests_while_it_hears_a_leader() -> None:
+    """6.2, 4.2.3: for the minimum election timeout after a leader's message, a server keeps its vote and its term."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0))
     bench.tick(9)
@@ -243,14 +245,14 @@ def test_who_heard_a_leader_ignores_requests_for_votes() -> None:
     assert (bench.r.vote, bench.raw.term) == (3, 7)
 
 
-def test_the_leader_that_is_heard_may_itself_ask() -> None:
-    """S-05: a leader that gave up leadership campaigns again while its followers still believe in it."""
+def test_follower_grants_a_pre_vote_to_its_current_leader() -> None:
+    """S-05: a leader that has stepped down campaigns again while its followers still consider it the leader."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), RequestVote(1, 2, 2, 0, 0, pre_vote=True))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
-def test_leader_without_answers_from_a_quorum_steps_down() -> None:
+def test_leader_steps_down_without_responses_from_a_quorum() -> None:
     """6.2: a leader steps down if an election timeout elapses without a round of heartbeats to a majority."""
     bench = leader()
     bench.step(ack(2, 1, 1))
@@ -260,8 +262,8 @@ def test_leader_without_answers_from_a_quorum_steps_down() -> None:
     assert bench.raw.role is Role.FOLLOWER
 
 
-def test_stuck_candidate_of_a_higher_term_is_freed() -> None:
-    """S-06: it answers the leader's heartbeat with its term; the leader steps down instead of being ignored."""
+def test_node_with_a_higher_term_responds_to_a_stale_heartbeat() -> None:
+    """S-06: the response carries the higher term and makes the leader step down, so the node can rejoin."""
     bench = Bench(term=3)
     bench.step(Heartbeat(1, 2, 2, 0))
     (answer,) = bench.work()
@@ -279,8 +281,8 @@ def test_pre_vote_changes_neither_term_nor_vote() -> None:
     assert (bench.raw.role, bench.raw.term) == (Role.CANDIDATE, 2)
 
 
-def test_granting_a_pre_vote_promises_nothing() -> None:
-    """9.6: two pre-candidates of the same term may both be told yes."""
+def test_granting_a_pre_vote_changes_neither_term_nor_vote() -> None:
+    """9.6: two pre-candidates for the same term may both be granted a pre-vote."""
     bench = Bench(term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0, pre_vote=True), RequestVote(1, 3, 2, 0, 0, pre_vote=True))
     assert [(m.term, m.granted) for m in bench.sent_of(RequestVoteResponse)] == [(2, True), (2, True)]
@@ -295,14 +297,14 @@ def test_pre_vote_is_refused_to_a_shorter_log() -> None:
 
 
 def test_pre_vote_is_refused_while_a_leader_is_heard() -> None:
-    """9.6: granted only if no valid heartbeat came for at least a baseline election timeout."""
+    """9.6: a pre-vote is granted only if no valid heartbeat has arrived for a baseline election timeout."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), RequestVote(1, 3, 2, 9, 9, pre_vote=True))
     assert bench.sent_of(RequestVoteResponse) == []
 
 
-def test_answers_to_an_earlier_pre_vote_do_not_elect() -> None:
-    """S-06: becoming pre-candidate again forgets the votes, and only grants for the next term count."""
+def test_responses_to_an_earlier_pre_vote_are_not_counted() -> None:
+    """S-06: each new pre-vote discards the earlier grants, and only grants for the next term count."""
     bench = Bench(term=1, voters=(1, 2, 3, 4, 5))
     bench.campaign()
     bench.step(vote(2, 2, pre_vote=True))
@@ -312,7 +314,7 @@ def test_answers_to_an_earlier_pre_vote_do_not_elect() -> None:
 
 
 def test_single_voter_elects_itself() -> None:
-    """3.4: a majority of one."""
+    """3.4: a single voter is its own majority."""
     bench = Bench(voters=(1,))
     bench.tick(20)
     bench.work()

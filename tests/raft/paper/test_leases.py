@@ -1,4 +1,4 @@
-"""Lease reads (thesis 6.4.1), and elections without waiting for the timeout (fast failover)."""
+"""Tests lease reads (Raft thesis 6.4.1), and fast failover, which starts an election before the timeout."""
 
 import pytest
 
@@ -18,9 +18,9 @@ from tests.raft.paper.bench import Bench, ack, beat, vote
 
 
 def lease_leader(voters: tuple[int, ...] = (1, 2, 3), **more: int) -> Bench:
-    """A leader of term 1 with lease reads and a committed no-op; no echo has come."""
+    """Return a leader of term 1 with lease reads enabled and its no-op committed. It has no lease yet."""
     bench = Bench(voters=voters, lease_reads=True, **more)
-    bench.tick(10)  # the promise that an earlier process of ours may have made
+    bench.tick(10)  # after a start, a node waits out any lease that it may have granted
     bench.campaign()
     bench.work()
     others = [voter for voter in voters if voter != 1]
@@ -35,7 +35,7 @@ def lease_leader(voters: tuple[int, ...] = (1, 2, 3), **more: int) -> Bench:
 
 
 def renewed(bench: Bench) -> Bench:
-    """A heartbeat interval begins and node 2 answers."""
+    """Renew the leader's lease: send a heartbeat and deliver node 2's response."""
     bench.tick(1)
     bench.work()
     bench.step(beat(2, 1, bench.r.read_round))
@@ -43,7 +43,7 @@ def renewed(bench: Bench) -> Bench:
 
 
 def read(bench: Bench) -> bool:
-    """Whether a read is answered without asking anybody."""
+    """Request a read, and return whether the leader confirmed it without sending heartbeats."""
     bench.work()
     bench.reads.clear()
     bench.raw.read_index()
@@ -52,8 +52,8 @@ def read(bench: Bench) -> bool:
     return bool(bench.reads)
 
 
-def test_with_a_lease_reads_need_no_round() -> None:
-    """6.4.1: a leader whose heartbeats a majority has answered may answer reads without communication."""
+def test_leader_with_a_lease_serves_reads_without_a_heartbeat_round() -> None:
+    """6.4.1: once a majority has acknowledged its heartbeats, a leader may serve reads without communication."""
     bench = lease_leader()
     assert not read(bench)
     renewed(bench)
@@ -64,23 +64,23 @@ def test_with_a_lease_reads_need_no_round() -> None:
 
 
 def test_leases_are_off_by_default() -> None:
-    """S-40."""
+    """S-40: lease reads rely on bounded clock drift, so they must be enabled explicitly."""
     assert Config(node_id=1).lease_reads is False
 
 
 @pytest.mark.parametrize("setting", ["check_quorum", "pre_vote"])
-def test_leases_need_what_keeps_the_promise(setting: str) -> None:
-    """6.4.1: followers that vote although they hear a leader would break it (6.2)."""
+def test_lease_reads_require_check_quorum_and_pre_vote(setting: str) -> None:
+    """6.4.1, 6.2: a lease is unsafe if followers vote while they still hear a leader."""
     with pytest.raises(ConfigError):
         Config(node_id=1, lease_reads=True, **{setting: False})  # type: ignore[arg-type]
     with pytest.raises(ConfigError):
         Config(node_id=1, lease_reads=True, lease_read_drift=1.0)
 
 
-def test_a_lease_ends() -> None:
-    """6.4.1: election timeout / clock drift bound, counted from when the heartbeats were sent.
+def test_lease_expires_before_the_election_timeout() -> None:
+    """6.4.1: a lease lasts for the election timeout less the clock drift, from when the heartbeats were sent.
 
-    (10 - 1) * (1 - 0.1) = 8.1: with the tick that is under way, 7 may have been counted.
+    That is (10 - 1) * (1 - 0.1) = 8.1 ticks. One tick is already in progress, so the lease survives 7 whole ticks.
     """
     bench = renewed(lease_leader())
     bench.tick(7)
@@ -89,8 +89,8 @@ def test_a_lease_ends() -> None:
     assert not read(bench)
 
 
-def test_a_lease_counts_from_the_sending() -> None:
-    """6.4.1: an answer that took long proves little."""
+def test_lease_is_measured_from_when_the_heartbeat_was_sent() -> None:
+    """6.4.1: a delayed response must not extend the lease."""
     bench = lease_leader()
     bench.tick(1)
     bench.work()
@@ -102,15 +102,15 @@ def test_a_lease_counts_from_the_sending() -> None:
     assert not bench.raw.status().lease
 
 
-def test_a_stall_ages_a_lease() -> None:
-    """S-39, S-40: a driver that counts a stall as one tick says how many it stands for."""
+def test_stall_counts_against_the_lease() -> None:
+    """S-39, S-40: the driver reports a stall as one tick, together with the number of ticks that really passed."""
     bench = renewed(lease_leader())
     bench.raw.tick(8)
     assert not read(bench)
 
 
 def test_a_larger_drift_makes_the_lease_shorter() -> None:
-    """6.4.1."""
+    """6.4.1: the lease is shortened by the bound on clock drift."""
     bench = renewed(lease_leader(lease_read_drift=0.5))  # type: ignore[arg-type]
     bench.tick(3)  # (10 - 1) * 0.5 - 1 = 3.5
     assert bench.raw.status().lease
@@ -119,7 +119,7 @@ def test_a_larger_drift_makes_the_lease_shorter() -> None:
 
 
 def test_a_lease_needs_a_majority() -> None:
-    """6.4.1; a learner's answers never count (4.2.1)."""
+    """6.4.1: a majority of the voters must respond. Learners never count (4.2.1)."""
     bench = lease_leader((1, 2, 3, 4, 5))
     renewed(bench)
     assert not bench.raw.status().lease
@@ -127,8 +127,8 @@ def test_a_lease_needs_a_majority() -> None:
     assert bench.raw.status().lease
 
 
-def test_a_transfer_ends_the_lease_for_good() -> None:
-    """S-40: the target may campaign at any time after, and nobody will protect us."""
+def test_leadership_transfer_disables_the_lease_even_if_it_is_aborted() -> None:
+    """S-40: after TimeoutNow the target may campaign at any time, and voters will grant it their votes."""
     bench = renewed(lease_leader())
     bench.raw.transfer_leadership(2)
     assert len(bench.sent_of(TimeoutNow)) == 1
@@ -140,15 +140,15 @@ def test_a_transfer_ends_the_lease_for_good() -> None:
 
 
 def test_a_deposed_leader_has_no_lease() -> None:
-    """6.4.1."""
+    """6.4.1: a leader loses its lease when it sees a higher term."""
     bench = renewed(lease_leader())
     bench.step(HeartbeatResponse(1, 3, 2))
     status = bench.raw.status()
     assert (status.lease, status.role) == (False, Role.FOLLOWER)
 
 
-def test_a_new_voter_makes_no_lease() -> None:
-    """4.3, 6.4.1: quorums are those of the configuration in force."""
+def test_lease_is_lost_when_added_voters_change_the_quorum() -> None:
+    """4.3, 6.4.1: a lease needs a quorum of the current configuration."""
     bench = renewed(lease_leader((1, 2)))
     assert bench.raw.status().lease
     bench.raw.propose_configuration(ConfigurationChange(voters=(3, 4, 5)))
@@ -156,7 +156,7 @@ def test_a_new_voter_makes_no_lease() -> None:
 
 
 def lease_follower() -> Bench:
-    """Has heard leader 2 of term 1 just now."""
+    """Return a follower with lease reads that has just received a heartbeat from leader 2 in term 1."""
     bench = Bench("1@1", term=1, lease_reads=True)
     bench.tick(20)
     bench.work()
@@ -166,8 +166,8 @@ def lease_follower() -> Bench:
 
 
 @pytest.mark.parametrize("pre_vote", [True, False])
-def test_who_heard_a_leader_votes_for_nobody_else(pre_vote: bool) -> None:
-    """6.4.1, 6.2: for an election timeout; also when it learns of a newer term meanwhile."""
+def test_follower_votes_for_no_other_node_during_the_leaders_lease(pre_vote: bool) -> None:
+    """6.4.1, 6.2: the follower refuses for an election timeout, even if it learns of a newer term meanwhile."""
     for newer in (False, True):
         bench = lease_follower()
         if newer:
@@ -183,28 +183,28 @@ def test_who_heard_a_leader_votes_for_nobody_else(pre_vote: bool) -> None:
         assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
-def test_a_promise_outlives_a_restart() -> None:
-    """S-40: nobody remembers when it last heard a leader, so it may have been just now; also for its own campaign."""
+def test_restarted_follower_neither_votes_nor_campaigns_for_an_election_timeout() -> None:
+    """S-40: the time of the last heartbeat is not persisted, so a restarted node must assume that a lease is active."""
     bench = lease_follower()
     bench.restart()
     bench.step(RequestVote(1, 3, 2, 5, 1))
     for _ in range(30):
-        bench.raw.tick(0)  # a driver in a hurry
+        bench.raw.tick(0)  # ticks in which no real time passes
     assert bench.work() == []
     bench.tick(10)
     bench.step(RequestVote(1, 3, 2, 5, 1))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
-def test_the_leader_itself_and_whom_it_sends_get_votes() -> None:
-    """3.10, S-05: a lease protects the leader, not from itself."""
+def test_lease_does_not_block_votes_for_the_leader_or_its_transfer_target() -> None:
+    """3.10, S-05: a lease protects the leader from rivals, not from elections that it starts itself."""
     for request in (RequestVote(1, 2, 2, 5, 1), RequestVote(1, 3, 2, 5, 1, transfer=True)):
         bench = lease_follower()
         bench.step(request)
         assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
-# A leader whose process is gone
+# Fast failover when the leader is unreachable
 
 
 def follower(**config: bool | int) -> Bench:
@@ -214,8 +214,8 @@ def follower(**config: bool | int) -> Bench:
     return bench
 
 
-def test_a_leader_that_is_gone_is_replaced_soon() -> None:
-    """A short random delay instead of the election timeout; a pre-vote, so that who is wrong harms nobody (9.6)."""
+def test_follower_starts_a_pre_vote_soon_after_the_leader_becomes_unreachable() -> None:
+    """A short random delay replaces the election timeout. The pre-vote makes a false alarm harmless (9.6)."""
     delays = set()
     for others_before in range(20):
         bench = follower(heartbeat_ticks=2)
@@ -231,8 +231,8 @@ def test_a_leader_that_is_gone_is_replaced_soon() -> None:
     assert delays == {1, 2, 3, 4}
 
 
-def test_who_saw_it_too_does_not_protect_the_leader() -> None:
-    """6.2: the others have to agree, and they do if their streams were refused as well."""
+def test_follower_grants_a_pre_vote_once_it_finds_the_leader_unreachable_too() -> None:
+    """6.2: other followers must agree, and they do if their connections to the leader were refused as well."""
     bench = follower()
     bench.step(RequestVote(1, 3, 2, 5, 1, pre_vote=True))
     assert bench.sent_of(RequestVoteResponse) == []
@@ -241,8 +241,8 @@ def test_who_saw_it_too_does_not_protect_the_leader() -> None:
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
-def test_a_leader_that_is_heard_again_is_protected_again() -> None:
-    """A refused stream is a hint; a message of the leader is a fact."""
+def test_message_from_the_leader_cancels_fast_failover() -> None:
+    """A refused connection only suggests that the leader is down. A message from it proves that it is up."""
     bench = follower()
     bench.raw.leader_unreachable()
     bench.step(Heartbeat(1, 2, 1, 1), RequestVote(1, 3, 2, 5, 1, pre_vote=True))
@@ -251,8 +251,8 @@ def test_a_leader_that_is_heard_again_is_protected_again() -> None:
     assert bench.raw.role is Role.FOLLOWER
 
 
-def test_a_leader_that_is_gone_matters_to_followers_only() -> None:
-    """Nor where no pre-vote would hold back who is wrong, nor where a lease rests on the election timeout."""
+def test_fast_failover_needs_a_follower_with_pre_vote_and_without_lease_reads() -> None:
+    """Without pre-vote a false alarm would depose the leader, and lease reads rely on the full election timeout."""
     nobody = Bench(term=1)
     plain = follower(pre_vote=False)
     lease = lease_follower()

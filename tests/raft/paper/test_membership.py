@@ -1,4 +1,4 @@
-"""Changes of membership (thesis 4.1, 4.2, 4.3), rule by rule."""
+"""Tests the rules of membership changes. The numbers in the docstrings are sections of the Raft thesis (4.1 to 4.3)."""
 
 import pytest
 
@@ -48,10 +48,10 @@ def append(prev: Index, *entries: Entry, commit: Index = 0, sender: NodeId = 2, 
     return AppendEntries(1, sender, term, prev, 1 if prev else 0, list(entries), commit)
 
 
-# 4.1, 4.3: what is in force, and from when on
+# 4.1, 4.3: which configuration applies, and from when
 
 
-def test_a_configuration_is_in_force_from_the_append_on() -> None:
+def test_configuration_takes_effect_as_soon_as_it_is_appended() -> None:
     """4.1: a server uses the latest configuration in its log, regardless of whether it is committed."""
     bench = ready_leader()
     assert bench.raw.propose_configuration(change(voters=(4,), context=b"four")) == 2
@@ -63,8 +63,8 @@ def test_a_configuration_is_in_force_from_the_append_on() -> None:
     assert (receiver.raw.configuration, receiver.raw.commit_index) == (joint, 0)
 
 
-def test_a_configuration_in_force_survives_a_restart() -> None:
-    """4.1: it is what the log says, not what the process remembers (S-34)."""
+def test_uncommitted_configuration_survives_a_restart() -> None:
+    """4.1, S-34: the configuration is read from the log, not kept only in memory."""
     bench = follower()
     joint = Configuration((1, 2, 3, 4), (), (1, 2, 3))
     bench.step(append(1, entry(2, 1, joint, b"ctx"), Entry(3, 1, b"x")))
@@ -73,7 +73,7 @@ def test_a_configuration_in_force_survives_a_restart() -> None:
     assert bench.raw.configurations == [(0, Configuration((1, 2, 3)), b""), (2, joint, b"ctx")]
 
 
-def test_a_change_is_taken_back_when_its_entry_is_cut_off() -> None:
+def test_configuration_is_reverted_when_its_entry_is_truncated() -> None:
     """4.1: a server must be prepared to fall back to the previous configuration in its log."""
     bench = follower()
     joint = Configuration((1, 2, 3, 4), (), (1, 2, 3))
@@ -86,7 +86,7 @@ def test_a_change_is_taken_back_when_its_entry_is_cut_off() -> None:
     assert not bench.raw.pending_change
 
 
-def test_joint_needs_both_majorities_to_commit() -> None:
+def test_joint_configuration_needs_both_majorities_to_commit() -> None:
     """4.3: agreement requires separate majorities from both the old and the new configuration."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(voters=(4, 5), removed=(2, 3)))
@@ -98,8 +98,8 @@ def test_joint_needs_both_majorities_to_commit() -> None:
     assert bench.raw.commit_index == 2
 
 
-def test_joint_needs_both_majorities_to_elect() -> None:
-    """4.3, S-31: removed nodes that do not know it yet cannot elect a leader of their own."""
+def test_joint_configuration_needs_both_majorities_to_elect() -> None:
+    """4.3, S-31: nodes that do not know of their removal yet cannot elect a leader of their own."""
     joint = Configuration((1, 4, 5), (), (1, 2, 3))
     bench = follower(pre_vote=False)
     bench.step(append(1, entry(2, 1, joint)))
@@ -127,7 +127,7 @@ def test_log_entries_go_to_both_configurations() -> None:
 
 
 def test_the_leader_appends_c_new_once_joint_is_committed() -> None:
-    """4.3: once C_old,new has been committed, it is safe for a leader to create C_new; the context goes with it."""
+    """4.3: once C_old,new is committed, the leader may create C_new, which carries the same context."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(voters=(4,), context=b"ctx"))
     bench.work()
@@ -139,8 +139,8 @@ def test_the_leader_appends_c_new_once_joint_is_committed() -> None:
     assert (bench.raw.commit_index, bench.raw.pending_change) == (3, False)
 
 
-def test_c_new_waits_for_joint_itself() -> None:
-    """4.3: entries before it may commit first; they say nothing about it."""
+def test_c_new_is_not_appended_until_the_joint_entry_is_committed() -> None:
+    """4.3: committing the entries before the joint configuration does not commit the joint configuration."""
     bench = ready_leader()
     bench.raw.propose([b"x"])
     bench.raw.propose_configuration(change(voters=(4,)))
@@ -150,7 +150,7 @@ def test_c_new_waits_for_joint_itself() -> None:
 
 
 def test_c_new_commits_by_its_own_majority() -> None:
-    """4.3: C_new is committed under the rules of C_new; who left does not count."""
+    """4.3: C_new is committed under the rules of C_new, so removed members do not count."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(voters=(4, 5), removed=(2, 3)))
     bench.work()
@@ -164,7 +164,7 @@ def test_c_new_commits_by_its_own_majority() -> None:
 
 
 def test_a_new_leader_completes_the_change() -> None:
-    """4.3, S-30: C_old,new that the old leader left is committed under both majorities, then C_new follows."""
+    """4.3, S-30: the new leader commits the inherited C_old,new under both majorities, and then appends C_new."""
     joint = Configuration((1, 2, 3, 4), (), (1, 2, 3))
     bench = follower(pre_vote=False)
     bench.step(append(1, entry(2, 1, joint, b"ctx")))
@@ -174,7 +174,7 @@ def test_a_new_leader_completes_the_change() -> None:
     bench.step(vote(2, 2), vote(4, 2))
     bench.work()
     assert bench.raw.role is Role.LEADER
-    bench.step(ack(3, 2, 3))  # 1, 3: a majority of the old three, not of the four
+    bench.step(ack(3, 2, 3))  # nodes 1 and 3 are a majority of the old three voters, but not of the new four
     assert bench.raw.commit_index == 0
     bench.step(ack(4, 2, 3))
     assert bench.raw.configurations[-1] == (4, Configuration((1, 2, 3, 4)), b"ctx")
@@ -182,8 +182,8 @@ def test_a_new_leader_completes_the_change() -> None:
         bench.raw.propose_configuration(change(removed=(4,)))
 
 
-def test_a_single_voter_can_grow_and_hand_over_everything() -> None:
-    """4.3: any number of servers may come and go in one change."""
+def test_single_voter_can_be_replaced_in_one_change() -> None:
+    """4.3: one change may add and remove any number of servers."""
     bench = leader(voters=(1,))
     bench.raw.propose_configuration(change(voters=(2,), removed=(1,)))
     bench.work()
@@ -198,7 +198,7 @@ def test_a_single_voter_can_grow_and_hand_over_everything() -> None:
 # 4.1: one change at a time
 
 
-def test_no_change_while_one_is_pending() -> None:
+def test_change_is_refused_while_another_is_pending() -> None:
     """4.1, S-29a: a leader must not begin a change before the last one has committed."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(learners=(4,)))
@@ -209,8 +209,8 @@ def test_no_change_while_one_is_pending() -> None:
     assert bench.raw.propose_configuration(change(learners=(5,))) == 3
 
 
-def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
-    """4.1 as corrected in 2015, S-29b: else two changes of two terms may not overlap."""
+def test_change_is_refused_until_the_leader_commits_an_entry_of_its_term() -> None:
+    """4.1 as corrected in 2015, S-29b: otherwise the quorums of two changes from different terms may not overlap."""
     bench = leader()
     with pytest.raises(ChangeRefused, match="its term"):
         bench.raw.propose_configuration(change(learners=(4,)))
@@ -220,7 +220,7 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
 
 
 def test_only_a_leader_changes_members() -> None:
-    """4.1."""
+    """4.1: a follower refuses a change, and so does a leader that is transferring its leadership."""
     with pytest.raises(NotLeader):
         follower().raw.propose_configuration(change(learners=(4,)))
     bench = ready_leader()
@@ -243,7 +243,7 @@ def test_only_a_leader_changes_members() -> None:
         (change(learners=(1, 2), removed=(3,)), "no voter"),
     ],
 )
-def test_a_change_that_makes_no_sense_is_refused(asked: ConfigurationChange, reason: str) -> None:
+def test_invalid_change_is_refused(asked: ConfigurationChange, reason: str) -> None:
     with pytest.raises(ChangeRefused, match=reason):
         changed(Configuration((1, 2, 3), (4,)), asked)
 
@@ -256,22 +256,22 @@ def test_a_change_that_makes_no_sense_is_refused(asked: ConfigurationChange, rea
         (change(voters=(4,)), Configuration((1, 2, 3, 4), (), (1, 2, 3))),
         (change(voters=(5,), removed=(3,)), Configuration((1, 2, 5), (4,), (1, 2, 3))),
         (change(voters=(4,), learners=(6,), removed=(1, 2)), Configuration((3, 4), (6,), (1, 2, 3))),
-        (change(voters=(4,), learners=(3,)), Configuration((1, 2, 4), (3,), (1, 2, 3))),  # 4 takes the vote of 3
+        (change(voters=(4,), learners=(3,)), Configuration((1, 2, 4), (3,), (1, 2, 3))),  # 4 is promoted and 3 demoted
         (change(removed=(1, 2), context=b"x"), Configuration((3,), (4,), (1, 2, 3))),
     ],
 )
-def test_a_change_of_voters_is_joint_and_one_of_learners_is_not(
+def test_only_a_change_of_voters_uses_a_joint_configuration(
     asked: ConfigurationChange, expected: Configuration
 ) -> None:
-    """4.3; 4.2.1: learners are no part of any majority."""
+    """4.3, 4.2.1: learners are not part of any majority."""
     assert changed(Configuration((1, 2, 3), (4,)), asked) == expected
 
 
-# 4.2.1: new members, and who may speak
+# 4.2.1: new members, and messages from non-members
 
 
-def test_a_new_member_is_sent_entries_from_the_append_on() -> None:
-    """4.2.1: it receives log entries and does not count, as long as it is a learner."""
+def test_new_member_is_sent_entries_as_soon_as_its_addition_is_appended() -> None:
+    """4.2.1: a learner receives log entries, but does not count towards a commit."""
     bench = ready_leader(voters=(1, 2))
     bench.raw.propose_configuration(change(learners=(9,)))
     assert [(m.to, m.prev_index) for m in bench.sent_of(AppendEntries)] == [(2, 1), (9, 1)]
@@ -283,8 +283,8 @@ def test_a_new_member_is_sent_entries_from_the_append_on() -> None:
     assert bench.raw.commit_index == 2
 
 
-def test_new_voters_do_not_cost_the_leader_its_quorum_before_they_can_answer() -> None:
-    """6.2: check-quorum counts from when it could hear them."""
+def test_check_quorum_gives_new_voters_time_to_respond() -> None:
+    """6.2: check-quorum counts a new voter as active until it has had an election timeout to respond."""
     bench = ready_leader(voters=(1,), election_ticks=4)
     bench.raw.propose_configuration(change(voters=(2, 3)))
     bench.tick(4)
@@ -293,7 +293,7 @@ def test_new_voters_do_not_cost_the_leader_its_quorum_before_they_can_answer() -
     assert bench.raw.role is Role.FOLLOWER
 
 
-def test_a_member_without_configuration_follows_whoever_leads() -> None:
+def test_node_without_a_configuration_follows_any_leader() -> None:
     """4.2.1: a server accepts AppendEntries from a leader that is not part of its latest configuration."""
     bench = Bench(voters=())
     bench.tick(100)
@@ -305,21 +305,21 @@ def test_a_member_without_configuration_follows_whoever_leads() -> None:
 
 
 def test_a_vote_is_granted_to_a_candidate_that_is_not_a_member() -> None:
-    """4.2.1: it may be needed, since the voter's log may lack the configuration with that candidate in it."""
+    """4.2.1: the candidate may have been added by a configuration that the voter's log still lacks."""
     bench = Bench("1@1", term=1)
     bench.step(RequestVote(1, 9, 2, 5, 1))
     assert [(m.to, m.granted) for m in bench.sent_of(RequestVoteResponse)] == [(9, True)]
 
 
 def test_a_voter_that_does_not_know_of_its_promotion_votes() -> None:
-    """S-11: whoever asks has the configuration in which it counts."""
+    """S-11: the candidate has the newer configuration, in which this node's vote counts."""
     bench = Bench("1@1", term=1, voters=(2, 3), learners=(1,))
     bench.step(RequestVote(1, 2, 2, 2, 1))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
-def test_learners_and_strangers_never_campaign() -> None:
-    """4.2.1, S-11: not by timeout, not because the leader asks, and not when the leader's process is gone."""
+def test_learners_and_non_members_never_campaign() -> None:
+    """4.2.1, S-11: neither a timeout, nor TimeoutNow, nor an unreachable leader makes a non-voter campaign."""
     for members in ({"voters": (2, 3), "learners": (1,)}, {"voters": (2, 3)}, {"voters": ()}):
         bench = Bench("1@1", term=1, **members)  # type: ignore[arg-type]
         bench.step(Heartbeat(1, 2, 1, 1), TimeoutNow(1, 2, 1))
@@ -328,7 +328,7 @@ def test_learners_and_strangers_never_campaign() -> None:
         assert bench.sent_of(RequestVote) == []
 
 
-def test_a_vote_of_somebody_who_is_no_member_does_not_count() -> None:
+def test_vote_of_a_non_member_does_not_count() -> None:
     """4.3: only voters of the configuration make a majority."""
     bench = Bench(pre_vote=False)
     bench.campaign()
@@ -337,10 +337,10 @@ def test_a_vote_of_somebody_who_is_no_member_does_not_count() -> None:
     assert bench.raw.role is Role.CANDIDATE
 
 
-# What the driver asks
+# Queries from the driver
 
 
-def test_configuration_at() -> None:
+def test_configuration_at_returns_the_configuration_in_force_at_an_index() -> None:
     """5.1: a snapshot carries the configuration that was in force at its last entry."""
     bench = follower()
     four = Configuration((1, 2, 3), (4,))
@@ -355,21 +355,21 @@ def test_configuration_at() -> None:
     assert bench.raw.configurations == [(3, four, b"4"), (4, five, b"5")]
 
 
-def test_status_shows_the_change() -> None:
+def test_status_reports_a_pending_change() -> None:
     bench = ready_leader()
     bench.raw.propose_configuration(change(learners=(4,)))
     status = bench.raw.status()
     assert (status.configuration, status.pending_change) == (Configuration((1, 2, 3), (4,)), True)
 
 
-# The data of an entry
+# Encoding of a configuration entry
 
 
 @pytest.mark.parametrize(
     "configuration",
     [Configuration((1,)), Configuration((2**64 - 1, 1), (7, 9)), Configuration((1, 2), (3,), (2, 4))],
 )
-def test_an_encoded_configuration_comes_back(configuration: Configuration) -> None:
+def test_configuration_survives_encoding_and_decoding(configuration: Configuration) -> None:
     for context in (b"", b"\x00context"):
         assert decode_configuration(encode_configuration(configuration, context)) == (configuration, context)
 
@@ -391,7 +391,7 @@ GOOD = encode_configuration(Configuration((1, 2)), b"")
     ],
 )
 def test_a_malformed_configuration_is_refused(data: bytes) -> None:
-    """What a peer sends is validated, never asserted."""
+    """Data from a peer is validated, so that it cannot trigger an assertion."""
     with pytest.raises(MalformedMessage):
         decode_configuration(data)
     bench = follower()
@@ -399,11 +399,11 @@ def test_a_malformed_configuration_is_refused(data: bytes) -> None:
     assert (bench.work(), bench.r.log.last_index) == ([], 1)
 
 
-# 4.2.2, 4.2.3: members that leave, the leader too
+# 4.2.2, 4.2.3: removing members, including the leader
 
 
-def test_a_leader_that_leaves_does_not_count_itself() -> None:
-    """4.2.2, S-36: it manages a cluster that does not include itself: it replicates, and counts for nothing."""
+def test_leader_that_is_being_removed_does_not_count_itself() -> None:
+    """4.2.2, S-36: the leader keeps replicating to a cluster that excludes it, but is not part of the majority."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(1,)))
     bench.work()
@@ -416,8 +416,8 @@ def test_a_leader_that_leaves_does_not_count_itself() -> None:
     assert bench.raw.commit_index == 3
 
 
-def test_a_leader_that_left_hands_over_once_c_new_is_committed() -> None:
-    """4.2.2: it steps down when C_new is committed; handing over spares the others an election timeout (3.10)."""
+def test_removed_leader_transfers_leadership_once_c_new_is_committed() -> None:
+    """4.2.2: the leader steps down when C_new is committed. A transfer (3.10) saves an election timeout."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(1,)))
     bench.work()
@@ -428,14 +428,14 @@ def test_a_leader_that_left_hands_over_once_c_new_is_committed() -> None:
     assert len(bench.sent_of(TimeoutNow)) == 1
     with pytest.raises(NotLeader):
         bench.raw.propose([b"x"])
-    bench.step(HeartbeatResponse(1, 2, 2))  # it has taken over
+    bench.step(HeartbeatResponse(1, 2, 2))  # node 2 has moved to a higher term
     assert bench.raw.role is Role.FOLLOWER
     bench.tick(100)
     assert bench.sent_of(RequestVote) == []
 
 
-def test_a_leader_that_left_steps_down_if_nobody_takes_over() -> None:
-    """4.2.2."""
+def test_removed_leader_steps_down_if_the_transfer_fails() -> None:
+    """4.2.2: a removed leader must step down even if no other node takes over."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(1,)))
     bench.work()
@@ -448,8 +448,8 @@ def test_a_leader_that_left_steps_down_if_nobody_takes_over() -> None:
     assert bench.raw.role is Role.FOLLOWER
 
 
-def test_who_c_new_leaves_out_campaigns_until_it_is_committed() -> None:
-    """4.2.2, Figure 4.6: it may be the only one that holds C_new. Its own vote does not count."""
+def test_node_excluded_from_c_new_campaigns_until_c_new_is_committed() -> None:
+    """4.2.2, Figure 4.6: the node may be the only one that holds C_new. Its own vote does not count."""
     joint = Configuration((2, 3), (), (1, 2, 3))
     bench = follower(pre_vote=False)
     bench.step(append(1, entry(2, 1, joint), entry(3, 1, Configuration((2, 3)))))
@@ -469,13 +469,15 @@ def test_who_c_new_leaves_out_campaigns_until_it_is_committed() -> None:
     assert committed.sent_of(RequestVote) == []
 
 
-def test_who_leaves_is_told_and_then_forgotten() -> None:
-    """4.2.3: a server that knows that it was removed does not disturb; the leader owes it C_new and its commit."""
+def test_leader_informs_a_removed_member_and_then_stops_tracking_it() -> None:
+    """4.2.3: the leader sends the removed server C_new and its commit, so that the server does not disrupt
+    elections.
+    """
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(3,)))
     bench.work()
     bench.step(ack(2, 1, 2), ack(3, 1, 2))
-    assert {m.to for m in bench.sent_of(AppendEntries)} == {2, 3}  # C_new
+    assert {m.to for m in bench.sent_of(AppendEntries)} == {2, 3}  # these messages carry C_new
     bench.step(ack(3, 1, 3), ack(2, 1, 3))
     assert {(m.to, m.commit) for m in bench.sent_of(Heartbeat)} == {(2, 3), (3, 3)}
     bench.tick(1)
@@ -484,8 +486,8 @@ def test_who_leaves_is_told_and_then_forgotten() -> None:
     assert {m.to for m in bench.sent_of(AppendEntries)} == {2}
 
 
-def test_who_leaves_and_does_not_answer_is_forgotten() -> None:
-    """4.2.2: C_new does not wait for it."""
+def test_leader_stops_tracking_a_removed_member_that_does_not_respond() -> None:
+    """4.2.2: committing C_new does not wait for the removed member."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(3,)))
     bench.work()
@@ -499,13 +501,13 @@ def test_who_leaves_and_does_not_answer_is_forgotten() -> None:
     assert set(bench.raw.status().progress) == {1, 2}
 
 
-def test_answers_of_who_has_left_change_nothing() -> None:
+def test_responses_from_a_removed_member_are_ignored() -> None:
     """4.2.3: late acknowledgements and higher terms of removed servers do no harm."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(3,)))
     bench.work()
     bench.step(ack(2, 1, 2))
-    bench.step(HeartbeatResponse(1, 3, 9))  # while it is still told
+    bench.step(HeartbeatResponse(1, 3, 9))  # the leader still tracks node 3 here
     assert (bench.raw.role, bench.raw.term) == (Role.LEADER, 1)
     bench.work()
     bench.step(ack(2, 1, 3))
@@ -518,8 +520,8 @@ def test_answers_of_who_has_left_change_nothing() -> None:
     assert (bench.raw.role, bench.raw.term, bench.work()) == (Role.LEADER, 1, [])
 
 
-def test_who_comes_back_starts_from_nothing() -> None:
-    """What an earlier membership acknowledged says nothing about its disk now (S-33)."""
+def test_member_that_is_added_again_starts_with_match_index_zero() -> None:
+    """S-33: acknowledgements from an earlier membership say nothing about the member's current disk."""
     bench = ready_leader(voters=(1, 2))
     bench.raw.propose_configuration(change(learners=(3,)))
     bench.work()
@@ -533,18 +535,18 @@ def test_who_comes_back_starts_from_nothing() -> None:
 
 
 def test_a_removed_server_does_not_depose_a_leader() -> None:
-    """4.2.3, S-07: who hears a leader ignores its requests, however high the term; it is told nothing."""
+    """4.2.3, S-07: a node that hears a leader ignores vote requests, however high their term, and does not respond."""
     bench = follower(voters=(1, 2))
     bench.step(RequestVote(1, 3, 99, 5, 5), RequestVote(1, 3, 99, 5, 5, pre_vote=True))
     assert (bench.work(), bench.raw.term) == ([], 1)
 
 
-def test_a_transfer_to_a_member_that_leaves_is_given_up() -> None:
+def test_transfer_is_aborted_if_its_target_is_removed() -> None:
     """3.10, S-36: the target is removed in mid-transfer."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(3,)))
     bench.raw.transfer_leadership(3)
     bench.work()
-    bench.step(ack(2, 1, 2))  # commits C_old,new: C_new follows
+    bench.step(ack(2, 1, 2))  # commits C_old,new, so the leader appends C_new
     bench.raw.propose([b"x"])
     assert bench.sent_of(TimeoutNow) == []

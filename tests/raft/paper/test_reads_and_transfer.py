@@ -1,4 +1,4 @@
-"""Linearizable reads (thesis 6.4) and leadership transfer (3.10), rule by rule."""
+"""Tests the rules of linearizable reads (Raft thesis 6.4) and of leadership transfer (3.10)."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def test_a_read_waits_for_a_majority_of_heartbeats() -> None:
     assert bench.reads == {context: 1}
 
 
-def test_reads_between_two_readys_share_a_round() -> None:
+def test_reads_between_two_readys_share_a_heartbeat_round() -> None:
     """6.4: one round of heartbeats amortises any number of reads."""
     bench = ready_leader()
     assert bench.raw.read_index() == bench.raw.read_index()
@@ -50,8 +50,8 @@ def test_reads_between_two_readys_share_a_round() -> None:
     assert len(bench.reads) == 1
 
 
-def test_an_echo_of_an_earlier_message_does_not_confirm() -> None:
-    """6.4, S-38: only messages sent after the read arrived prove anything."""
+def test_response_to_an_earlier_heartbeat_does_not_confirm_a_read() -> None:
+    """6.4, S-38: only responses to messages sent after the read arrived prove that the leader is still current."""
     bench = ready_leader()
     first = bench.raw.read_index()
     bench.work()
@@ -64,8 +64,8 @@ def test_an_echo_of_an_earlier_message_does_not_confirm() -> None:
     assert list(bench.reads) == [first, second]
 
 
-def test_a_later_echo_confirms_earlier_rounds_too() -> None:
-    """6.4."""
+def test_response_to_a_later_round_confirms_earlier_reads_too() -> None:
+    """6.4: the later heartbeat was sent after the earlier reads arrived as well."""
     bench = ready_leader()
     first = bench.raw.read_index()
     bench.work()
@@ -76,8 +76,8 @@ def test_a_later_echo_confirms_earlier_rounds_too() -> None:
     assert list(bench.reads) == [first, second]
 
 
-def test_rejections_and_acknowledgements_are_echoes() -> None:
-    """6.4: whatever a follower answers in our term says that it knows no newer one."""
+def test_append_response_confirms_a_read_even_if_it_is_a_rejection() -> None:
+    """6.4: any response in the leader's term shows that the follower knows no newer term."""
     bench = ready_leader()
     bench.raw.propose([b"x"])
     bench.raw.read_index()
@@ -87,8 +87,8 @@ def test_rejections_and_acknowledgements_are_echoes() -> None:
     assert len(bench.reads) == 1
 
 
-def test_followers_echo_the_round_in_every_answer() -> None:
-    """6.4."""
+def test_follower_echoes_the_read_round_in_every_response() -> None:
+    """6.4: the round number tells the leader which reads a response confirms."""
     bench = Bench("1@1", term=1)
     bench.step(
         Heartbeat(1, 2, 1, 0, 5),
@@ -99,8 +99,8 @@ def test_followers_echo_the_round_in_every_answer() -> None:
     assert [m.read_round for m in answers if isinstance(m, (HeartbeatResponse, AppendEntriesResponse))] == [5, 6, 7]
 
 
-def test_a_new_leader_answers_no_read_before_its_no_op_commits() -> None:
-    """6.4, S-37: its commit index may lag behind what is committed."""
+def test_new_leader_serves_no_read_before_its_no_op_commits() -> None:
+    """6.4, S-37: until then, the new leader's commit index may lag behind the entries that are committed."""
     bench = leader("1@1 2@1", term=2)
     context = bench.raw.read_index()
     bench.work()
@@ -126,8 +126,8 @@ def test_read_index_is_the_commit_index_when_the_round_began() -> None:
     assert (bench.reads, bench.raw.commit_index) == ({context: 1}, 2)
 
 
-def test_a_deposed_leader_answers_no_read() -> None:
-    """6.4: it may have been superseded without knowing."""
+def test_deposed_leader_drops_its_pending_reads() -> None:
+    """6.4: a leader may have been superseded without knowing it."""
     bench = ready_leader()
     bench.raw.read_index()
     bench.work()
@@ -136,8 +136,8 @@ def test_a_deposed_leader_answers_no_read() -> None:
     assert (bench.reads, bench.raw.status().read_pending) == ({}, 0)
 
 
-def test_echoes_of_an_earlier_leadership_do_not_confirm() -> None:
-    """S-38: rounds are numbered within a term, and answers carry the term."""
+def test_responses_from_an_earlier_term_do_not_confirm_a_read() -> None:
+    """S-38: round numbers restart in each term, so a response counts only in its own term."""
     bench = leader("1@1", term=2)
     bench.step(ack(2, 2, 2))
     bench.work()
@@ -148,16 +148,16 @@ def test_echoes_of_an_earlier_leadership_do_not_confirm() -> None:
     assert bench.reads == {}
 
 
-def test_a_single_voter_answers_at_once() -> None:
-    """6.4: it is its own majority."""
+def test_single_voter_confirms_a_read_immediately() -> None:
+    """6.4: a single voter is its own majority."""
     bench = leader(voters=(1,))
     context = bench.raw.read_index()
     bench.work()
     assert bench.reads == {context: 1}
 
 
-def test_learners_do_not_confirm() -> None:
-    """4.2.1: they are no part of a majority."""
+def test_learner_responses_do_not_confirm_a_read() -> None:
+    """4.2.1: learners are not part of any majority."""
     bench = Bench(voters=(1, 2), learners=(3,), pre_vote=False)
     bench.campaign()
     bench.work()
@@ -172,8 +172,8 @@ def test_learners_do_not_confirm() -> None:
     assert bench.reads == {}
 
 
-def test_a_follower_asks_its_leader() -> None:
-    """6.4: followers help with reads; they ask the leader for the index."""
+def test_follower_requests_the_read_index_from_its_leader() -> None:
+    """6.4: a follower can serve reads after it has obtained the read index from the leader."""
     bench = Bench("1@1", term=1)
     assert bench.raw.read_index() is None
     bench.step(Heartbeat(1, 2, 1, 1))
@@ -186,8 +186,8 @@ def test_a_follower_asks_its_leader() -> None:
     assert bench.reads == {context: 1}
 
 
-def test_contexts_are_never_used_twice() -> None:
-    """S-38: also not by the process after a restart."""
+def test_read_contexts_are_never_reused() -> None:
+    """S-38: a restarted process does not reuse the contexts of its predecessor either."""
     bench = Bench("1@1", term=1)
     seen = set()
     for _ in range(3):
@@ -199,8 +199,8 @@ def test_contexts_are_never_used_twice() -> None:
     assert len(seen) == 9
 
 
-def test_an_answer_to_the_process_before_the_restart_confirms_nothing() -> None:
-    """S-38: contexts begin anywhere, so the old one may be higher, and a round confirms all that are lower."""
+def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
+    """S-38: contexts start at a random number, so an old context may be higher and would confirm all lower ones."""
     bench = Bench("1@1 2@1", term=1)
     for _ in range(4):
         bench.step(Heartbeat(1, 2, 1, 1))
@@ -213,15 +213,15 @@ def test_an_answer_to_the_process_before_the_restart_confirms_nothing() -> None:
         bench.restart()
 
 
-def test_who_does_not_lead_drops_read_requests() -> None:
-    """S-41: the asker asks again."""
+def test_non_leader_drops_read_index_requests() -> None:
+    """S-41: the requesting node retries."""
     bench = Bench(term=1)
     bench.step(ReadIndex(1, 2, 1, 5))
     assert bench.work() == []
 
 
 def test_pending_reads_are_bounded() -> None:
-    """S-41: memory of reads that are never confirmed."""
+    """S-41: reads that are never confirmed must not use unbounded memory."""
     bench = ready_leader()
     for context in range(10_000):
         bench.step(ReadIndex(1, 2, 1, context))
@@ -251,7 +251,7 @@ def test_transfer_first_brings_the_target_up_to_date() -> None:
     assert [m.to for m in bench.sent_of(TimeoutNow)] == [3]
 
 
-def test_no_proposals_during_a_transfer() -> None:
+def test_leader_refuses_proposals_during_a_transfer() -> None:
     """3.10: the prior leader stops accepting new client requests."""
     bench = ready_leader()
     bench.raw.transfer_leadership(3)
@@ -260,7 +260,7 @@ def test_no_proposals_during_a_transfer() -> None:
 
 
 def test_transfer_is_given_up_after_an_election_timeout() -> None:
-    """3.10: if it does not complete after about an election timeout, the leader resumes."""
+    """3.10: if a transfer does not complete within about an election timeout, the leader accepts proposals again."""
     bench = ready_leader()
     bench.raw.transfer_leadership(3)
     for _ in range(10):
@@ -271,16 +271,16 @@ def test_transfer_is_given_up_after_an_election_timeout() -> None:
 
 
 @pytest.mark.parametrize("target", [1, 9])
-def test_transfer_to_nobody_does_nothing(target: int) -> None:
-    """3.10: ourselves, or no member."""
+def test_transfer_to_the_leader_itself_or_a_non_member_does_nothing(target: int) -> None:
+    """3.10: the target must be another member."""
     bench = ready_leader()
     bench.raw.transfer_leadership(target)
     bench.raw.propose([b"x"])
     assert bench.sent_of(TimeoutNow) == []
 
 
-def test_transfer_without_a_target_takes_the_most_up_to_date() -> None:
-    """3.10: that one needs least."""
+def test_transfer_without_a_target_picks_the_most_up_to_date_follower() -> None:
+    """3.10: that follower has the fewest entries to catch up on."""
     bench = ready_leader()
     bench.raw.propose([b"x"])
     bench.work()
@@ -289,23 +289,23 @@ def test_transfer_without_a_target_takes_the_most_up_to_date() -> None:
     assert [m.to for m in bench.sent_of(TimeoutNow)] == [3]
 
 
-def test_timeout_now_starts_an_election_at_once_and_past_the_lease() -> None:
-    """3.10: the target starts a new election without waiting; voters are told why (6.2), and no pre-vote."""
+def test_timeout_now_starts_an_election_immediately_without_a_pre_vote() -> None:
+    """3.10, 6.2: the vote requests are marked as a transfer, so that voters who hear the leader still respond."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), TimeoutNow(1, 2, 1))
     asked = bench.sent_of(RequestVote)
     assert {(m.to, m.term, m.pre_vote, m.transfer) for m in asked} == {(2, 2, False, True), (3, 2, False, True)}
 
 
-def test_timeout_now_counts_only_from_the_leader() -> None:
-    """3.10."""
+def test_timeout_now_from_a_non_leader_is_ignored() -> None:
+    """3.10: only the current leader can start a transfer."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), TimeoutNow(1, 3, 1))
     assert bench.raw.role is Role.FOLLOWER
 
 
-def test_voters_and_the_leader_itself_give_way_to_a_transfer() -> None:
-    """3.10, 6.2: the lease does not protect a leader that wants to go."""
+def test_followers_and_the_leader_vote_for_a_transfer_target() -> None:
+    """3.10, 6.2: the rule against voting while a leader is heard does not apply to a transfer."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), RequestVote(1, 3, 2, 0, 0, transfer=True))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
