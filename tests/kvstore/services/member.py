@@ -1,4 +1,4 @@
-"""One member without raft: a real store and applier, every service, a real socket."""
+"""A test member without Raft. It has a real store and applier, and serves every service on a real socket."""
 
 import asyncio
 from collections.abc import Callable
@@ -40,7 +40,7 @@ AUTH = AuthSettings(bcrypt_cost=4)
 
 
 class LocalCalls(LeaderCalls):
-    """The leader is this member, or there is none."""
+    """Leader calls for a single member: either this member is the leader, or there is no leader."""
 
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
         raise TIMEOUT_CONNECTION_LOST.fresh()
@@ -50,7 +50,7 @@ class LocalCalls(LeaderCalls):
 
 
 class FakeNode(Node):
-    """A subclass, because compiled code checks the type of a server's node."""
+    """A fake Raft node. It subclasses Node because compiled code checks the type of a server's node."""
 
     def __init__(self, server: "FakeServer") -> None:
         self._server = server
@@ -264,7 +264,7 @@ class FakeServer:
 
 
 class RunningMember:
-    """`async with RunningMember(path) as member`: member.server, member.url."""
+    """Runs a FakeServer with all services: `async with RunningMember(path) as member` gives `.server` and `.url`."""
 
     def __init__(self, path: Path, front: str | None = None, **options: Any) -> None:
         self.server = FakeServer(path, **options)

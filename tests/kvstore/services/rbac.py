@@ -1,7 +1,8 @@
-"""A model of permissions: cases for all RPCs and nestings, callers, and the expected outcome of each pair.
+"""A model of RBAC: test cases for all RPCs and txn nestings, callers, and the expected outcome of each pair.
 
-It uses no code of the product. The ranges that a caller may read and write, and those that a case touches, are plain
-intervals. A call is allowed if each interval of the case lies within one of the caller.
+The model shares no code with the product. The ranges that a caller may read and write, and the ranges that a case
+touches, are plain intervals. A call is allowed if each interval of the case lies within an interval of the caller. A
+pair of a case and a caller is called a cell.
 """
 
 import asyncio
@@ -36,10 +37,11 @@ from kvstore.pb import v3election_pb2 as election
 from kvstore.pb import v3lock_pb2 as lock
 from kvstore.pb.auth_pb2 import Permission
 
-END: Final = b"\xff" * 8  # above all keys in use
-SECONDS: Final = 60.0  # only ends a call that hangs
+END: Final = b"\xff" * 8  # sorts after all keys in use
+SECONDS: Final = 60.0  # the deadline of each call, which only a hanging call reaches
 
-Touch = tuple[str, bytes, bytes]  # "r" or "w", [low, high); END: to the end
+# ("r" or "w", low, high) for the range [low, high); a high of END means no upper bound
+Touch = tuple[str, bytes, bytes]
 
 
 def point(kind: str, key: bytes) -> Touch:
@@ -51,7 +53,7 @@ def point(kind: str, key: bytes) -> Touch:
 
 @dataclass(frozen=True)
 class Caller:
-    """proof: how it identifies itself. may: its permissions, with adjacent ranges joined by hand."""
+    """A caller in the model. `proof` is its kind of token, and `may` lists its permissions, adjacent ranges merged."""
 
     name: str
     user: str = ""
@@ -79,7 +81,7 @@ CALLERS: Final = [
     Caller("reader", user="reader", may=(("r", b"k", b"l"),)),
     Caller("writer", user="writer", may=(("w", b"k", b"l"),)),
     Caller("neighbour", user="neighbour", may=(*_rw(b"j", b"k"), *_rw(b"l", b"m"))),
-    Caller("halves", user="halves", may=_rw(b"k", b"l")),  # two roles with one half each
+    Caller("halves", user="halves", may=_rw(b"k", b"l")),  # two roles that each grant half of the range
     Caller("one key", user="onekey", may=_rw(b"k1", b"k1\0")),
     Caller("from on", user="fromon", may=_rw(b"k", END)),
     Caller("root", user="root", is_root=True),
@@ -112,9 +114,11 @@ BUDGET = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget())
 
 @dataclass(frozen=True)
 class Case:
-    """needs: "open", "any" (a user), "root", or what it touches. call: (channel, metadata, side) -> an answer.
+    """One RPC call and the permissions that it needs.
 
-    own: whom a need of root does not bind. unknown: a recipe, whose refusals carry the code Unknown.
+    `needs` is "open", "any" (any authenticated user), "root", or the key ranges that the call touches. `call` takes
+    (channel, metadata, side) and returns the response. `own` selects the callers that need not be root, because the
+    call concerns their own user or role. `unknown` marks lock and election calls, whose errors have the code Unknown.
     """
 
     method: str
@@ -141,12 +145,13 @@ _QUESTIONS = ("Status", "List", "Get", "Hash", "HashKV", "Snapshot", "Backup", "
 
 
 class Side:
-    """The server, and what a case prepares there as root."""
+    """The leases and names that a case prepares on the server as root."""
 
     def __init__(self, as_root: Callable[[Any, str, Any], Awaitable[Any]]) -> None:
         self._as_root = as_root
         self.numbers = count(1)
-        self.lease = 0  # granted anew for each cell: without keys, with the key k3, with the key zz
+        # Three leases are granted for each cell: one without keys, one with the key k3, and one with the key zz.
+        self.lease = 0
         self.own_lease = 0
         self.foreign_lease = 0
         self.name = ""  # name of a user and role that do not exist yet
@@ -197,7 +202,7 @@ def _unary(stub: Any, rpc: str, request: Any) -> Callable[[Any, Any, Side], Awai
 
 
 def _first(stub: Any, rpc: str, request: Any) -> Callable[[Any, Any, Side], Awaitable[Any]]:
-    """Read the first answer of a stream, if there is one."""
+    """Return a call that reads the first response of a server stream, if there is one."""
 
     async def call(channel: Any, metadata: Any, side: Side) -> Any:
         made = request(side) if callable(request) else request
@@ -213,7 +218,7 @@ def _first(stub: Any, rpc: str, request: Any) -> Callable[[Any, Any, Side], Awai
 
 
 def _asked(stub: Any, rpc: str, request: Any) -> Callable[[Any, Any, Side], Awaitable[Any]]:
-    """Send one message on a bidirectional stream, and read the answer."""
+    """Return a call that sends one request on a bidirectional stream and reads the response."""
 
     async def call(channel: Any, metadata: Any, side: Side) -> Any:
         made = request(side) if callable(request) else request
@@ -235,7 +240,7 @@ def _asked(stub: Any, rpc: str, request: Any) -> Callable[[Any, Any, Side], Awai
 
 
 def refused_by_text(reason: str) -> KvError:
-    """The cancel reason of a watch as an error: it is the text of a gRPC error in Go."""
+    """Convert the cancel reason of a watch, which is the text of a Go gRPC error, into a KvError."""
     names = {code.name.title().replace("_", ""): code for code in Code}
     head, _, text = reason.partition(" desc = ")
     name = head.removeprefix("rpc error: code = ")
@@ -249,13 +254,14 @@ LOCK, ELECTION, HISTORY = v3lock_pb2_grpc.LockStub, v3election_pb2_grpc.Election
 PEERS: Final = peer_pb2_grpc.PeersStub
 QUOTAS: Final = quota_pb2_grpc.QuotasStub
 TASKS: Final = tasks_pb2_grpc.TasksStub
-QUEUE: Final = b"kvstore/tasks/q"  # the key whose permissions are the queue's
-SUBSCRIPTION: Final = b"kvstore/subscriptions/s"  # likewise of a subscription
+QUEUE: Final = b"kvstore/tasks/q"  # permissions for this key govern the queue q
+SUBSCRIPTION: Final = b"kvstore/subscriptions/s"  # permissions for this key govern the subscription s
 EVERY_QUEUE: Final = (b"kvstore/tasks/", b"kvstore/tasks0")
 NEW_TASK: Final = tasks.Task(queue="q")
 
-# name -> (operation, what it touches); a side where leases are needed.
-RANGES: Final[dict[str, tuple[bytes, bytes, bytes]]] = {  # key, range end, and the end in the model
+# The *_ops functions below map a name to (request, ranges touched). A request that needs a lease is a function of a
+# Side.
+RANGES: Final[dict[str, tuple[bytes, bytes, bytes]]] = {  # name -> (key, range end, upper bound in the model)
     "point": (b"k1", b"", b"k1\0"),
     "range": (b"k2", b"k8", b"k8"),
     "all of it": (b"k", b"l", b"l"),
@@ -423,7 +429,7 @@ def lease_cases() -> list[Case]:
 
 
 class Touched(tuple):  # type: ignore[type-arg]
-    """Requests that touch keys through their leases."""
+    """The key ranges that a request touches indirectly, through the keys attached to a lease."""
 
     def __new__(cls, *touches: Touch) -> "Touched":
         return super().__new__(cls, touches)
@@ -505,7 +511,7 @@ def admin_cases() -> list[Case]:
 
 
 def recipe_cases() -> list[Case]:
-    """Lock and Election: there is no claim under kq/, and a leader under kp/."""
+    """Return the cases for Lock and Election. There is no contender under kq/, and there is a leader under kp/."""
     prefix, key = ("r", b"kp/", b"kp0"), b"kp/1"
     both = (("r", b"kq/", b"kq0"), ("w", b"kq/", b"kq0"))
     leader = election.LeaderKey(name=b"kp", key=key, rev=1, lease=0)
@@ -541,7 +547,9 @@ async def _complete_many(channel: Any, metadata: Any, side: Side) -> None:
 
 
 def task_cases() -> list[Case]:
-    """Of a queue `q`: to write its key is to put tasks into it, to read it is to work and to look."""
+    """Return the cases for the queue `q`. Submitting needs write permission for its key; working and listing
+    need read.
+    """
 
     def case(rpc: str, name: str, needs: Any, request: Any, call: Any = _unary) -> Case:
         return Case(f"/kvstore.v1.Tasks/{rpc}", name, needs, call(TASKS, rpc, request))
@@ -571,7 +579,7 @@ def task_cases() -> list[Case]:
         return await _unary(TASKS, "DeleteSubscription", delete)(channel, metadata, side)
 
     async def work(queue: str, channel: Any, metadata: Any, side: Side) -> Any:
-        """With a lease of its own, since a worker's lease belongs to its user."""
+        """Open a Work stream with a new lease, because a worker's lease belongs to the worker's user."""
         await side.root(TASKS, "SetSubscription", of_keys(b"zz"))
         lease = await side.root(LEASE, "LeaseGrant", pb.LeaseGrantRequest(TTL=600))
         request = tasks.TaskWorkRequest(worker=lease.ID, queues=[queue])
@@ -675,11 +683,11 @@ async def set_up(root: Callable[[Any, str, Any], Awaitable[Any]], password: str)
 
 
 async def before_cell(side: Side) -> None:
-    """Restore what the cell before may have removed."""
+    """Recreate the keys and leases that the previous cell may have removed, and enable authentication again."""
     await side.root(AUTH, "AuthEnable", pb.AuthEnableRequest())
 
     async def revoke(lease: int) -> None:
-        with contextlib.suppress(KvError):  # the cell before has revoked it
+        with contextlib.suppress(KvError):  # the previous cell may have revoked the lease
             await side.root(LEASE, "LeaseRevoke", pb.LeaseRevokeRequest(ID=lease))
 
     await asyncio.gather(*(revoke(old) for old in (side.lease, side.own_lease, side.foreign_lease) if old))

@@ -1,4 +1,4 @@
-"""The Auth service on one member: logins and their limits, tokens that arrive early, and secrets. S-63, S-75."""
+"""Tests the Auth service on one member: logins and their limits, early tokens, and secrets (S-63, S-75)."""
 
 import asyncio
 import logging
@@ -82,7 +82,7 @@ async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
         await channel.close()
 
 
-async def test_who_cannot_log_in(peer: Peer) -> None:
+async def test_login_with_invalid_credentials_or_disabled_auth_is_refused(peer: Peer) -> None:
     carl = pb.AuthUserAddRequest(name="carl", options=UserAddOptions(no_password=True))
     await peer.auth.UserAdd(carl, metadata=peer.metadata)
     for user, password, error in (
@@ -98,18 +98,18 @@ async def test_who_cannot_log_in(peer: Peer) -> None:
     assert await refused(peer.log_in("ann")) == errors.AUTH_NOT_ENABLED
 
 
-async def test_a_password_of_more_than_bcrypt_takes_is_refused(peer: Peer) -> None:
+async def test_password_longer_than_the_bcrypt_limit_is_refused(peer: Peer) -> None:
     long = pb.AuthUserAddRequest(name="eve", password="x" * 73)
     assert await refused(peer.auth.UserAdd(long, metadata=peer.metadata)) == errors.PASSWORD_TOO_LONG
     await peer.auth.UserAdd(pb.AuthUserAddRequest(name="eve", password="x" * 72), metadata=peer.metadata)
     assert await peer.log_in("eve", "x" * 72)
 
 
-async def test_a_hash_that_a_client_sends_is_not_taken(peer: Peer) -> None:
+async def test_password_hash_sent_by_a_client_is_ignored(peer: Peer) -> None:
     sent = pb.AuthUserAddRequest(name="eve", password="mine", hashedPassword="aGFzaA==")
     await peer.auth.UserAdd(sent, metadata=peer.metadata)
     assert await peer.log_in("eve", "mine")
-    # Nor may the request keep it when there is no new hash to replace it.
+    # The client's hash must also be removed from the request when no new hash replaces it.
     sent = pb.AuthUserAddRequest(
         name="carl", password="canary-1", hashedPassword="canary-2", options=UserAddOptions(no_password=True)
     )
@@ -117,9 +117,7 @@ async def test_a_hash_that_a_client_sends_is_not_taken(peer: Peer) -> None:
     assert b"canary" not in peer.server.proposed[-1].raw
 
 
-async def test_a_login_costs_the_loop_nothing_and_waits_in_a_bounded_queue(
-    peer: Peer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_logins_beyond_the_bounded_queue_are_refused(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords_module, "WAITING_MAX", 4)
     results = await asyncio.gather(*(peer.log_in("ann") for _ in range(40)), return_exceptions=True)
     refusals = [one for one in results if isinstance(one, grpc.aio.AioRpcError)]
@@ -130,7 +128,9 @@ async def test_a_login_costs_the_loop_nothing_and_waits_in_a_bounded_queue(
     assert await peer.log_in("ann")
 
 
-async def test_nobody_is_told_by_the_time_that_a_user_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_user_costs_a_bcrypt_check_so_that_timing_reveals_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     checked = []
     monkeypatch.setattr(bcrypt, "checkpw", lambda password, hashed: checked.append(hashed) or True)
     passwords = Passwords(4)
@@ -140,7 +140,9 @@ async def test_nobody_is_told_by_the_time_that_a_user_is_missing(monkeypatch: py
     passwords.stop()
 
 
-async def test_a_password_that_changes_while_it_is_checked(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_login_fails_if_the_password_changes_during_the_check(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """S-63: the old password was right when it was checked, but it is changed before the token is in the log."""
     fits = Passwords.fits
     changed = False
@@ -159,9 +161,7 @@ async def test_a_password_that_changes_while_it_is_checked(peer: Peer, monkeypat
     assert await peer.log_in("ann", SECRETS[2])
 
 
-async def test_users_that_change_without_end_do_not_hold_a_login_for_ever(
-    peer: Peer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_login_gives_up_if_the_auth_revision_keeps_changing(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     async def stale(self: Auth, who: Identity) -> str:
         raise errors.AUTH_OLD_REVISION.fresh()
 
@@ -169,7 +169,7 @@ async def test_users_that_change_without_end_do_not_hold_a_login_for_ever(
     assert await refused(peer.log_in("ann")) == errors.AUTH_OLD_REVISION
 
 
-async def test_a_new_password_and_a_deletion_end_tokens(peer: Peer) -> None:
+async def test_password_change_and_user_deletion_invalidate_tokens(peer: Peer) -> None:
     get = pb.RangeRequest(key=b"k")
     ann = (("token", await peer.log_in("ann")),)
     await peer.kv.Range(get, metadata=ann)
@@ -182,27 +182,27 @@ async def test_a_new_password_and_a_deletion_end_tokens(peer: Peer) -> None:
     assert await refused(peer.kv.Range(get, metadata=ann)) == errors.INVALID_AUTH_TOKEN
 
 
-async def test_a_password_that_is_changed_to_an_empty_one_is_none(peer: Peer) -> None:
-    """As in etcd 3.5, nobody can log in as that user then, not even with an empty password."""
+async def test_changing_a_password_to_empty_disables_login(peer: Peer) -> None:
+    """As in etcd 3.5, nobody can log in as that user afterwards, not even with an empty password."""
     await peer.auth.UserChangePassword(pb.AuthUserChangePasswordRequest(name="ann"), metadata=peer.metadata)
     assert await refused(peer.log_in("ann", "")) == errors.AUTH_FAILED
     assert await refused(peer.log_in("ann")) == errors.AUTH_FAILED
 
 
-async def test_what_is_wrong_with_a_request_is_told_before_who_asks(peer: Peer) -> None:
-    """As in etcd. But an error that depends on the state is not shown to strangers."""
+async def test_request_validation_comes_before_authentication(peer: Peer) -> None:
+    """This is etcd's order. Errors that depend on the store's state are still hidden from unauthenticated callers."""
     many = pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"%d" % n)) for n in range(200)])
     assert await refused(peer.kv.Put(pb.PutRequest())) == errors.KEY_NOT_PROVIDED
     assert await refused(peer.kv.Txn(many)) == errors.TOO_MANY_OPS
     assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k", revision=1 << 40))) == errors.USER_EMPTY
 
 
-async def test_tokens_do_not_outlive_what_a_snapshot_or_a_restart_hides(peer: Peer) -> None:
-    peer.server.auth.forget()  # both call it
+async def test_tokens_are_invalid_after_a_snapshot_or_a_restart(peer: Peer) -> None:
+    peer.server.auth.forget()  # both a snapshot install and a restart call this
     assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=peer.metadata)) == errors.INVALID_AUTH_TOKEN
 
 
-async def test_how_a_token_may_come(peer: Peer) -> None:
+async def test_token_is_accepted_in_the_token_or_authorization_metadata(peer: Peer) -> None:
     get = pb.RangeRequest(key=b"k")
     for metadata in (
         (("token", peer.token),),
@@ -212,7 +212,7 @@ async def test_how_a_token_may_come(peer: Peer) -> None:
         await peer.kv.Range(get, metadata=metadata)
 
 
-# -- what is revoked while a read is on its way --------------------------------------------------------
+# -- permissions that are revoked while a read is in flight --
 
 
 async def revoke(peer: Peer) -> None:
@@ -220,7 +220,7 @@ async def revoke(peer: Peer) -> None:
     await peer.auth.UserRevokeRole(request, metadata=peer.metadata)
 
 
-async def test_a_read_that_waits_for_its_turn_is_decided_when_it_has_it(peer: Peer) -> None:
+async def test_queued_read_is_authorized_when_it_runs(peer: Peer) -> None:
     ann = (("token", await peer.log_in("ann")),)
     semaphore = peer.member._services._kv._long_reads
     for _ in range(LONG_READS_MAX):
@@ -235,8 +235,10 @@ async def test_a_read_that_waits_for_its_turn_is_decided_when_it_has_it(peer: Pe
 
 
 @pytest.mark.parametrize("call", ["Range", "RangeStream", "Read"])
-async def test_a_read_is_decided_behind_its_barrier(peer: Peer, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
-    """The front lets the read pass, because it checks an older state than the one that is read."""
+async def test_read_is_authorized_again_after_its_read_barrier(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    """The RPC server's first check passes, because it sees an older state than the read does."""
     ann = (("token", await peer.log_in("ann")),)
     server, linearizable, when = peer.server, peer.server.linearizable, peer.server.when_linearizable
 
@@ -260,11 +262,11 @@ async def test_a_read_is_decided_behind_its_barrier(peer: Peer, monkeypatch: pyt
     assert await refused(reading) == errors.PERMISSION_DENIED
 
 
-# -- a token that came earlier than the entry that makes it one ---------------------------------------
+# -- tokens that arrive before the member has applied their log entry --
 
 
 def early_token(server: FakeServer) -> tuple[str, TokenChange]:
-    """A token that the next entry will make valid."""
+    """Return a token that the next log entry will make valid, and that entry's token change."""
     random_part = tokens.draw()
     change = TokenChange("root", tokens.digest(random_part), server.store.last_entry_time)
     return f"{random_part}.{server.store.applied_index + 1}", change
@@ -274,8 +276,8 @@ async def apply_one(server: FakeServer) -> None:
     await server.propose_one(Op.AUTH_ROLE_ADD, pb.AuthRoleAddRequest(name="x").SerializeToString(), "root")
 
 
-async def test_a_member_that_is_behind_waits_for_a_token(peer: Peer) -> None:
-    """For all kinds of calls: the client has the token before this member has applied its entry."""
+async def test_lagging_member_waits_for_the_log_entry_of_a_token(peer: Peer) -> None:
+    """A client can present a token before this member has applied its entry. Every kind of call must wait."""
     server = peer.server
     token, change = early_token(server)
     metadata = (("token", token),)
@@ -307,7 +309,9 @@ async def test_a_member_that_is_behind_waits_for_a_token(peer: Peer) -> None:
     assert (watch.created, watch.canceled) == (True, False)
 
 
-async def test_a_token_from_the_future_waits_in_vain_and_in_bounds(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_for_a_token_with_a_future_index_is_limited_in_time_and_number(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     get = pb.RangeRequest(key=b"k")
     metadata = (("token", f"nonsense.{2**60}"),)
     monkeypatch.setattr(auth_module, "TOKEN_WAIT_SECONDS", 0.1)
@@ -323,7 +327,7 @@ async def test_a_token_from_the_future_waits_in_vain_and_in_bounds(peer: Peer, m
 
 
 class Held(Stream):
-    """A stream without a client."""
+    """A fake stream that carries a token and has no client."""
 
     def __init__(self, token: str) -> None:
         self._token = token
@@ -339,7 +343,7 @@ class Held(Stream):
         self.error = error
 
 
-async def test_an_early_stream_keeps_what_it_is_told_and_no_more(peer: Peer) -> None:
+async def test_stream_with_an_early_token_buffers_a_limited_number_of_messages(peer: Peer) -> None:
     token, _ = early_token(peer.server)
     opened: list[Any] = []
     heard: list[Any] = []
@@ -372,7 +376,7 @@ async def test_an_early_stream_keeps_what_it_is_told_and_no_more(peer: Peer) -> 
     assert flood.error == errors.INVALID_AUTH_TOKEN
     assert not opened
     await apply_one(peer.server)
-    while not opened:  # one step of a task
+    while not opened:  # a background task opens the stream
         await asyncio.sleep(0.001)
     assert opened == [stream]
     assert heard == [b"1", b"2", "half closed"]
@@ -382,10 +386,10 @@ async def test_an_early_stream_keeps_what_it_is_told_and_no_more(peer: Peer) -> 
     assert heard[3:] == [b"3", "drained", "closed"]
 
 
-# -- a client's bytes are nobody else's word ----------------------------------------------------------
+# -- clients cannot forge internal requests --
 
 
-async def test_a_client_cannot_revoke_as_the_leader(peer: Peer) -> None:
+async def test_client_cannot_forge_a_lease_revocation_of_the_leader(peer: Peer) -> None:
     """With one more field, a client's LeaseRevokeRequest would look like the leader's, which needs no permission."""
     granted = await peer.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=100), metadata=peer.metadata)
     await peer.kv.Put(pb.PutRequest(key=b"zz", lease=granted.ID), metadata=peer.metadata)
@@ -397,7 +401,7 @@ async def test_a_client_cannot_revoke_as_the_leader(peer: Peer) -> None:
     assert peer.server.store.get_latest(b"zz") is not None
 
 
-async def test_a_keep_alive_is_checked_each_time(peer: Peer) -> None:
+async def test_permissions_are_checked_for_every_keep_alive(peer: Peer) -> None:
     granted = await peer.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=100), metadata=peer.metadata)
     ann = (("token", await peer.log_in("ann")),)
     wanted: asyncio.Queue[int] = asyncio.Queue()
@@ -414,13 +418,13 @@ async def test_a_keep_alive_is_checked_each_time(peer: Peer) -> None:
     assert await refused(anext(aiter(stream))) == errors.PERMISSION_DENIED
 
 
-# -- S-75 ---------------------------------------------------------------------------------------------
+# -- secrets stay out of logs (S-75) --
 
 
 async def test_no_secret_is_in_a_log_line_or_a_repr(
     peer: Peer, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """At debug level, for calls that succeed and calls that fail."""
+    """The test logs at debug level, and makes both calls that succeed and calls that fail."""
     caplog.set_level(logging.DEBUG)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG))
     seen: list[str] = []
@@ -438,7 +442,7 @@ async def test_no_secret_is_in_a_log_line_or_a_repr(
         *(Identity("ann", 1), AuthSettings()),
     ):
         seen.append(repr(thing))
-    # The entries of the log are sent between members and stay on disks.
+    # Raft log entries must not contain secrets either, because they are sent between members and stay on disk.
     in_log = b"".join(proposal.raw for proposal in server.proposed)
     text = "\n".join([*seen, caplog.text, *capsys.readouterr()])
     for secret in (SECRETS[0], SECRETS[2], "canary-token", ann, ann.partition(".")[0], peer.token, *hashes):

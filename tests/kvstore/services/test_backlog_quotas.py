@@ -1,4 +1,4 @@
-"""A quota counts the backlog of topics and queues, and no quota keeps a consumer from draining it."""
+"""A quota counts the backlog of topics and queues, and never prevents a consumer from draining that backlog."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -68,7 +68,7 @@ async def test_unread_messages_count_until_they_are_read(
 
 
 @both_kinds
-async def test_a_consumer_may_publish_only_into_the_full_backlog_that_it_drains(
+async def test_consumer_may_exceed_a_backlog_quota_only_for_the_topic_that_it_drains(
     client: Client, backlog: Measure, kind: str
 ) -> None:
     await read(client, kind, 0)
@@ -85,13 +85,13 @@ async def test_a_consumer_may_publish_only_into_the_full_backlog_that_it_drains(
         assert await messages.done(message, [txn.put(ORDERS + "ann", "1")])
 
 
-async def test_a_quota_of_queues_refuses_a_limit_of_keys(client: Client) -> None:
+async def test_max_keys_is_rejected_for_a_quota_on_queues(client: Client) -> None:
     with pytest.raises(InvalidRequest, match="max_keys"):
         await client.set_prefix_quota("kvstore/tasks/mail", max_keys=5)
     assert not (await client.quotas()).prefixes
 
 
-async def test_only_the_tasks_that_changed_are_read_again(
+async def test_backlog_meter_rereads_only_the_tasks_that_changed(
     client: Client, backlog: Measure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def submit(id_: str) -> None:
@@ -109,7 +109,7 @@ async def test_only_the_tasks_that_changed_are_read_again(
     assert reads.call_count < 10
 
 
-async def test_ids_count_for_their_topic(client: Client, backlog: Measure) -> None:
+async def test_message_ids_count_towards_the_quota_of_their_topic(client: Client, backlog: Measure) -> None:
     await client.set_prefix_quota(ORDERS, max_bytes=100)
     await client.publish("orders", "", id="x" * 100)
     assert await backlog() > 100
@@ -118,7 +118,7 @@ async def test_ids_count_for_their_topic(client: Client, backlog: Measure) -> No
     assert await backlog() == 0
 
 
-async def test_tasks_count_until_they_are_gone(client: Client, backlog: Measure) -> None:
+async def test_tasks_count_towards_the_quota_until_they_are_cancelled(client: Client, backlog: Measure) -> None:
     async def submit(id_: str, queue: str = "mail") -> Any:
         return await client.tasks.submit([Task(id=id_, queue=queue, name="send", payload=bytes(10_000))])
 
@@ -137,7 +137,7 @@ async def test_tasks_count_until_they_are_gone(client: Client, backlog: Measure)
 
 @both_kinds
 @pytest.mark.parametrize("refusal", [QuotaExceeded, NoSpace])
-async def test_a_full_quota_refuses_only_the_consumers_own_writes(
+async def test_full_quota_refuses_a_consumers_own_writes_but_not_its_acknowledgements(
     member: RunningMember, client: Client, kind: str, refusal: type[Exception]
 ) -> None:
     await read(client, kind, 0, retries=1)
@@ -148,7 +148,7 @@ async def test_a_full_quota_refuses_only_the_consumers_own_writes(
         quota = member.server.quota
         quota.flag, quota.tight = quota.stored_bytes // 2, True
         if kind == "subscribe":
-            with pytest.raises(NoSpace):  # the exemption ends at twice the quota
+            with pytest.raises(NoSpace):  # subscription keys are exempt only up to twice the quota
                 await client.put("kvstore/subscriptions/mail\tattempts", "x")
         quota.flag = 1 << 20
     else:
@@ -174,10 +174,12 @@ async def test_a_full_quota_refuses_only_the_consumers_own_writes(
 
 
 @both_kinds
-async def test_throttling_costs_no_attempt(member: RunningMember, client: Client, kind: str) -> None:
+async def test_rate_limited_acknowledgement_does_not_use_up_an_attempt(
+    member: RunningMember, client: Client, kind: str
+) -> None:
     server = member.server
     await publish(client, range(1))
-    # The member's clock stands still, so the time to retry is always beyond this client's deadline.
+    # The member's clock is frozen, so the retry-after time is always beyond this client's deadline.
     async with (
         Client(member.url, timeout=0.9) as slow,
         getattr(slow, kind)("mail", topic="orders", retries=0, run_timeout=600) as messages,
@@ -189,6 +191,7 @@ async def test_throttling_costs_no_attempt(member: RunningMember, client: Client
         refused = sum(server.user_quotas.rate_limited.values())
         done = asyncio.create_task(messages.done(message, [txn.put("sent", "")]))
         await until(lambda: sum(server.user_quotas.rate_limited.values()) > refused)
-        await until(lambda: not any(one.at for one in server.tasks.ledger.held.values()))  # no run timeout
+        # The run timeout is suspended
+        await until(lambda: not any(one.at for one in server.tasks.ledger.held.values()))
         await client.remove_user_quota("*")
         assert await done

@@ -41,7 +41,9 @@ async def publish(client: Client, key: str, numbers: range) -> None:
 
 
 @pytest.mark.parametrize("busy", [["a"], ["a", "ab", "b/"], ["k" * 2000]])
-async def test_other_keys_pass_and_every_key_keeps_its_order(member: RunningMember, busy: list[str]) -> None:
+async def test_stuck_keys_do_not_block_other_keys_and_every_key_stays_in_order(
+    member: RunningMember, busy: list[str]
+) -> None:
     received: dict[str, list[int]] = defaultdict(list)
     async with Client(member.url) as client:
         for key in busy:
@@ -63,7 +65,7 @@ async def test_other_keys_pass_and_every_key_keeps_its_order(member: RunningMemb
                 message = await anext(reader)
                 key, number = message.key.decode(), int(message.value)
                 received[key].append(number)
-                if number < 15:  # these arrive while the key catches up
+                if number < 15:  # these messages arrive while the key catches up
                     await publish(client, key, range(number + 29, number + 30 + (number == 14)))
                 await messages.done(message)
         assert received == {"healthy": [0, 1, 2]} | {key: list(range(45)) for key in busy}
@@ -71,7 +73,7 @@ async def test_other_keys_pass_and_every_key_keeps_its_order(member: RunningMemb
         assert [one.waiting for one in await client.tasks.subscriptions()] == [0]
 
 
-async def test_other_keys_pass_more_stuck_keys_than_can_be_deferred(
+async def test_healthy_key_is_delivered_even_if_more_keys_are_stuck_than_can_be_deferred(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "DEFERRED_MAX", 4)
@@ -92,7 +94,7 @@ async def test_other_keys_pass_more_stuck_keys_than_can_be_deferred(
     assert received == {b"healthy": [0]} | {key.encode(): list(range(5)) for key in "abcdef"}
 
 
-async def test_a_stream_that_fails_is_deferred_as_one_key_and_survives_a_new_dispatcher(member: RunningMember) -> None:
+async def test_stuck_stream_is_deferred_as_one_key_and_survives_a_dispatcher_restart(member: RunningMember) -> None:
     async with Client(member.url) as client:
         for stream in ("a", "b"):
             await client.txn(then=[txn.put(f"s/{stream}/{number:016}", str(number)) for number in range(20)])
@@ -111,7 +113,7 @@ async def test_a_stream_that_fails_is_deferred_as_one_key_and_survives_a_new_dis
                 await messages.done(message)
 
 
-async def test_a_dispatch_that_does_not_know_the_deferred_keys_is_refused(member: RunningMember) -> None:
+async def test_stale_dispatch_without_the_deferred_keys_is_refused(member: RunningMember) -> None:
     async with Client(member.url) as client, client.consume("mail", topic="orders") as messages:
         await publish(client, "a", range(20))
         await anext(reader := aiter(messages))

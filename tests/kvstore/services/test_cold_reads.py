@@ -1,4 +1,4 @@
-"""While rows come from the disk, threads wait for it, and the event loop serves everything else."""
+"""Threads read the rows that must come from disk, so that the event loop can serve everything else meanwhile."""
 
 import asyncio
 import itertools
@@ -18,11 +18,11 @@ from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.services.test_services import Peer, peer  # noqa: F401
 from tests.support.waiting import until
 
-SMALL, LARGE = b"s" * 4000, b"l" * 5000  # each row of a small value ends a block
+SMALL, LARGE = b"s" * 4000, b"l" * 5000  # each row with a small value fills a block
 
 
 class StuckDisk:
-    """Stands in for the database of the threads. Their reads do not return until `resumed` is set."""
+    """Replaces the database that the reader threads use. Their reads block until `resumed` is set."""
 
     def __init__(self, engine: Engine) -> None:
         self._db = engine._db
@@ -39,7 +39,7 @@ class StuckDisk:
 
 @pytest.fixture
 async def disk(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StuckDisk]:  # noqa: F811
-    """The keys `small` and `large` are in files, at revisions 2 and 3, and `warm` is in memory."""
+    """A stuck disk. The keys `small` and `large` are on disk, at revisions 2 and 3, and `warm` is in memory."""
     monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
     await peer.put(b"small", SMALL)
     await peer.put(b"large", LARGE)
@@ -62,7 +62,7 @@ async def disk(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stu
     ],
     ids=["large", "serializable", "with options", "past", "range", "past page"],
 )
-async def test_warm_calls_pass_a_read_that_waits_for_the_disk(peer, disk, request_):  # noqa: F811
+async def test_calls_on_cached_keys_overtake_a_read_that_waits_for_the_disk(peer, disk, request_):  # noqa: F811
     read = peer.kv.Range(request_)
     await until(lambda: disk.asked)
     await peer.put(b"warm", b"again")
@@ -93,7 +93,7 @@ def _update(key: bytes) -> pb.TxnRequest:
     ],
     ids=["plain put", "put", "delete", "txn", "nested txn"],
 )
-async def test_apply_waits_for_the_disk_off_the_loop_and_keeps_its_order(peer, disk, method, request_):  # noqa: F811
+async def test_apply_waits_for_the_disk_in_a_thread_and_keeps_writes_in_order(peer, disk, method, request_):  # noqa: F811
     first = getattr(peer.kv, method)(request_)
     await until(lambda: disk.asked)
     second = peer.kv.Put(pb.PutRequest(key=b"warm", value=b"later"))
@@ -103,7 +103,7 @@ async def test_apply_waits_for_the_disk_off_the_loop_and_keeps_its_order(peer, d
     assert disk.asked == [b"llarge", schema.event_row(3, 0)]
 
 
-async def test_apply_fetches_few_of_the_values_that_a_txn_only_names(peer, disk, monkeypatch):  # noqa: F811
+async def test_apply_prefetches_only_a_few_values_of_an_untaken_txn_branch(peer, disk, monkeypatch):  # noqa: F811
     keys = [b"named%d" % number for number in range(100)]
     disk.resumed.set()
     for key in keys:
@@ -115,7 +115,7 @@ async def test_apply_fetches_few_of_the_values_that_a_txn_only_names(peer, disk,
     assert 0 < sum(row.startswith(schema.EVENT) for row in disk.asked) <= cold_reads._THREADS
 
 
-async def test_a_get_that_has_waited_answers_from_one_state(peer, disk):  # noqa: F811
+async def test_get_that_waited_for_the_disk_returns_a_matching_value_and_revision(peer, disk):  # noqa: F811
     read = peer.kv.Range(pb.RangeRequest(key=b"small"))
     await until(lambda: disk.asked)
     peer.server.store.engine.cold._active_until = 0
@@ -125,7 +125,7 @@ async def test_a_get_that_has_waited_answers_from_one_state(peer, disk):  # noqa
     assert (found.header.revision, found.kvs[0].value) == (5, b"new")
 
 
-async def test_the_loop_reads_for_itself_when_too_many_rows_wait(peer, disk, monkeypatch):  # noqa: F811
+async def test_event_loop_reads_directly_when_too_many_rows_are_queued(peer, disk, monkeypatch):  # noqa: F811
     monkeypatch.setattr(cold_reads, "WAITING_MAX", 1)
     read = peer.kv.Range(pb.RangeRequest(key=b"large"))
     await until(lambda: disk.asked)
@@ -147,7 +147,7 @@ async def engine(tmp_path):
         engine.close()
 
 
-async def test_closing_waits_for_the_threads(engine):
+async def test_closing_the_engine_waits_for_the_reader_threads(engine):
     stuck = StuckDisk(engine)
     warming = asyncio.create_task(engine.cold.warm([b"l050"]))
     await until(lambda: stuck.asked)
@@ -161,7 +161,7 @@ async def test_closing_waits_for_the_threads(engine):
     await engine.cold.warm([b"l060"])
 
 
-async def test_damage_is_reported_by_the_read_itself(engine):
+async def test_corruption_is_reported_by_the_read_and_not_by_the_prefetch(engine):
     [table] = engine.path.glob("*.sst")
     with table.open("r+b") as file:
         file.write(bytes(100))
@@ -178,17 +178,17 @@ async def test_only_long_waits_for_the_disk_send_reads_to_threads(engine, monkey
         return engine.cold.is_active()
 
     assert not is_active(1, 0, -1, 0.5)
-    assert not is_active(2, 9000, -1, 0.015)  # a fast disk
+    assert not is_active(2, 9000, -1, 0.015)  # many blocks in a short wait: a fast disk
     assert not is_active(4, 9100, -1, 0.015)
-    assert not is_active(4.1, 9100, -1, 0.5)  # no core was free
-    assert not is_active(4.1, 9500, 0, 0.5)  # a page fault
+    assert not is_active(4.1, 9100, -1, 0.5)  # no blocks were read: the process waited for a core
+    assert not is_active(4.1, 9500, 0, 0.5)  # the wait was caused by a page fault
     assert is_active(4.2, 9508, 0, 0.015)
     assert is_active(5, 9508, 0, 0.001)
     assert not is_active(7, 9508, 0, 0.001)
 
 
 @pytest.mark.parametrize(("reads", "is_active"), [(500, False), (1500, True)])
-async def test_short_waits_count_only_if_they_take_much_of_the_time(engine, monkeypatch, reads, is_active):
+async def test_short_disk_waits_activate_the_threads_only_if_they_add_up(engine, monkeypatch, reads, is_active):
     blocks = itertools.count(10**9, 8)
     monkeypatch.setattr(cold_reads, "monotonic", lambda: 1)
     monkeypatch.setattr(cold_reads, "_usage", lambda: (next(blocks), 0))
@@ -198,7 +198,9 @@ async def test_short_waits_count_only_if_they_take_much_of_the_time(engine, monk
 
 
 @pytest.mark.parametrize(("rows_a_page", "is_active"), [(10, False), (2, True)])
-async def test_the_threads_go_on_only_while_many_of_their_rows_are_cold(engine, monkeypatch, rows_a_page, is_active):
+async def test_reader_threads_stay_active_only_while_many_rows_come_from_disk(
+    engine, monkeypatch, rows_a_page, is_active
+):
     blocks = itertools.count(0, 8)
     monkeypatch.setattr(cold_reads, "monotonic", lambda: 1)
     monkeypatch.setattr(cold_reads, "_usage", lambda: (next(blocks), 0))
@@ -210,7 +212,7 @@ async def test_the_threads_go_on_only_while_many_of_their_rows_are_cold(engine, 
 @pytest.mark.parametrize(
     "read", [lambda engine: engine.get_latest(b"001"), lambda engine: engine.latest_rows([b"001"])]
 )
-async def test_slow_reads_are_noticed(engine, monkeypatch, read):
+async def test_slow_engine_reads_activate_the_reader_threads(engine, monkeypatch, read):
     clock = itertools.count()
     monkeypatch.setattr("kvstore.mvcc.engine._now", lambda: next(clock))
     monkeypatch.setattr(cold_reads, "_usage", lambda: (8 * next(clock), 0))
@@ -221,14 +223,14 @@ async def test_slow_reads_are_noticed(engine, monkeypatch, read):
     assert engine.cold.is_active()
 
 
-async def test_a_range_stops_when_its_caller_has_gone(peer, disk, monkeypatch):  # noqa: F811
+async def test_range_stops_when_its_call_is_cancelled(peer, disk, monkeypatch):  # noqa: F811
     sizes = []
     release = Meter.release
     monkeypatch.setattr(Meter, "release", lambda meter: (sizes.append(meter.size), release(meter)))
     read = peer.kv.Range(pb.RangeRequest(key=b"l", range_end=b"t"))
     await until(lambda: disk.asked)
     read.cancel()
-    await peer.put(b"warm")  # which follows the cancellation on the connection
+    await peer.put(b"warm")  # this put reaches the server after the cancellation
     disk.resumed.set()
     await until(lambda: sizes)
     assert sizes == [0]

@@ -1,4 +1,4 @@
-"""--max-delete-keys: what is refused, with which words, and what is not."""
+"""Tests which deletes --max-delete-keys refuses, and with which message."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -19,7 +19,7 @@ ALL = pb.DeleteRangeRequest(key=b"k", range_end=b"l")
 
 @pytest.fixture
 async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
-    """With four keys, one more than a delete may have."""
+    """A member with four keys, one more than a delete may remove."""
     async with RunningMember(tmp_path / "state", max_delete_keys=3) as member, make_channel(member.url) as channel:
         found = Peer(member.server, channel)
         for number in range(4):
@@ -36,7 +36,7 @@ async def test_a_delete_of_too_many_keys_is_refused(peer: Peer) -> None:
     assert (await peer.kv.DeleteRange(ALL)).deleted == 1
 
 
-async def test_so_is_one_in_a_transaction_at_any_depth(peer: Peer) -> None:
+async def test_delete_of_too_many_keys_is_refused_in_nested_transactions(peer: Peer) -> None:
     inner = pb.TxnRequest(failure=[pb.RequestOp(request_delete_range=ALL)])
     txn = pb.TxnRequest(success=[pb.RequestOp(request_txn=inner)])
     assert "--max-delete-keys" in (await refused(peer.kv.Txn(txn))).message
@@ -46,7 +46,7 @@ async def test_so_is_one_in_a_transaction_at_any_depth(peer: Peer) -> None:
     await peer.kv.Txn(txn)
 
 
-async def test_who_may_not_delete_does_not_hear_how_many_keys_there_are(peer: Peer) -> None:
+async def test_delete_limit_does_not_reveal_the_key_count_to_unauthorized_callers(peer: Peer) -> None:
     auth = AuthStub(peer.channel)
     await auth.UserAdd(pb.AuthUserAddRequest(name="root", password="p"))
     await auth.RoleAdd(pb.AuthRoleAddRequest(name="root"))

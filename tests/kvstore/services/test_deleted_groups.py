@@ -1,4 +1,4 @@
-"""The consumers of a group that is deleted, or that misses many messages at once."""
+"""Tests consumer groups that are deleted, or that miss many messages at once."""
 
 import asyncio
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
 
-async def test_a_consumer_waits_for_its_group_and_stops_when_it_is_deleted(tmp_path: Path) -> None:
+async def test_consumer_waits_for_its_group_to_exist_and_stops_when_the_group_is_deleted(tmp_path: Path) -> None:
     async with RunningMember(tmp_path) as member, Client(member.url) as client, client.consume("mail") as consumer:
         messages = aiter(consumer)
         first = asyncio.ensure_future(anext(messages))
@@ -26,7 +26,7 @@ async def test_a_consumer_waits_for_its_group_and_stops_when_it_is_deleted(tmp_p
             await asyncio.wait_for(anext(messages), 10)
 
 
-def test_a_gap_ends_the_backlog_of_one_busy_key_at_a_time() -> None:
+def test_pruned_backlogs_are_removed_in_bounded_steps_one_busy_key_at_a_time() -> None:
     pruned = [
         Delivery(item=f"mail/1/{10 + number}.{key}", order=b"%d" % key, is_behind=number > 0)
         for number in range(600)

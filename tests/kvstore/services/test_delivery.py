@@ -1,4 +1,4 @@
-"""What streams deliver: only what their user may read now, and no more than their client takes."""
+"""Streams deliver only what their user may currently read, and no faster than their client reads."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -25,7 +25,7 @@ class Users:
         self.address, self._clients, self.root = address, clients, root
 
     async def add(self, name: str, *granted: tuple[str, str]) -> Client:
-        """With a role of its name, which has these kinds of permission for these prefixes."""
+        """Add a user and a role of the same name with the (permission, prefix) pairs in `granted`. Return a client."""
         await self.root.auth.user_add(name, name)
         await self.root.auth.role_add(name)
         await self.root.auth.user_grant_role(name, name)
@@ -46,7 +46,7 @@ async def users() -> AsyncIterator[Users]:
             yield Users(member.address, clients, root)
 
 
-async def test_a_watch_ends_with_its_permission_and_its_neighbour_goes_on(users: Users) -> None:
+async def test_revoking_a_permission_cancels_only_the_affected_watch(users: Users) -> None:
     ann = await users.add("ann", ("read", "a/"), ("read", "b/"))
     async with ann.watch("a/", prefix=True) as lost, ann.watch("b/", prefix=True) as kept:
         await users.root.auth.role_revoke_permission("ann", "a/", prefix=True)
@@ -57,7 +57,7 @@ async def test_a_watch_ends_with_its_permission_and_its_neighbour_goes_on(users:
             await anext(lost.events())
 
 
-async def test_an_id_of_another_queue_neither_blocks_a_task_nor_repeats_it(users: Users) -> None:
+async def test_task_id_used_in_another_queue_neither_blocks_nor_duplicates_a_task(users: Users) -> None:
     eve, ann = [await users.add(name, ("readwrite", f"kvstore/tasks/{name}")) for name in ("eve", "ann")]
     await eve.tasks.submit([Task(id="invoice", queue="eve")])
     first = await ann.tasks.submit([Task(id="invoice", queue="ann")])
@@ -72,7 +72,9 @@ async def test_an_id_of_another_queue_neither_blocks_a_task_nor_repeats_it(users
 
 
 @pytest.mark.parametrize("remembered", [True, False])
-async def test_a_list_passes_the_tasks_of_others_in_pages_and_names_none(users: Users, monkeypatch, remembered) -> None:
+async def test_task_list_pages_past_unreadable_tasks_without_revealing_their_ids(
+    users: Users, monkeypatch, remembered
+) -> None:
     monkeypatch.setattr("kvstore.services.queues.tasks.LOOKED_MAX", 4)
     ann = await users.add("ann", ("read", "kvstore/tasks/ann"))
     others = [Task(id=f"secret {number}", queue="bob") for number in range(10)]
@@ -85,7 +87,7 @@ async def test_a_list_passes_the_tasks_of_others_in_pages_and_names_none(users: 
     assert pages == ([["a"], [], ["z"]] if remembered else [["a"], ["z"]])
 
 
-async def test_a_worker_is_its_users_and_so_is_its_lease(users: Users) -> None:
+async def test_other_users_cannot_use_or_revoke_the_lease_of_a_worker(users: Users) -> None:
     ann, bob = [await users.add(name, ("read", "kvstore/tasks/q")) for name in ("ann", "bob")]
     async with ann.session(60) as session:
         responses = aiter(ann.tasks.work(session.lease, ["q"], 1))
@@ -97,7 +99,7 @@ async def test_a_worker_is_its_users_and_so_is_its_lease(users: Users) -> None:
         await responses.aclose()
 
 
-async def test_a_group_whose_results_may_not_be_read_fails_and_says_why(users: Users) -> None:
+async def test_final_task_of_a_group_fails_with_a_reason_if_it_may_not_read_the_results(users: Users) -> None:
     await users.add("ann", ("read", "kvstore/tasks/albums"))
     async with (
         App(users.address, user="root", password="root") as app,
@@ -122,7 +124,7 @@ async def test_a_group_whose_results_may_not_be_read_fails_and_says_why(users: U
 
 
 @pytest.mark.parametrize("taken", ["album", "album/000001"])
-async def test_a_group_gets_its_results_though_another_queue_has_one_of_its_ids(
+async def test_task_group_gets_its_results_although_another_queue_uses_one_of_its_ids(
     users: Users, monkeypatch, taken
 ) -> None:
     monkeypatch.setattr("kvstore.tasks.app.GROUP_TASKS", 2)

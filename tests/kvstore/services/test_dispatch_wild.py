@@ -1,4 +1,6 @@
-"""A group gets each message once and in order while keys are deferred, options change and history is pruned."""
+"""A consumer group gets each message once and in order while keys are deferred, options change and history is
+pruned.
+"""
 
 import asyncio
 import os
@@ -15,7 +17,7 @@ MESSAGES = 80
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("WILD", "1"))))
-async def test_nothing_is_lost_doubled_or_reordered(member: RunningMember, client: Client, seed: int) -> None:  # noqa: F811
+async def test_no_message_is_lost_duplicated_or_reordered(member: RunningMember, client: Client, seed: int) -> None:  # noqa: F811
     rng = Random(seed)
     sent: dict[bytes, list[int]] = defaultdict(list)
     received: dict[bytes, list[int]] = defaultdict(list)
@@ -31,7 +33,7 @@ async def test_nothing_is_lost_doubled_or_reordered(member: RunningMember, clien
                 await prune(member, client)
 
     async def finish(message) -> None:
-        await asyncio.sleep(rng.choice([0, 0, 0, 0.04]))  # a slow message makes its key fill the window
+        await asyncio.sleep(rng.choice([0, 0, 0, 0.04]))  # a slow message lets its key fill the dispatch window
         received[message.key].append(int(message.value))
         await messages.done(message)
 

@@ -1,4 +1,4 @@
-"""etcdctl against our services, without a cluster behind them: what it prints and how it exits."""
+"""Tests etcdctl's output and exit codes against the services of a member without Raft."""
 
 import asyncio
 import json
@@ -48,7 +48,7 @@ async def etcdctl(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
         yield Etcdctl(program, member.url)
 
 
-async def test_keys(etcdctl: Etcdctl) -> None:
+async def test_etcdctl_puts_gets_deletes_and_compacts_keys(etcdctl: Etcdctl) -> None:
     for key in "abc":
         assert await etcdctl("put", key, key * 3) == "OK\n"
     assert await etcdctl("put", "a", "again", "--prev-kv") == "OK\na\naaa\n"
@@ -65,7 +65,7 @@ async def test_keys(etcdctl: Etcdctl) -> None:
     assert await etcdctl.error("get", "a", "--rev=2") == "Error: etcdserver: mvcc: required revision has been compacted"
 
 
-async def test_watch(etcdctl: Etcdctl) -> None:
+async def test_etcdctl_watch_prints_past_and_live_events(etcdctl: Etcdctl) -> None:
     await etcdctl("put", "k", "1")
     process = await etcdctl.start("watch", "k", "--rev=2", "--prev-kv")
     assert process.stdout is not None
@@ -80,7 +80,7 @@ async def test_watch(etcdctl: Etcdctl) -> None:
     assert b"".join(second) == b"DELETE\nk\n1\nk\n\n"
 
 
-async def test_members_and_endpoints(etcdctl: Etcdctl) -> None:
+async def test_etcdctl_member_and_maintenance_commands_work(etcdctl: Etcdctl) -> None:
     await etcdctl("put", "k", "1")
     [status] = json.loads(await etcdctl("endpoint", "status", "-w", "json"))
     assert (status["Status"]["version"], status["Status"]["header"]["revision"]) == ("3.7.4", 2)

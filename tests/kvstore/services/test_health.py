@@ -1,4 +1,4 @@
-"""grpc.health.v1 and reflection, on each front, asked with grpcio's own stubs."""
+"""Tests grpc.health.v1 and reflection on each RPC server, using grpcio's own stubs."""
 
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
@@ -29,7 +29,7 @@ async def served(request: pytest.FixtureRequest) -> AsyncIterator[Any]:
     await server.stop(0)
 
 
-async def test_health(served: Any) -> None:
+async def test_health_service_reports_serving_and_rejects_unknown_services(served: Any) -> None:
     stub = health_pb2_grpc.HealthStub(served.channel)
     assert await stub.Check(health_pb2.HealthCheckRequest()) == SERVING
     assert (await stub.List(health_pb2.HealthListRequest())).statuses[""] == SERVING
@@ -40,14 +40,14 @@ async def test_health(served: Any) -> None:
     assert (await unknown.read()).status == health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
     watched = stub.Watch(health_pb2.HealthCheckRequest())
     assert await watched.read() == SERVING
-    # A stop ends the stream without waiting for its client.
+    # Stopping the server closes the stream without waiting for its client.
     await served.server.stop(60)
     with pytest.raises(grpc.aio.AioRpcError) as ended:
         await watched.read()
     assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_malformed(served: Any) -> None:
+async def test_malformed_health_request_fails_with_internal(served: Any) -> None:
     for name in ("Check",):
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await served.channel.unary_unary(f"/grpc.health.v1.Health/{name}")(b"\xff\xff")
@@ -57,7 +57,7 @@ async def test_malformed(served: Any) -> None:
     assert refused.value.code() is grpc.StatusCode.INTERNAL
 
 
-async def test_reflection(served: Any) -> None:
+async def test_reflection_lists_services_and_returns_their_descriptors(served: Any) -> None:
     stub = reflection_pb2_grpc.ServerReflectionStub(served.channel)
     asked = [
         reflection_pb2.ServerReflectionRequest(list_services=""),

@@ -1,4 +1,4 @@
-"""kvstore.v1.History over a real socket: the past as states and differences, and what follows."""
+"""Tests kvstore.v1.History over a real socket: past states, diffs, and following new changes."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -31,7 +31,7 @@ EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 
 @pytest.fixture
 async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
-    """It has a=1 (revision 2), a=2 b=1 c=1 (3 to 5), a deleted (6), c=1 again (7), and is compacted."""
+    """A compacted member with this history: a=1 (revision 2), a=2 b=1 c=1 (3 to 5), a deleted (6), c=1 again (7)."""
     async with RunningMember(tmp_path / "state", progress_seconds=0.2) as member, make_channel(member.url) as channel:
         peer = Peer(member.server, channel)
         for key, value in ((b"a", b"1"), (b"a", b"2"), (b"b", b"1"), (b"c", b"1")):
@@ -46,7 +46,7 @@ async def first(stream: Any) -> Any:
     return await asyncio.wait_for(anext(aiter(stream)), 10)
 
 
-async def test_state_at(peer: Peer) -> None:
+async def test_state_at_returns_the_keys_at_a_revision_or_time(peer: Peer) -> None:
     async def state(**wanted: Any) -> tuple[int, list[tuple[bytes, bytes]], bool]:
         answers = [answer async for answer in peer.history.StateAt(StateAtRequest(**EVERYTHING | wanted))]
         assert len({answer.revision for answer in answers}) == 1
@@ -62,7 +62,7 @@ async def test_state_at(peer: Peer) -> None:
     assert await state(time=1) == (1, [], False)
 
 
-async def test_diff(peer: Peer) -> None:
+async def test_diff_returns_the_keys_that_differ_between_two_revisions(peer: Peer) -> None:
     async def diff(**wanted: Any) -> tuple[list[tuple[bytes, bytes, bytes]], bool]:
         answers = [answer async for answer in peer.history.Diff(DiffRequest(**EVERYTHING | wanted))]
         pairs = [(one.before, one.after) for answer in answers for one in answer.differences]
@@ -73,7 +73,7 @@ async def test_diff(peer: Peer) -> None:
     assert await diff(from_revision=5, to_revision=7, key=b"b") == ([], False), "the value of c is the same"
 
 
-async def test_points_that_make_no_sense_are_refused(peer: Peer) -> None:
+async def test_invalid_history_requests_are_refused(peer: Peer) -> None:
     for request, expected in (
         (StateAtRequest(revision=8, **EVERYTHING), errors.FUTURE_REVISION.message),
         (StateAtRequest(revision=3, time=5, **EVERYTHING), "give a revision or a time, not both"),
@@ -87,7 +87,7 @@ async def test_points_that_make_no_sense_are_refused(peer: Peer) -> None:
         assert (await refused(anext(aiter(call(request))))).message == expected
 
 
-async def test_read_between_times(peer: Peer) -> None:
+async def test_read_returns_the_changes_between_two_times(peer: Peer) -> None:
     async def revisions(**wanted: Any) -> list[int]:
         answers = peer.history.Read(ReadHistoryRequest(**EVERYTHING | wanted))
         return [change.event.kv.mod_revision async for answer in answers for change in answer.changes]
@@ -100,7 +100,9 @@ async def test_read_between_times(peer: Peer) -> None:
     assert await revisions(from_time=times[7] + 1) == []
 
 
-async def test_follow(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follow_sends_past_changes_then_live_changes_and_heartbeats(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(service, "HEARTBEAT_SECONDS", 0.05)
     stream = aiter(peer.history.Follow(FollowRequest(from_revision=5, kind=Change.PUT, **EVERYTHING)))
 
@@ -123,8 +125,8 @@ async def test_follow(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     assert peer.server.hub.watcher_count == 1
 
 
-async def test_follow_reads_at_once_what_came_meanwhile(peer: Peer) -> None:
-    """One that needs as long for each step as a writer does would never catch up."""
+async def test_follow_sends_accumulated_changes_in_one_response(peer: Peer) -> None:
+    """A reader that took one step for each write, and was no faster than the writer, would never catch up."""
     sizes: list[int] = []
     is_live = False
     async for answer in service.follow(peer.server.hub, FollowRequest(**EVERYTHING)):
@@ -140,8 +142,8 @@ async def test_follow_reads_at_once_what_came_meanwhile(peer: Peer) -> None:
     assert sizes == [1, 5]
 
 
-async def test_follow_goes_on_behind_a_compaction_that_overtakes_it(peer: Peer) -> None:
-    """Its client reads so slowly that the watch behind it loses revisions."""
+async def test_follow_continues_when_a_compaction_overtakes_it(peer: Peer) -> None:
+    """The client reads so slowly that the underlying watch loses revisions to a compaction."""
     found: list[int] = []
     request = FollowRequest(**EVERYTHING)
     async for answer in service.follow(peer.server.hub, request):
@@ -159,8 +161,10 @@ async def test_follow_goes_on_behind_a_compaction_that_overtakes_it(peer: Peer) 
     assert found == list(range(2, 21))
 
 
-async def test_nothing_is_forgotten_until_all_members_know_how(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member of an earlier version would stop at such an entry."""
+async def test_history_is_not_pruned_until_all_members_support_retention(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member of an earlier version would exit when it applied a pruning entry."""
     views = [None, MemberView(has_tasks=True), MemberView(has_tasks=True, has_history=True)]
 
     async def ask(*_: object) -> bytes:
@@ -172,7 +176,7 @@ async def test_nothing_is_forgotten_until_all_members_know_how(peer: Peer, monke
     monkeypatch.setattr(peer.server.leader_calls, "ask", ask)
     peer.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
     peer.server.peers.name_of = lambda _: "m2"
-    assert peer.server.history.full_seconds() > 0  # the store was not founded with a budget
+    assert peer.server.history.full_seconds() > 0  # the store was bootstrapped without a retention policy
     request = HistoryBudgetRequest(budget=HistoryBudget(bytes=0))
     for reason in ("m2 is unreachable", "a retention policy yet: member m2 runs an older release; upgrade it"):
         assert reason in (await refused(peer.history.Budget(request))).message
@@ -189,7 +193,7 @@ async def test_nothing_is_forgotten_until_all_members_know_how(peer: Peer, monke
     assert [change.event.kv.mod_revision for one in caught_up for change in one.changes] == [7]
 
 
-async def test_a_prefix_is_forgotten_by_its_own_age(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_prefix_is_pruned_according_to_its_own_retention_age(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     view = MemberView(has_history=True)
 
     async def ask(*_: object) -> bytes:

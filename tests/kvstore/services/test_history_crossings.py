@@ -1,4 +1,4 @@
-"""Where the history and watches meet TTLs, topics and compaction, on a real member."""
+"""Tests how history and watches interact with TTLs, topics and compaction on a real member."""
 
 import asyncio
 import json
@@ -43,7 +43,9 @@ async def compact(client: Client) -> int:
     return revision
 
 
-async def test_only_our_own_readers_see_ttls_and_expiries(client: Client, address: str) -> None:
+async def test_ttls_and_expiry_flags_are_sent_to_kvstore_clients_but_not_to_etcd_clients(
+    client: Client, address: str
+) -> None:
     async with client.watch("token") as watch:
         first = (await client.put("token", "v", ttl=60)).header.revision
         await client.expire("token", 0.001)
@@ -61,7 +63,7 @@ async def test_only_our_own_readers_see_ttls_and_expiries(client: Client, addres
         assert {field.name for one in (await call.read()).events for field, _ in one.ListFields()} == {"type", "kv"}
 
 
-async def test_a_consumer_group_tells_an_expiry_from_a_delete(client: Client) -> None:
+async def test_consumer_group_can_distinguish_an_expiry_from_a_delete(client: Client) -> None:
     async with client.consume("sessions", "session") as messages:
         await client.put("session", "v", ttl=0.001)
         async for message in messages:
@@ -71,7 +73,7 @@ async def test_a_consumer_group_tells_an_expiry_from_a_delete(client: Client) ->
     assert message.change.event.expired
 
 
-async def test_restore_and_replay_keep_ttls_and_leave_the_stores_keys_alone(client, address, tmp_path) -> None:
+async def test_restore_and_replay_keep_ttls_and_leave_internal_keys_unchanged(client, address, tmp_path) -> None:
     await client.put("logins/put", "good", ttl=3600)
     await client.put("logins/expire", "good")
     await client.expire("logins/expire", 600)
@@ -94,7 +96,7 @@ async def test_restore_and_replay_keep_ttls_and_leave_the_stores_keys_alone(clie
         assert dict(database.execute("SELECT * FROM ttls")) == {b"logins/put": 3600, b"logins/expire": 600}
 
 
-async def test_quiet_readers_advance_past_a_compaction(client: Client) -> None:
+async def test_idle_watch_and_follow_streams_advance_past_a_compaction(client: Client) -> None:
     request = history_pb2.FollowRequest(key=b"quiet")
     async with client.watch("quiet") as watch, aclosing(follow_lists(client._calls, request, 10)) as lists:
         await anext(lists)
@@ -105,7 +107,7 @@ async def test_quiet_readers_advance_past_a_compaction(client: Client) -> None:
         assert (await anext(watch)).events == ((await following)[0].event,)
 
 
-async def test_a_watch_passes_a_compaction_that_happened_while_it_was_away(client: Client, monkeypatch) -> None:
+async def test_paused_watch_resumes_past_a_compaction(client: Client, monkeypatch) -> None:
     monkeypatch.setattr("kvstore.client.watch.BUFFERED_EVENTS_MAX", 1)
     async with client.watch("slow") as watch:
         await client.put("slow", "1")

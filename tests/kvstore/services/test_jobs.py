@@ -1,4 +1,4 @@
-"""A member as a worker for the cluster's own jobs: what may go wrong beside the job itself."""
+"""Tests a member as the worker for built-in jobs, and failures around the job itself."""
 
 import asyncio
 import json
@@ -19,10 +19,10 @@ from tests.kvstore.services.member import RunningMember
 
 
 @pytest.mark.plain_only("it replaces a method of a compiled class")
-async def test_a_renewal_may_be_answered_after_the_job_has_ended(
+async def test_lease_renewal_that_completes_after_its_job_raises_no_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who answers is the loop that renews the leases of all clients."""
+    """The callback runs in the loop that renews the leases of all clients, so it must not raise."""
     monkeypatch.setattr(jobs, "TTL_SECONDS", 0.01)
     asked: list[Any] = []
     async with RunningMember(tmp_path / "state") as member:
@@ -35,7 +35,7 @@ async def test_a_renewal_may_be_answered_after_the_job_has_ended(
         asked[0]([10])
 
 
-async def test_a_newer_mark_takes_the_place_of_an_older_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_newer_task_hash_request_cancels_the_older_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     go_on = asyncio.Event()
 
     async def slow(_: object) -> int:
@@ -56,11 +56,11 @@ async def test_a_newer_mark_takes_the_place_of_an_older_one(tmp_path: Path, monk
         assert await hashes.own(2) == 7
 
 
-async def test_a_member_takes_jobs_after_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_runs_jobs_after_installing_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "POLL_SECONDS", 0.01)
     async with RunningMember(tmp_path / "state") as member, Client(member.url, timeout=20) as client:
         await client.get("started")
-        member.server.tasks.ledger.load()  # as a snapshot does
+        member.server.tasks.ledger.load()  # as installing a snapshot does
         await client.tasks.submit([Task(id="1", name="none", queue=f"{jobs.MEMBER_QUEUE}{member.server.member_id:x}")])
         assert (await client.tasks.get("1", wait=True)).error == "unknown built-in job 'none'"
 
@@ -73,7 +73,7 @@ async def test_the_hash_job_returns_the_hash_of_its_member(tmp_path: Path) -> No
         assert (result["member"], result["hash"]) == ("m1", (await client.hash_kv()).hash)
 
 
-async def test_a_backup_that_cannot_be_restored_is_named(tmp_path: Path) -> None:
+async def test_failed_trial_restore_names_the_backup_file(tmp_path: Path) -> None:
     file = tmp_path / "backup.part"
     file.write_bytes(bytes(4096 + 32))
     with pytest.raises(RuntimeError, match=r"cannot be restored: kvstore: .*backup.part"):

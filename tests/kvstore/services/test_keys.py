@@ -1,4 +1,4 @@
-"""TTLs and increments as users meet them: a real member, with the clients, kvctl and the JSON gateway."""
+"""Tests TTLs and increments on a real member, through the clients, kvctl and the JSON gateway."""
 
 import asyncio
 import json
@@ -39,7 +39,7 @@ async def client(address: str) -> AsyncIterator[Client]:
         yield made
 
 
-async def test_an_expiry_is_a_delete_for_watchers_and_a_renewal_is_nothing(client: Client) -> None:
+async def test_watchers_see_an_expiry_as_a_delete_and_no_event_for_a_ttl_change(client: Client) -> None:
     async with client.watch("expiry/", prefix=True, prev_kv=True) as watch:
         await client.put("expiry/a", "v", ttl=timedelta(hours=1))
         assert 3500 < await client.ttl("expiry/a") <= 3600
@@ -84,7 +84,7 @@ async def test_the_quota_of_a_prefix_limits_counters(client: Client) -> None:
             await write
 
 
-def test_the_blocking_client_has_it_all(address: str) -> None:
+def test_blocking_client_supports_ttls_and_increments(address: str) -> None:
     with SyncClient(address) as client:
         assert client.increment("sync", -2, ttl=60) == -2
         done = client.txn(
@@ -98,12 +98,12 @@ def test_the_blocking_client_has_it_all(address: str) -> None:
 
 
 @pytest.mark.parametrize("ttl", [0, -1, True, float("nan"), float("inf"), "soon", timedelta(0)])
-def test_a_ttl_that_cannot_work_is_never_sent(ttl: object) -> None:
+def test_invalid_ttl_is_rejected_by_the_client(ttl: object) -> None:
     with pytest.raises(InvalidOption, match="ttl must be"):
         txn.put("k", ttl=ttl)
 
 
-async def test_a_server_without_the_service_refuses_clearly() -> None:
+async def test_server_without_the_keys_service_gives_a_clear_error() -> None:
     server = rpc.make_server()
     (url,) = await server.start(["http://127.0.0.1:0"])
     try:
@@ -116,7 +116,7 @@ async def test_a_server_without_the_service_refuses_clearly() -> None:
         await server.stop(0)
 
 
-def test_json(address: str) -> None:
+def test_json_gateway_supports_ttls_and_increments(address: str) -> None:
     def post(path: str, **body: object) -> dict:
         try:
             with urllib.request.urlopen(f"http://{address}/v3/keys/{path}", json.dumps(body).encode()) as response:
@@ -131,7 +131,7 @@ def test_json(address: str) -> None:
     assert 0 < int(post("ttl", key="anNvbg==")["ttl_ms"]) <= 60_000
 
 
-def test_kvctl(address: str, tmp_path: Path) -> None:
+def test_kvctl_supports_ttls_and_increments(address: str, tmp_path: Path) -> None:
     def kvctl(*arguments: str, stdin: bytes = b""):
         return run("kvctl", "--endpoints", address, *arguments, stdin=stdin)
 
@@ -159,7 +159,7 @@ async def test_expiry_yields_to_writes_but_keeps_up_with_new_ttls(tmp_path: Path
         assert expiry._next_limit() == BUSY_KEYS
 
 
-async def test_the_leader_removes_cancelled_ttls_and_a_backlog(tmp_path: Path) -> None:
+async def test_leader_removes_cancelled_ttls_and_a_backlog_of_expired_keys(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
         server, store = member.server, member.server.store
         await server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=schema.LEVEL_WRITES).SerializeToString())

@@ -27,7 +27,7 @@ class Peer:
         self.server = server
         self.lease: Any = LeaseStub(channel)
         self.kv: Any = KVStub(channel)
-        # The time that the promotion has added is over.
+        # Skip past the extension that a new leader gives to all leases.
         server.clock += 1
 
     async def grant(self, ttl: int, lease: int = 0) -> pb.LeaseGrantResponse:
@@ -55,7 +55,7 @@ async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
         yield Peer(member.server, channel)
 
 
-async def test_grant(peer: Peer) -> None:
+async def test_grant_assigns_an_id_and_enforces_the_ttl_bounds(peer: Peer) -> None:
     assert await peer.grant(60, 5) == pb.LeaseGrantResponse(header=header(1), ID=5, TTL=60)
     drawn = await peer.grant(60)
     assert drawn.ID > 0
@@ -65,7 +65,7 @@ async def test_grant(peer: Peer) -> None:
     assert (await peer.grant(60, -5)).ID == -5
 
 
-async def test_revoke(peer: Peer) -> None:
+async def test_revoke_deletes_the_attached_keys(peer: Peer) -> None:
     await peer.grant(60, 5)
     await peer.put(b"a", 5)
     await peer.put(b"b", 5)
@@ -75,7 +75,7 @@ async def test_revoke(peer: Peer) -> None:
         assert await refused(peer.lease.LeaseRevoke(pb.LeaseRevokeRequest(ID=lease))) == errors.LEASE_NOT_FOUND
 
 
-async def test_puts_name_leases_that_are_there(peer: Peer) -> None:
+async def test_put_with_a_lease_requires_the_lease_to_exist(peer: Peer) -> None:
     assert await refused(peer.put(b"a", 5)) == errors.LEASE_NOT_FOUND
     await peer.grant(60, -5)
     await peer.put(b"a", -5)
@@ -84,7 +84,7 @@ async def test_puts_name_leases_that_are_there(peer: Peer) -> None:
     assert (await peer.ttl(-5, keys=True)).keys == [b"a"]
 
 
-async def test_time_to_live(peer: Peer) -> None:
+async def test_time_to_live_reports_the_remaining_ttl_and_attached_keys(peer: Peer) -> None:
     await peer.grant(60, 5)
     await peer.put(b"b", 5)
     await peer.put(b"a", 5)
@@ -94,7 +94,7 @@ async def test_time_to_live(peer: Peer) -> None:
     assert await peer.ttl(6, keys=True) == pb.LeaseTimeToLiveResponse(header=header(3), ID=6, TTL=-1)
 
 
-async def test_leases(peer: Peer) -> None:
+async def test_leases_are_listed_in_order_of_expiry(peer: Peer) -> None:
     assert await peer.lease.LeaseLeases(pb.LeaseLeasesRequest()) == pb.LeaseLeasesResponse(header=header(1))
     for lease, ttl in ((1, 50), (-2, 20), (3, 90)):
         await peer.grant(ttl, lease)
@@ -102,7 +102,7 @@ async def test_leases(peer: Peer) -> None:
     assert [one.ID for one in listed.leases] == [-2, 1, 3]
 
 
-async def test_keep_alive(peer: Peer) -> None:
+async def test_keep_alive_renews_known_leases_and_returns_ttl_0_for_unknown_ones(peer: Peer) -> None:
     await peer.grant(60, 5)
     await peer.grant(6, -6)
     peer.server.clock += 5
@@ -115,7 +115,7 @@ async def test_keep_alive(peer: Peer) -> None:
     assert (await peer.ttl(5)).TTL == 60
 
 
-async def test_keep_alives_of_all_streams_share_a_round(peer: Peer) -> None:
+async def test_concurrent_keep_alives_share_one_read_barrier(peer: Peer) -> None:
     await peer.grant(60, 5)
     barriers = peer.server.barriers
     done: list[object] = []
@@ -128,7 +128,7 @@ async def test_keep_alives_of_all_streams_share_a_round(peer: Peer) -> None:
     assert peer.server.barriers == barriers + 1
 
 
-async def test_malformed_keep_alive(peer: Peer) -> None:
+async def test_keep_alive_stream_fails_with_the_error_of_the_read_barrier(peer: Peer) -> None:
     stream = peer.lease.LeaseKeepAlive()
     await stream.write(pb.LeaseKeepAliveRequest(ID=5))
     assert (await stream.read()).TTL == 0
@@ -137,7 +137,7 @@ async def test_malformed_keep_alive(peer: Peer) -> None:
     assert await refused(stream.read()) == errors.TIMEOUT
 
 
-async def test_expiry_is_proposed_with_the_term(peer: Peer) -> None:
+async def test_revocation_of_an_expired_lease_carries_the_leaders_term(peer: Peer) -> None:
     await peer.grant(10, 5)
     await peer.grant(10, 6)
     await peer.put(b"a", 5)
@@ -146,7 +146,7 @@ async def test_expiry_is_proposed_with_the_term(peer: Peer) -> None:
     await peer.keep_alive(6)
     await asyncio.sleep(0.3)
     assert (await peer.ttl(5)).TTL == 1
-    for _ in range(8):  # in small steps, or the lessor would take it for a stall
+    for _ in range(8):  # advance in small steps, or the lessor would mistake the jump for a stall
         peer.server.clock += 0.25
         await asyncio.sleep(0.26)
     await peer.until_gone(5)
@@ -156,8 +156,8 @@ async def test_expiry_is_proposed_with_the_term(peer: Peer) -> None:
     assert peer.server.store.current_revision == 4  # both keys were deleted in one revision
 
 
-async def test_no_leader_is_waited_out(peer: Peer) -> None:
-    """S-59: a keep-alive and a TTL query in the middle of a leader change are answered by the next leader."""
+async def test_lease_requests_wait_for_the_next_leader(peer: Peer) -> None:
+    """S-59: the next leader serves a keep-alive and a TTL query that arrive during a leader change."""
     await peer.grant(60, 5)
     server = peer.server
     server.leader_id = 0
@@ -173,7 +173,7 @@ async def test_no_leader_is_waited_out(peer: Peer) -> None:
     assert (await asyncio.wait_for(found, 10)).TTL == 60
 
 
-async def test_a_deposed_leader_refuses_what_was_forwarded(peer: Peer) -> None:
+async def test_deposed_leader_refuses_forwarded_keep_alives(peer: Peer) -> None:
     peer.server.leases.role_changed(False, 6)
     with pytest.raises(errors.KvError) as caught:
         await asyncio.wait_for(peer.server.leader_calls.methods[KEEP_ALIVE_LEASES](b"\x08\x05"), 10)
@@ -193,7 +193,7 @@ async def test_a_checkpoint_is_cleared_before_a_keep_alive_is_answered(peer: Pee
     assert not peer.server.proposed
 
 
-async def test_another_state_brings_its_leases(peer: Peer, tmp_path: Path) -> None:
+async def test_installing_a_snapshot_replaces_the_leases(peer: Peer, tmp_path: Path) -> None:
     """After a snapshot has been installed, only the leases of the new state exist."""
     await peer.grant(60, 5)
     await peer.grant(60, 6)
@@ -202,7 +202,7 @@ async def test_another_state_brings_its_leases(peer: Peer, tmp_path: Path) -> No
         await other.apply(pb.LeaseGrantRequest(ID=lease, TTL=60))
     assert other.store.applied_index > peer.server.store.applied_index
     old = peer.server.store.swap(other.store)
-    await peer.grant(60, 7)  # while the table is being read
+    await peer.grant(60, 7)  # granted while the lease table is being reloaded
     listed = await peer.lease.LeaseLeases(pb.LeaseLeasesRequest())
     assert sorted(one.ID for one in listed.leases) == [6, 7, *range(100, 1000)]
     old.close()

@@ -1,5 +1,7 @@
-"""Lock and Election over a real socket: what can go wrong while a client waits. The normal cases are compared with a
-real etcd in tests/compat/conformance/test_lock_election.py."""
+"""Tests what can go wrong while a client waits for a lock or an election, over a real socket.
+
+The normal cases are compared with a real etcd in tests/compat/conformance/test_lock_election.py.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -91,7 +93,7 @@ async def put(client: InnerClient, key: bytes, value: bytes = b"") -> None:
 
 @pytest.mark.parametrize("way", ["cancel", "deadline"])
 @pytest.mark.load_sensitive
-async def test_who_goes_takes_the_key_away(peer: Peer, way: str) -> None:
+async def test_key_of_a_contender_is_deleted_on_cancellation_or_deadline(peer: Peer, way: str) -> None:
     await peer.grant(1, 2, 3)
     await peer.lock(1)
     second = peer.lock(2, timeout=0.3 if way == "deadline" else None)
@@ -104,8 +106,10 @@ async def test_who_goes_takes_the_key_away(peer: Peer, way: str) -> None:
     assert (await asyncio.wait_for(third, 10)).key == b"a/3"
 
 
-async def test_who_goes_while_the_key_is_made_takes_it_away(inner: tuple[FakeServer, InnerClient]) -> None:
-    """In etcd the key stays until its lease ends."""
+async def test_key_is_deleted_if_the_contender_cancels_while_it_is_being_created(
+    inner: tuple[FakeServer, InnerClient],
+) -> None:
+    """In etcd, the key stays until its lease expires."""
     server, client = inner
     lease = await lock_queue.new_lease(client)
     tidied = Waiters()
@@ -121,7 +125,9 @@ async def test_who_goes_while_the_key_is_made_takes_it_away(inner: tuple[FakeSer
     assert not (await queue.first()).kvs
 
 
-async def test_who_goes_during_the_last_read_takes_the_key_away(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_is_deleted_if_the_contender_cancels_during_the_final_read(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     reading = asyncio.Event()
 
     async def hang(claim: lock_queue.Claim) -> None:
@@ -139,7 +145,7 @@ async def test_who_goes_during_the_last_read_takes_the_key_away(peer: Peer, monk
     await peer.until()
 
 
-async def test_a_lock_of_an_earlier_call_outlives_a_call_that_goes(inner: tuple[FakeServer, InnerClient]) -> None:
+async def test_cancelled_call_keeps_a_lock_that_an_earlier_call_acquired(inner: tuple[FakeServer, InnerClient]) -> None:
     server, client = inner
     lease = await lock_queue.new_lease(client)
     tidied = Waiters()
@@ -155,7 +161,7 @@ async def test_a_lock_of_an_earlier_call_outlives_a_call_that_goes(inner: tuple[
     assert (await queue.first()).kvs
 
 
-async def test_a_campaign_whose_lease_has_ended_does_not_lead(peer: Peer) -> None:
+async def test_candidate_whose_lease_was_revoked_does_not_become_leader(peer: Peer) -> None:
     await peer.grant(1, 2)
     await peer.campaign(1)
     second = asyncio.ensure_future(peer.campaign(2))
@@ -165,8 +171,8 @@ async def test_a_campaign_whose_lease_has_ended_does_not_lead(peer: Peer) -> Non
     assert await refused(second) == NOT_LEADER
 
 
-async def test_errors_of_the_inner_calls_are_unknown(peer: Peer) -> None:
-    """The errors of Go's client have no status, so clients expect these texts with the code Unknown."""
+async def test_errors_of_inner_calls_have_the_code_unknown(peer: Peer) -> None:
+    """In etcd these errors come from the Go client and have no status, so clients expect them with the code Unknown."""
     await peer.grant(1, 2)
     await peer.lock(1)
     second = asyncio.ensure_future(peer.lock(2))
@@ -183,7 +189,7 @@ async def test_errors_of_the_inner_calls_are_unknown(peer: Peer) -> None:
     assert await refused(peer.lock(1)) == KvError(Code.UNKNOWN, errors.NO_SPACE.message)
 
 
-async def test_waiters_are_bounded_for_each_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_lock_contenders_is_limited_per_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock_queue, "WAITER_SLOTS", (1, 2))
     async with RunningMember(tmp_path) as member:
 
@@ -203,19 +209,19 @@ async def test_waiters_are_bounded_for_each_client(tmp_path: Path, monkeypatch: 
             task.cancel()
 
 
-async def test_inner_calls_are_made_in_the_callers_name(peer: Peer) -> None:
+async def test_inner_calls_carry_the_metadata_of_the_caller(peer: Peer) -> None:
     await peer.grant(1)
     await peer.lock(1, metadata=(("request-id", "r1"),))
     assert peer.server.proposed[-1].request_id == "r1"
 
 
-def test_an_inner_stream_does_not_ask_for_a_leader() -> None:
-    """Without a leader only streams of the client are ended, and waiting for a lock is not one."""
+def test_inner_calls_drop_the_hasleader_metadata() -> None:
+    """Losing the leader closes only the streams that a client opened, and must not abort a wait for a lock."""
     assert origin_of(Outer()) == Origin({"token": "t"}, "p", common_name="ann", is_inner=True)
 
 
-async def test_observe_outlives_compaction(inner: tuple[FakeServer, InnerClient]) -> None:
-    """If the next events are compacted, it reads the present state and goes on. In etcd it ends."""
+async def test_observe_continues_after_a_compaction(inner: tuple[FakeServer, InnerClient]) -> None:
+    """If the next events are compacted, Observe reads the current state and continues. In etcd, the stream closes."""
     server, client = inner
     queue = Queue(Waiters(), client, b"a")
     await put(client, b"a/1", b"one")
@@ -232,14 +238,14 @@ async def test_observe_outlives_compaction(inner: tuple[FakeServer, InnerClient]
     assert not server.hub.streams
 
 
-async def test_an_end_between_the_look_and_the_watch_is_seen(inner: tuple[FakeServer, InnerClient]) -> None:
+async def test_delete_between_the_read_and_the_watch_is_not_missed(inner: tuple[FakeServer, InnerClient]) -> None:
     _, client = inner
     await put(client, b"a/1")
     await client.delete_range(pb.DeleteRangeRequest(key=b"a/1"))
     await asyncio.wait_for(Queue(Waiters(), client, b"a")._wait_deleted(b"a/1", 2), 10)
 
 
-async def test_a_slow_observer_holds_up_nobody(inner: tuple[FakeServer, InnerClient]) -> None:
+async def test_slow_observer_neither_blocks_writes_nor_loses_values(inner: tuple[FakeServer, InnerClient]) -> None:
     server, client = inner
     queue = Queue(Waiters(), client, b"a")
     await put(client, b"a/1")

@@ -1,4 +1,4 @@
-"""Protobuf reads only so many levels, and a request lies deeper in the log than it came."""
+"""Protobuf limits the nesting depth, and a request is nested deeper in a log entry than on the wire."""
 
 from pathlib import Path
 
@@ -35,7 +35,7 @@ def task_with_txns(levels):
         ("kvstore.v1.Tasks/Submit", task_with_txns),
     ],
 )
-async def test_what_is_too_deep_for_the_log_is_refused_alone(tmp_path: Path, method, make):
+async def test_request_too_deeply_nested_for_the_log_is_refused_without_affecting_others(tmp_path: Path, method, make):
     with Member(tmp_path / "data") as member:
         async with grpc.aio.insecure_channel(member.address) as channel, Client(member.address) as client:
             calls = [channel.unary_unary(f"/{method}")(make(levels), timeout=10) for levels in range(45, 53)]

@@ -1,4 +1,4 @@
-"""The quota of one member: what is refused before it is proposed, and when the alarm is raised, also again."""
+"""Tests the storage quota of one member: which writes it refuses, and when it raises the NOSPACE alarm."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -30,13 +30,13 @@ async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
 
 
 def ops(peer: Peer) -> list[Op]:
-    """The requests proposed since the last call."""
+    """Return the operations that were proposed since the last call."""
     found = [one.op for one in peer.server.proposed]
     peer.server.proposed.clear()
     return found
 
 
-async def test_what_does_not_fit_is_refused_before_it_is_proposed(peer: Peer) -> None:
+async def test_write_that_exceeds_the_quota_is_refused_before_it_is_proposed(peer: Peer) -> None:
     await peer.put(b"a", b"v" * 60_000)
     assert ops(peer) == [Op.PUT]
     value = b"v" * 60_000
@@ -55,9 +55,9 @@ async def test_what_does_not_fit_is_refused_before_it_is_proposed(peer: Peer) ->
     assert ops(peer) == [Op.PUT, Op.DELETE_RANGE]
 
 
-async def test_an_alarm_comes_again_with_a_write_and_not_by_itself(peer: Peer) -> None:
+async def test_disarmed_alarm_is_raised_again_only_by_the_next_write(peer: Peer) -> None:
     server = peer.server
-    # Another member with a larger quota has accepted them, so this one sees them only when it applies them.
+    # Simulate writes accepted by a member with a larger quota, which this member sees only when it applies them.
     for key in (b"a", b"b"):
         await server.propose_one(Op.PUT, pb.PutRequest(key=key, value=b"v" * 60_000).SerializeToString())
     await until(lambda: server.alarms.active == [ALARM], "the alarm")
@@ -70,17 +70,17 @@ async def test_an_alarm_comes_again_with_a_write_and_not_by_itself(peer: Peer) -
     await until(lambda: server.alarms.active == [ALARM], "the alarm again")
 
 
-async def test_an_alarm_before_the_first_cluster_version_is_raised_with_it(peer: Peer) -> None:
+async def test_alarm_is_deferred_until_the_cluster_version_is_known(peer: Peer) -> None:
     server = peer.server
     server.versions.state = server.versions.state._replace(cluster=None)
     assert await refused(peer.put(b"a", b"v" * QUOTA)) == NO_SPACE
     assert server.alarms.active == []
-    server.members()  # the store has a version
+    server.members()  # reloads the cluster version from the store
     await until(lambda: server.alarms.active == [ALARM], "the alarm")
     assert ops(peer) == [Op.ALARM]
 
 
-async def test_what_the_flag_means(tmp_path: Path) -> None:
+async def test_quota_flag_of_zero_means_the_default_and_negative_means_no_quota(tmp_path: Path) -> None:
     def quota(flag: int) -> Quota:
         server: Any = RunningMember(tmp_path / f"{flag}", quota_backend_bytes=flag).server
         server.store.close()

@@ -1,6 +1,7 @@
-"""S-62: all RPCs and nestings, with all callers, compared with a model of permissions (rbac.py).
+"""S-62: compares all RPCs and txn nestings, for all callers, with a model of permissions (rbac.py).
 
-The same cells also run against a real etcd 3.5.1, without those where it has known bugs (KNOWN_HOLES).
+The same cells (pairs of a case and a caller) also run against a real etcd 3.5.1, except those that hit its known bugs
+(KNOWN_HOLES).
 """
 
 import asyncio
@@ -75,7 +76,7 @@ class Proofs:
         return str((await AUTH(self.channel).Authenticate(request)).token)
 
     async def of(self, caller: Caller) -> tuple[tuple[str, str], ...] | None:
-        """The metadata of a call, or None if this server does not support such a proof."""
+        """Return the metadata for the caller's calls, or None if this server does not support that kind of token."""
         if caller.proof == "none":
             return ()
         if caller.proof == "bad":
@@ -87,7 +88,7 @@ class Proofs:
         return (("token", self._known[caller.user]),)
 
     def forget(self) -> None:
-        """Get new tokens, after authentication was off or much time has passed."""
+        """Discard the cached tokens, which are invalid after authentication was off or much time has passed."""
         self._known.clear()
 
 
@@ -127,7 +128,7 @@ def _error(error: grpc.aio.AioRpcError) -> KvError:
 
 
 async def came_to(case: Case, metadata: Any, side: Side, channel: Any) -> tuple[Code, str] | None:
-    """The refusal, or None if the call was not refused because of its caller."""
+    """Make the call. Return its authentication or permission error, or None if it had no such error."""
     try:
         await case.call(channel, metadata, side)
     except grpc.aio.AioRpcError as error:
@@ -148,7 +149,7 @@ async def walk(
     callers: list[Caller] = CALLERS,
     left_out: Any = lambda case, caller: False,
 ) -> Counter[str]:
-    """Run all cells, and report all that are wrong."""
+    """Run every pair of a case and a caller, and fail with a list of all outcomes that differ from the model."""
     await rbac.set_up(proofs.as_root, PASSWORD)
     side, is_as_before, logs_out = Side(proofs.as_root), False, True
     cells: Counter[str] = Counter()
@@ -182,8 +183,8 @@ def test_every_method_has_a_case() -> None:
     assert {case.method for case in CASES} == {method for method in METHODS if "reflection" not in method}
 
 
-async def test_every_method_that_is_served_is_declared(tmp_path: Path) -> None:
-    """A method that is not declared would be refused. Streams with many messages are checked message by message."""
+async def test_every_served_method_declares_its_permissions(tmp_path: Path) -> None:
+    """An undeclared method would be refused. Streams with many requests are authorized request by request."""
     member = RunningMember(tmp_path / "state")
     member.server.config.enable_grpc_reflection = True
     async with member:
@@ -194,7 +195,7 @@ async def test_every_method_that_is_served_is_declared(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("on", [False, True])
-async def test_a_method_that_nobody_declared_is_refused(
+async def test_method_without_declared_permissions_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on: bool
 ) -> None:
     undeclared = ["/etcdserverpb.KV/DeleteRange", "/etcdserverpb.Watch/Watch", "/etcdserverpb.Maintenance/Status"]
@@ -226,9 +227,10 @@ EXPIRED = {case.id for case in share(CASES, 40, "RBAC_SEED")}
 
 
 def is_sample(case: Case, caller: Caller) -> bool:
-    """The cells of a quick run: callers that differ only in their ranges are tried with some of the nestings.
+    """Return whether a cell belongs to the quick run.
 
-    When a token expires, all do, and everybody logs in again: that is tried with a sample of the cases.
+    Callers that differ only in their ranges are tried with only some of the nestings. Expiring one token expires all of
+    them and makes every user log in again, so expired tokens are tried with only a sample of the cases.
     """
     if caller.proof == "expired" and case.id not in EXPIRED:
         return False
@@ -239,7 +241,7 @@ def is_sample(case: Case, caller: Caller) -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("front", FRONTS)
-async def test_the_whole_matrix(tmp_path: Path, channels: list[Any], front: str) -> None:
+async def test_full_permission_matrix_matches_the_model(tmp_path: Path, channels: list[Any], front: str) -> None:
     async with RunningMember(tmp_path / "state", front=front) as member:
         channels.append(make_channel(member.url))
         await walk(Simple(channels[0], member.server), CASES)
@@ -247,7 +249,7 @@ async def test_the_whole_matrix(tmp_path: Path, channels: list[Any], front: str)
 
 @pytest.mark.parametrize("kind", ["simple", "jwt"])
 @pytest.mark.timeout(400)
-async def test_matrix(tmp_path: Path, channels: list[Any], kind: str) -> None:
+async def test_sampled_permission_matrix_matches_the_model(tmp_path: Path, channels: list[Any], kind: str) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"a secret that is long enough for an HMAC with SHA-256")
     options = JwtOptions("HS256", None, secret, TTL)
@@ -256,7 +258,7 @@ async def test_matrix(tmp_path: Path, channels: list[Any], kind: str) -> None:
         channels.append(make_channel(member.url))
         if kind == "jwt":
             proofs: Proofs = Jwt(channels[0], member.server, JwtTokens(options))
-            # One caller of each kind of proof is enough, since their ranges are the same.
+            # One caller for each kind of token is enough, since the token type does not affect the range checks.
             callers = [caller for caller in CALLERS if caller.proof != "good" or caller.name in ("ann", "root")]
         else:
             proofs = Simple(channels[0], member.server)
@@ -266,7 +268,7 @@ async def test_matrix(tmp_path: Path, channels: list[Any], kind: str) -> None:
         assert cells["refused"] > 1000
 
 
-# Where a real etcd 3.5.1 allows too much or answers otherwise. Later versions have fixed all of it.
+# Cells in which a real etcd 3.5.1 allows too much or responds differently. Later versions have fixed all of them.
 KNOWN_HOLES = {
     "asks nobody for a token (CVE-2026-33413)": lambda case, caller: (
         not caller.user
@@ -298,12 +300,12 @@ KNOWN_HOLES = {
 
 
 def not_etcds(case: Case) -> bool:
-    """Whether the method is newer than 3.5.1 or our own."""
+    """Return whether etcd 3.5.1 lacks the method, because it is newer or specific to kvstore."""
     return case.method.endswith(("/RangeStream", "/Health/List")) or "health" in case.method or "History" in case.method
 
 
 @pytest.mark.slow
-async def test_a_real_etcd_agrees(tmp_path: Path, channels: list[Any]) -> None:
+async def test_real_etcd_matches_the_permission_model(tmp_path: Path, channels: list[Any]) -> None:
     client, peer = free_ports(2)
     url, peer_url = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
     command = [

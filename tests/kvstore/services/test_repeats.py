@@ -1,4 +1,4 @@
-"""A member checks some requests before it proposes them. That must not hide the outcome of an earlier attempt."""
+"""A member's checks before it proposes a repeated request must not hide the outcome of the earlier attempt."""
 
 from contextlib import aclosing
 from functools import partial
@@ -17,14 +17,14 @@ from tests.kvstore.server.test_exactly_once import Caller
 from tests.kvstore.services.member import RunningMember
 
 
-async def test_a_repeat_above_the_delete_limit_leaves_the_outcome_unknown(tmp_path: Path) -> None:
+async def test_retry_refused_by_the_delete_limit_leaves_the_outcome_unknown(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state", max_delete_keys=1) as member, Client(member.url) as other:
 
         async def refill() -> None:
             await other.put("p/1", "")
             await other.put("p/2", "")
 
-        await other.increment("p/0")  # which also raises the feature level
+        await other.increment("p/0")  # this also raises the feature level
         async with Client(member.url, make_channel=lambda url: LossyChannel(url, set(), refill)) as client:
             for is_unknown in (True, False):
                 with pytest.raises(errors.PreconditionFailed, match="--max-delete-keys") as raised:
@@ -32,7 +32,7 @@ async def test_a_repeat_above_the_delete_limit_leaves_the_outcome_unknown(tmp_pa
                 assert raised.value.outcome_unknown == is_unknown
 
 
-async def test_a_full_store_answers_a_repeated_submit(tmp_path: Path) -> None:
+async def test_full_store_returns_the_first_response_to_a_repeated_submit(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member, make_channel(member.url) as channel:
         call, submit = Caller(channel), TaskSubmitRequest(tasks=[Task(queue="q", name="n")])
         first = await call("Tasks/Submit", submit, "first")
@@ -44,9 +44,9 @@ async def test_a_full_store_answers_a_repeated_submit(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "writes", [None, pb.TxnRequest(success=[{"request_put": {"key": b"k"}}])], ids=["tasks", "txn"]
 )
-async def test_a_full_store_answers_a_repeated_completion(tmp_path: Path, writes: pb.TxnRequest | None) -> None:
+async def test_full_store_accepts_a_repeated_completion(tmp_path: Path, writes: pb.TxnRequest | None) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client, client.session() as session:
-        await client.increment("k")  # which raises the feature level
+        await client.increment("k")  # this raises the feature level
         await client.tasks.submit([Task(id="first"), Task(id="second")])
         tokens: dict[str, int] = {}
         async with aclosing(aiter(client.tasks.work(session.lease, ["default"], 2))) as stream:

@@ -1,4 +1,4 @@
-"""Every kind of response counts against the member's memory budget, and clients that do not read starve nobody."""
+"""Every kind of response counts against the memory budget, and clients that do not read cannot starve others."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ both_fronts = pytest.mark.parametrize("front", FRONTS)
 
 
 class Member:
-    """A member with ten values of 1 MB. The budget's clock only moves when the test says so."""
+    """A member with ten values of 1 MB. Only the test advances the clock of its memory budget."""
 
     def __init__(self, running: fake.RunningMember, budget: ResponseBudget, channel: Any) -> None:
         self.running = running
@@ -87,7 +87,7 @@ async def member(tmp_path: Path, front: str, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @both_fronts
-async def test_a_read_that_can_never_fit_is_refused(member: Member) -> None:
+async def test_read_larger_than_the_memory_budget_is_refused(member: Member) -> None:
     txn = pb.TxnRequest(success=[pb.RequestOp(request_range=ONE)] * 128)
     for call in (member.peer.kv.Range(ALL), member.peer.kv.Txn(txn)):
         assert "--max-response-memory-bytes: request fewer keys" in (await refused(call)).message
@@ -112,7 +112,7 @@ async def test_a_large_read_waits_for_memory_while_small_requests_go_on(member: 
     assert (await waiting).kvs[0].value == VALUE
 
 
-async def test_the_wait_for_memory_is_limited(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_for_response_memory_times_out(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv, "MEMORY_WAIT_SECONDS", 0)
     others = Reservation(member.budget)
     others.add(LIMIT)
@@ -139,9 +139,9 @@ async def test_several_clients_that_do_not_read_lose_their_oldest_responses(memb
 
 
 @pytest.mark.parametrize("method", ["Read", "StateAt"])
-async def test_what_a_history_stream_holds_counts(member: Member, method: str) -> None:
+async def test_history_streams_count_against_the_memory_budget(member: Member, method: str) -> None:
     async def request() -> AsyncIterator[bytes]:
-        yield ALL.SerializeToString()  # these requests have their keys in the same fields
+        yield ALL.SerializeToString()  # history requests use the same field numbers for their keys
 
     async def stall(stream: Any) -> None:
         while len(await anext(stream)) < len(VALUE):
@@ -187,7 +187,7 @@ async def test_stalled_watchers_stay_within_the_budget_and_no_event_is_lost(memb
     watch.cancel()
 
 
-async def test_a_watch_is_canceled_if_one_revision_can_never_fit(member: Member) -> None:
+async def test_watch_is_canceled_if_one_revision_exceeds_the_memory_budget(member: Member) -> None:
     await member.peer.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
     watch = WatchStub(member.peer.channel).Watch()
     create = pb.WatchCreateRequest(key=b"k", range_end=b"l", prev_kv=True, start_revision=12)
@@ -197,7 +197,7 @@ async def test_a_watch_is_canceled_if_one_revision_can_never_fit(member: Member)
     watch.cancel()
 
 
-async def test_the_keys_of_a_lease_count(member: Member) -> None:
+async def test_listed_keys_of_a_lease_count_against_the_memory_budget(member: Member) -> None:
     leases = LeaseStub(member.peer.channel)
     await leases.LeaseGrant(pb.LeaseGrantRequest(ID=1, TTL=600))
     for number in range(10):
@@ -226,13 +226,13 @@ async def post_range(member: Member, request: dict[str, str], send: Any) -> None
     await Gateway(member.running.local, 1 << 20)(scope, messages.get, send)
 
 
-async def test_the_gateway_counts_its_json_copies(member: Member) -> None:
+async def test_json_copies_in_the_gateway_count_against_the_memory_budget(member: Member) -> None:
     sent: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
-    await post_range(member, {"key": "azA=", "range_end": "azM="}, sent.put)  # three values, which fit over gRPC
+    await post_range(member, {"key": "azA=", "range_end": "azM="}, sent.put)  # these three values would fit over gRPC
     assert sent.get_nowait()["status"] == 429
 
 
-async def test_the_gateway_drops_a_document_that_is_not_read(member: Member) -> None:
+async def test_gateway_drops_a_response_that_is_not_read(member: Member) -> None:
     sent: asyncio.Queue[dict[str, Any]] = asyncio.Queue(maxsize=2)
     serving = asyncio.create_task(post_range(member, {"key": "azA="}, sent.put))
     await until(lambda: member.budget.backlogs)

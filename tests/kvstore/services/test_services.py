@@ -1,4 +1,4 @@
-"""All services over a real socket. The expected answers are those of a real etcd 3.5.1."""
+"""Tests all services over a real socket. The expected responses are those of a real etcd 3.5.1."""
 
 import asyncio
 import tomllib
@@ -63,7 +63,7 @@ def header(revision: int) -> pb.ResponseHeader:
 # KV
 
 
-async def test_put_range_delete(peer: Peer) -> None:
+async def test_put_range_and_delete_respond_as_etcd_does(peer: Peer) -> None:
     assert await peer.put(b"a", b"1") == pb.PutResponse(header=header(2))
     changed = await peer.put(b"a", b"2", prev_kv=True)
     assert (changed.header, changed.prev_kv.value) == (header(3), b"1")
@@ -76,7 +76,7 @@ async def test_put_range_delete(peer: Peer) -> None:
     assert (again.header, again.deleted) == (header(4), 0), "nothing changed, no revision"
 
 
-async def test_range_stream(peer: Peer) -> None:
+async def test_range_stream_returns_the_result_of_range_in_chunks(peer: Peer) -> None:
     peer.server.config.max_request_bytes = 100_000
     await asyncio.gather(*[peer.put(b"k%03d" % n, bytes(1000)) for n in range(300)])
     for request in (
@@ -101,7 +101,7 @@ async def test_range_stream(peer: Peer) -> None:
     assert await refused(peer.kv.RangeStream(pb.RangeRequest(key=b"k", revision=999)).read()) == errors.FUTURE_REVISION
 
 
-async def test_long_reads(peer: Peer) -> None:
+async def test_range_over_many_keys_honours_limit_revision_and_sort_order(peer: Peer) -> None:
     await asyncio.gather(*[peer.put(b"k%03d" % n) for n in range(300)])
     found = await peer.kv.Range(pb.RangeRequest(key=b"k", range_end=b"l"))
     assert (len(found.kvs), found.count, found.header.revision) == (300, 300, 301)
@@ -112,7 +112,7 @@ async def test_long_reads(peer: Peer) -> None:
     assert (await peer.kv.Range(descending)).kvs[0].key == b"k299"
 
 
-async def test_txns(peer: Peer) -> None:
+async def test_txn_runs_the_chosen_branch_and_read_only_txns_skip_the_log(peer: Peer) -> None:
     put = pb.RequestOp(request_put=pb.PutRequest(key=b"k", value=b"1"))
     get = pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))
     absent = pb.Compare(key=b"k", target=pb.Compare.CREATE, create_revision=0)
@@ -126,7 +126,7 @@ async def test_txns(peer: Peer) -> None:
     assert (await peer.kv.Txn(pb.TxnRequest())).succeeded
 
 
-async def test_wrong_requests_are_refused_before_they_are_proposed(peer: Peer) -> None:
+async def test_invalid_requests_are_refused_before_they_are_proposed(peer: Peer) -> None:
     assert await refused(peer.kv.Put(pb.PutRequest())) == errors.KEY_NOT_PROVIDED
     assert await refused(peer.kv.Put(pb.PutRequest(key=b"k", value=b"v", ignore_value=True))) == errors.VALUE_PROVIDED
     assert await refused(peer.kv.Range(pb.RangeRequest())) == errors.KEY_NOT_PROVIDED
@@ -139,12 +139,12 @@ async def test_wrong_requests_are_refused_before_they_are_proposed(peer: Peer) -
 
 
 @pytest.mark.parametrize("method", ["Put", "Range", "DeleteRange", "Txn", "Compact"])
-async def test_malformed_messages(peer: Peer, method: str) -> None:
+async def test_malformed_messages_are_refused(peer: Peer, method: str) -> None:
     error = await refused(peer.channel.unary_unary(f"/etcdserverpb.KV/{method}")(MALFORMED))
     assert error == errors.MALFORMED
 
 
-async def test_errors_of_the_state_and_of_the_log(peer: Peer) -> None:
+async def test_errors_from_the_store_and_from_proposing_reach_the_client(peer: Peer) -> None:
     await peer.put(b"k")
     assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k", revision=9))) == errors.FUTURE_REVISION
     assert await refused(peer.kv.Put(pb.PutRequest(key=b"no", ignore_value=True))) == errors.KEY_NOT_FOUND
@@ -152,8 +152,8 @@ async def test_errors_of_the_state_and_of_the_log(peer: Peer) -> None:
     assert await refused(peer.put(b"k")) == errors.TOO_MANY_REQUESTS
 
 
-async def test_reads_without_a_quorum(peer: Peer) -> None:
-    """Linearizable reads fail with the barrier's error, and serializable ones are answered."""
+async def test_only_serializable_reads_succeed_without_a_quorum(peer: Peer) -> None:
+    """Linearizable reads fail with the error of the read barrier."""
     await peer.put(b"k")
     peer.server.read_error = errors.TIMEOUT
     assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k"))) == errors.TIMEOUT
@@ -165,7 +165,7 @@ async def test_reads_without_a_quorum(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize("physical", [False, True])
-async def test_compact(peer: Peer, physical: bool) -> None:
+async def test_compact_makes_older_revisions_unreadable(peer: Peer, physical: bool) -> None:
     for n in range(9):
         await peer.put(b"k", b"%d" % n)
     compact = pb.CompactionRequest(revision=8, physical=physical)
@@ -180,7 +180,7 @@ async def test_compact(peer: Peer, physical: bool) -> None:
 # Watch
 
 
-async def test_watch(peer: Peer) -> None:
+async def test_watch_delivers_past_and_live_events_and_can_be_cancelled(peer: Peer) -> None:
     await peer.put(b"k", b"old")
     call = peer.watch.Watch()
     await call.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k", start_revision=2)))
@@ -205,7 +205,7 @@ async def test_watch(peer: Peer) -> None:
         await asyncio.sleep(0)
 
 
-async def test_watch_progress_is_notified(peer: Peer) -> None:
+async def test_watch_with_progress_notify_gets_progress_responses(peer: Peer) -> None:
     call = peer.watch.Watch()
     await call.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k", progress_notify=True)))
     assert (await peer.read(call)).created
@@ -213,7 +213,7 @@ async def test_watch_progress_is_notified(peer: Peer) -> None:
     assert (progress.watch_id, progress.header, len(progress.events)) == (0, header(1), 0)
 
 
-async def test_a_malformed_watch_request_ends_the_stream(peer: Peer) -> None:
+async def test_malformed_watch_request_closes_the_stream(peer: Peer) -> None:
     call: Any = peer.channel.stream_stream("/etcdserverpb.Watch/Watch")()
     await call.write(b"\xff\xff")
     error = await refused(call.read())
@@ -221,8 +221,8 @@ async def test_a_malformed_watch_request_ends_the_stream(peer: Peer) -> None:
     assert error.message == "grpc: failed to unmarshal the received message: malformed message"
 
 
-async def test_streams_that_require_a_leader(peer: Peer) -> None:
-    """S-57: open ones end after three election timeouts without a leader, and new ones are refused at once."""
+async def test_streams_with_hasleader_fail_without_a_leader(peer: Peer) -> None:
+    """S-57: open streams close after three election timeouts without a leader, and new streams are refused at once."""
     call = peer.watch.Watch(metadata=[("hasleader", "true")])
     other = peer.watch.Watch()
     for stream in (call, other):
@@ -236,8 +236,8 @@ async def test_streams_that_require_a_leader(peer: Peer) -> None:
     assert len((await peer.read(other)).events) == 1, "who did not ask goes on"
 
 
-async def test_calls_that_require_a_leader(peer: Peer) -> None:
-    """For both kinds of handlers."""
+async def test_unary_calls_with_hasleader_fail_without_a_leader(peer: Peer) -> None:
+    """Range and Status cover the two kinds of unary handler."""
     wanted = (("hasleader", "true"),)
     await peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=wanted)
     peer.server.leader_id = 0
@@ -247,7 +247,7 @@ async def test_calls_that_require_a_leader(peer: Peer) -> None:
     assert list((await peer.maintenance.Status(pb.StatusRequest())).errors) == ["etcdserver: no leader"]
 
 
-async def test_a_reader_that_stops_reading_costs_its_budget_only(peer: Peer) -> None:
+async def test_slow_watcher_does_not_delay_others_and_catches_up_later(peer: Peer) -> None:
     slow, quick = peer.watch.Watch(), peer.watch.Watch()
     for stream in (slow, quick):
         await stream.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
@@ -267,7 +267,7 @@ async def test_a_reader_that_stops_reading_costs_its_budget_only(peer: Peer) -> 
 # Maintenance, cluster, history, and what is not served
 
 
-async def test_status(peer: Peer) -> None:
+async def test_status_reports_versions_raft_state_and_errors(peer: Peer) -> None:
     await peer.put(b"k")
     status = await peer.maintenance.Status(pb.StatusRequest())
     assert (status.header, status.version, status.storageVersion) == (header(2), "3.7.4", "3.7.0")
@@ -277,7 +277,7 @@ async def test_status(peer: Peer) -> None:
     assert list((await peer.maintenance.Status(pb.StatusRequest())).errors) == ["etcdserver: no leader"]
 
 
-async def test_hash_kv(peer: Peer) -> None:
+async def test_hash_kv_hashes_the_store_at_the_given_revision(peer: Peer) -> None:
     for n in range(5):
         await peer.put(b"k", b"%d" % n)
     newest = await peer.maintenance.HashKV(pb.HashKVRequest())
@@ -288,14 +288,14 @@ async def test_hash_kv(peer: Peer) -> None:
     assert (await peer.maintenance.Hash(pb.HashRequest())).hash == newest.hash
 
 
-async def test_maintenance_answers_as_etcd_does(peer: Peer) -> None:
+async def test_maintenance_calls_respond_as_etcd_does(peer: Peer) -> None:
     assert await peer.maintenance.Alarm(pb.AlarmRequest()) == pb.AlarmResponse(header=header(1))
     assert await peer.maintenance.Defragment(pb.DefragmentRequest()) == pb.DefragmentResponse()
     assert await peer.maintenance.MoveLeader(pb.MoveLeaderRequest(targetID=9)) == pb.MoveLeaderResponse()
     assert peer.server.moved_to == [9]
 
 
-async def test_members_need_a_url(peer: Peer) -> None:
+async def test_member_add_and_update_require_valid_peer_urls(peer: Peer) -> None:
     for urls in ([], ["a:1"], ["http://a"], ["http://a:1", "http://b:1/"]):
         assert await refused(peer.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=urls))) == errors.MEMBER_BAD_URLS
         update = pb.MemberUpdateRequest(ID=0xA1, peerURLs=urls)
@@ -310,7 +310,7 @@ async def test_member_list_has_no_revision(peer: Peer) -> None:
     assert members.members[0].ID == 0xA1
 
 
-async def test_history(peer: Peer) -> None:
+async def test_history_returns_compacted_changes_with_their_metadata(peer: Peer) -> None:
     await peer.kv.Put(pb.PutRequest(key=b"k", value=b"1"), metadata=[("request-id", "order 7")])
     await peer.put(b"k", b"2")
     await peer.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k"))
@@ -331,6 +331,6 @@ async def test_history(peer: Peer) -> None:
     assert await refused(anext(aiter(peer.history.Read(history_pb2.ReadHistoryRequest())))) == errors.KEY_NOT_PROVIDED
 
 
-def test_our_version_is_the_packages() -> None:
+def test_version_constant_matches_pyproject() -> None:
     with (Path(__file__).parents[3] / "pyproject.toml").open("rb") as file:
         assert tomllib.load(file)["project"]["version"] == VERSION

@@ -1,4 +1,4 @@
-"""Both kinds of subscription are listed, changed, sought and deleted in the same way."""
+"""Consumer groups and ordered subscriptions support listing, changing, seeking and deleting in the same way."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -39,7 +39,7 @@ async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
 
 @pytest.fixture
 async def client(member: RunningMember) -> AsyncIterator[Client]:
-    """The messages 1 to 5 have the revisions 2 to 6."""
+    """A client that has published the messages 1 to 5, at revisions 2 to 6."""
     async with Client(member.url) as client:
         for number in range(1, 6):
             await client.publish("orders.eu", str(number), key="ann")
@@ -69,7 +69,9 @@ async def prune(client: Client, member: RunningMember, revision: int) -> None:
 
 
 @both_kinds
-async def test_a_pattern_is_read_and_listed_with_its_lag(client: Client, member: RunningMember, ordered: bool) -> None:
+async def test_subscription_to_a_topic_pattern_is_read_and_listed_with_its_lag(
+    client: Client, member: RunningMember, ordered: bool
+) -> None:
     await client.publish("orders.us", "6", id="a marker under the same prefix")
     await client.publish("orders", "0")
     async with reader(client, ordered, topic="orders.??") as opened:
@@ -85,7 +87,7 @@ async def test_a_pattern_is_read_and_listed_with_its_lag(client: Client, member:
 
 
 @both_kinds
-async def test_a_seek_reaches_a_running_consumer(client: Client, ordered: bool) -> None:
+async def test_seek_takes_effect_on_a_running_consumer(client: Client, ordered: bool) -> None:
     async with reader(client, ordered, topic="orders.eu") as opened:
         items = aiter(opened)
         assert await take(opened, items, 3) == [1, 2, 3]
@@ -98,7 +100,7 @@ async def test_a_seek_reaches_a_running_consumer(client: Client, ordered: bool) 
         await client.set_subscription("mail", only_new=True)
         await client.publish("orders.eu", "6", key="ann")
         while not await opened.done(item := await anext(items)):
-            pass  # it was on its way during the seek
+            pass  # this message was in flight during the seek
         assert number_of(item) == 6
     assert (await client.get("written")).kvs == ()
 
@@ -116,7 +118,7 @@ async def test_a_seek_that_is_sent_again_is_applied_once(client: Client, ordered
 
 
 @both_kinds
-async def test_options_that_are_not_named_stay(client: Client, ordered: bool) -> None:
+async def test_update_keeps_the_options_that_it_does_not_name(client: Client, ordered: bool) -> None:
     await client.set_subscription("mail", topic="orders.eu", ordered=ordered, retries=7, backoff=2, run_timeout=9)
     await client.set_subscription("mail", topic="orders.*", from_revision=3)
     await client.set_subscription("mail", run_timeout=0)
@@ -125,7 +127,9 @@ async def test_options_that_are_not_named_stay(client: Client, ordered: bool) ->
 
 
 @both_kinds
-async def test_what_cannot_work_is_refused(client: Client, member: RunningMember, ordered: bool) -> None:
+async def test_invalid_patterns_offsets_and_kinds_are_refused(
+    client: Client, member: RunningMember, ordered: bool
+) -> None:
     for pattern in ("orders.>", "orders.#", "orders.+", "+.eu", ">", "orders.{eu,us}", "^orders", "orders%"):
         with pytest.raises(InvalidRequest, match="no special meaning"):
             await reader(client, ordered, topic=pattern).__aenter__()
@@ -181,7 +185,7 @@ async def test_a_deleted_subscription_stops_its_subscribers(client: Client) -> N
         await anext(client.dead_letters("mail"))
 
 
-async def test_an_offset_that_an_older_client_stored_is_listed_sought_and_continued(client: Client) -> None:
+async def test_offset_stored_by_an_older_client_supports_list_seek_and_resume(client: Client) -> None:
     await client.put("kvstore/subscriptions/mail", "3 0")
     [one] = await client.tasks.subscriptions()
     assert (one.name, one.is_ordered, one.revision, one.key) == ("mail", True, 3, b"")
@@ -191,19 +195,19 @@ async def test_an_offset_that_an_older_client_stored_is_listed_sought_and_contin
     async with client.subscribe("mail", topic="orders.eu", only_new=True) as opened:
         assert await take(opened, aiter(opened), 1) == [4]
     assert [one.waiting for one in await client.tasks.subscriptions()] == [1]
-    await client.delete("kvstore/subscriptions/mail")  # the way to reset it that older manuals describe
+    await client.delete("kvstore/subscriptions/mail")  # older manuals describe this way to reset an offset
     async with client.subscribe("mail", topic="orders.eu", from_revision=3) as opened:
         assert await take(opened, aiter(opened), 1) == [2]
 
 
 @pytest.mark.parametrize("name", ["team/mail", "m" * 200])
-async def test_any_name_still_works_for_an_ordered_subscription(client: Client, name: str) -> None:
+async def test_ordered_subscription_accepts_long_names_and_names_with_slashes(client: Client, name: str) -> None:
     async with client.subscribe(name, topic="orders.eu") as opened:
         assert await take(opened, aiter(opened), 1) == [1]
     assert [(one.name, one.revision) for one in await client.tasks.subscriptions()] == [(name, 2)]
 
 
-async def test_an_ordered_subscriber_is_told_of_a_gap_once(client: Client, member: RunningMember) -> None:
+async def test_ordered_subscriber_is_notified_of_a_gap_once(client: Client, member: RunningMember) -> None:
     await client.set_subscription("mail", topic="orders.eu", ordered=True, from_revision=3)
     await prune(client, member, 5)
     async with client.subscribe("mail") as opened:
@@ -213,7 +217,7 @@ async def test_an_ordered_subscriber_is_told_of_a_gap_once(client: Client, membe
         assert await take(opened, aiter(opened), 2) == [4, 5]
 
 
-async def test_both_kinds_work_while_a_member_is_older(
+async def test_both_kinds_of_subscription_work_while_a_member_runs_an_older_release(
     client: Client, member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def ask(*_: object) -> bytes:

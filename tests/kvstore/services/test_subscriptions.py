@@ -1,4 +1,4 @@
-"""How the queues of subscriptions are filled: a few changes at a time, and with what the history still knows."""
+"""Tests how a consumer group's queue is filled: a few changes at a time, from the history that is not yet pruned."""
 
 import asyncio
 import sys
@@ -38,7 +38,7 @@ async def read(client: Client, name: str, count: int) -> list[bytes]:
     return found
 
 
-async def test_a_queue_has_a_few_changes_and_all_are_counted(
+async def test_group_queue_holds_a_window_of_messages_but_the_lag_counts_all(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "WINDOW", 4)
@@ -57,7 +57,7 @@ async def test_a_queue_has_a_few_changes_and_all_are_counted(
         assert [one.waiting for one in await client.tasks.subscriptions()] == [0]
 
 
-async def test_a_change_between_others_is_found_as_it_comes(member: RunningMember) -> None:
+async def test_message_in_the_middle_of_a_txn_is_delivered_live(member: RunningMember) -> None:
     async with Client(member.url) as client, client.consume("mail", topic="orders", only_new=True) as messages:
         reader = aiter(messages)
         for number in range(3):
@@ -69,11 +69,11 @@ async def test_a_change_between_others_is_found_as_it_comes(member: RunningMembe
             await messages.done(message)
 
 
-async def test_a_put_does_nothing_for_subscriptions_to_other_keys(member: RunningMember) -> None:
+async def test_cost_of_a_put_does_not_grow_with_subscriptions_to_other_keys(member: RunningMember) -> None:
     async def calls() -> int:
-        """Of Python functions, in this process, for one put."""
+        """Count the Python function calls that one put causes in this process."""
         found = []
-        for _ in range(5):  # now and then something else happens meanwhile
+        for _ in range(5):  # take the minimum, since background work sometimes adds calls
             count = Counter[str]()
             sys.setprofile(lambda frame, event, _, count=count: count.update([event]))  # type: ignore[misc]
             await client.put("a", "1")
@@ -90,7 +90,7 @@ async def test_a_put_does_nothing_for_subscriptions_to_other_keys(member: Runnin
         assert await calls() < before + 20
 
 
-async def test_keys_and_messages_of_any_length_are_read(member: RunningMember) -> None:
+async def test_very_long_keys_and_messages_are_delivered(member: RunningMember) -> None:
     async with Client(member.url) as client:
         for number in range(2):
             await client.put(b"%d" % number + b"x" * 1_500_000, "long")
@@ -100,7 +100,7 @@ async def test_keys_and_messages_of_any_length_are_read(member: RunningMember) -
         assert {len(value) for value in await read(client, "all", 10)} == {4, 1_500_000}
 
 
-async def test_what_history_has_forgotten_is_missed_and_told(member: RunningMember) -> None:
+async def test_pruned_messages_are_skipped_and_reported_as_a_gap(member: RunningMember) -> None:
     async with Client(member.url) as client:
         for number in range(8):
             await client.publish("orders", str(number))
@@ -114,9 +114,11 @@ async def test_what_history_has_forgotten_is_missed_and_told(member: RunningMemb
 
 
 @pytest.mark.load_sensitive
-async def test_all_members_have_to_know_subscriptions(member: RunningMember, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others would hand out messages in another order."""
-    # The first two queries are for the feature level and for the first attempt.
+async def test_consumer_groups_require_support_on_all_members(
+    member: RunningMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An older member would assign the messages in a different order."""
+    # Two queries time out: one for the feature level, and one for the first set_subscription call.
     views = [None, None, MemberView(has_tasks=True), MemberView(has_tasks=True, has_subscriptions=True)]
 
     async def ask(*_: object) -> bytes:
@@ -138,7 +140,7 @@ async def test_all_members_have_to_know_subscriptions(member: RunningMember, mon
 
 
 @pytest.mark.parametrize("knows", [False, True])
-async def test_acknowledgements_take_the_short_way_only_if_all_know_it(
+async def test_ack_fast_path_requires_support_on_all_members(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch, knows: bool
 ) -> None:
     async def ask(*_: object) -> bytes:
@@ -148,7 +150,7 @@ async def test_acknowledgements_take_the_short_way_only_if_all_know_it(
     member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
     async with Client(member.url) as client, client.consume("mail", topic="orders") as messages:
         reader = aiter(messages)
-        for _ in range(3):  # the first one makes the member ask
+        for _ in range(3):  # the first acknowledgement makes the member query its peers
             await client.publish("orders", "x")
             message = await anext(reader)
             await client.tasks.complete_many([(message.task, message.token)])
@@ -164,7 +166,7 @@ async def test_deleting_a_subscription_leaves_tasks_with_similar_ids_alone(membe
         assert (await client.tasks.get("mail/7")).state == "waiting"
 
 
-async def test_a_deletion_does_not_reach_a_member_that_would_stop_at_it(
+async def test_deleting_a_subscription_is_refused_while_a_member_is_too_old_to_apply_it(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def ask(*_: object) -> bytes:

@@ -1,4 +1,4 @@
-"""A topic drops its oldest messages beyond its limits, and what is pruned no longer counts for the history's size."""
+"""A topic drops its oldest messages beyond its limits, and pruned data does not count towards the history's size."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -93,7 +93,7 @@ async def test_a_subscription_that_keeps_up_has_no_gap(
 
 
 @both_kinds
-async def test_a_limit_costs_a_subscription_no_messages_of_other_topics(
+async def test_topic_limit_does_not_drop_messages_of_other_topics(
     member: RunningMember, client: Client, limiter: TopicLimiter, kind: str
 ) -> None:
     await read(client, kind, 0, topic="*")
@@ -106,7 +106,7 @@ async def test_a_limit_costs_a_subscription_no_messages_of_other_topics(
 
 
 @both_kinds
-async def test_wider_readers_miss_only_the_dropped_messages(
+async def test_readers_of_a_wider_range_miss_only_the_dropped_messages(
     member: RunningMember, client: Client, limiter: TopicLimiter, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = member.server.store
@@ -128,7 +128,7 @@ async def test_wider_readers_miss_only_the_dropped_messages(
         )
         return await digest(store, 1, last)
 
-    with monkeypatch.context() as patch:  # as on a member that has not deleted the rows yet
+    with monkeypatch.context() as patch:  # simulates a member that has not deleted the rows yet
         patch.setattr(store, "ended", {1: 1})
         await prune(member, client)
         assert not member.server.compactor.removed
@@ -139,7 +139,7 @@ async def test_wider_readers_miss_only_the_dropped_messages(
     assert sorted(await read(client, kind, 2, topic="*")) == [3, 9]
 
 
-async def test_the_age_applies_although_the_history_is_shorter(
+async def test_max_age_applies_even_if_history_retention_is_shorter(
     member: RunningMember, client: Client, limiter: TopicLimiter
 ) -> None:
     await client.set_history_retention(0)
@@ -152,7 +152,7 @@ async def test_the_age_applies_although_the_history_is_shorter(
         member.server.clock += 25
 
 
-async def test_a_round_reads_neither_all_keys_nor_the_whole_history(
+async def test_enforcing_limits_reads_neither_all_keys_nor_the_whole_history(
     member: RunningMember, client: Client, limiter: TopicLimiter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await client.publish("clicks", "", key="a")
@@ -166,12 +166,12 @@ async def test_a_round_reads_neither_all_keys_nor_the_whole_history(
     await client.set_topic_limits("clicks", max_messages=1)
     await limiter.enforce()
     assert (await client.get("kvstore/topics/", prefix=True)).count == 491
-    assert keys.FromString.call_count + events.call_count < 200  # with the 100 deletions of the first round
+    assert keys.FromString.call_count + events.call_count < 200  # includes the 100 deletions of the first round
 
 
 @both_kinds
 @pytest.mark.parametrize("limit", [{"max_age": 60}, {"max_messages": 1}])
-async def test_deleted_keys_are_freed_once_the_limit_passes_their_deletion(
+async def test_values_of_dropped_keys_are_freed_once_their_deletion_is_beyond_the_limit(
     member: Any, client: Client, kind: str, limit: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(topic_keys, "KEYS_MAX", 1)
@@ -184,7 +184,7 @@ async def test_deleted_keys_are_freed_once_the_limit_passes_their_deletion(
             await publish(client, range(1))
             await read(client, kind, 1)
         member.server.clock += 100
-        await TopicLimiter(member.server, member.server.history).enforce()  # as a new leader would
+        await TopicLimiter(member.server, member.server.history).enforce()  # a new limiter, as after a leader change
         await prune(member, client)
     events = member.server.store.scan(schema.EVENT, schema.after(schema.EVENT)).rows(1000)
     assert not [event for _, event in events if b"123456789" in event]
@@ -206,10 +206,10 @@ async def test_pruning_many_topics_reads_the_history_once(
     monkeypatch.setattr("kvstore.mvcc.history.size.event_key", events)
     revisions = await prune(member, client)
     assert member.server.compactor.removed == 10
-    assert events.call_count < 3 * revisions  # measuring the size reads it too
+    assert events.call_count < 3 * revisions  # measuring the history's size also reads the events
 
 
-async def test_a_replay_checks_other_keys_before_the_start_of_a_topic(
+async def test_replay_tolerates_dropped_topic_messages_but_detects_other_missing_changes(
     member: RunningMember, client: Client, limiter: TopicLimiter, tmp_path: Path
 ) -> None:
     await client.set_topic_limits("orders", max_messages=2)
@@ -232,7 +232,7 @@ async def test_a_replay_checks_other_keys_before_the_start_of_a_topic(
         await replica.rebuild(client, last)
 
 
-async def test_limits_are_merged_checked_and_removed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_topic_limits_are_merged_validated_and_removed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota_commands, "TOPICS_MAX", 1)
     await client.set_topic_limits("orders", max_age=timedelta(minutes=1))
     await client.set_topic_limits("orders", max_messages=5)
@@ -246,7 +246,7 @@ async def test_limits_are_merged_checked_and_removed(client: Client, monkeypatch
     assert (await client.quotas()).topics == ()
 
 
-def test_a_long_series_keeps_slightly_more_than_its_limit() -> None:
+def test_sampled_series_of_many_messages_keeps_slightly_more_than_the_limit() -> None:
     series = Series()
     for revision in range(1, 50_001):
         series.add(schema.event_row(revision, 0), 10)
@@ -255,7 +255,9 @@ def test_a_long_series_keeps_slightly_more_than_its_limit() -> None:
     assert len(series._points) < 10 * PRECISION
 
 
-async def test_a_pruned_prefix_leaves_the_size_to_other_keys(member: RunningMember, client: Client) -> None:
+async def test_pruned_prefix_does_not_count_against_the_history_size_limit(
+    member: RunningMember, client: Client
+) -> None:
     store = member.server.store
     await client.set_history_retention(200_000, prefixes={"hot": timedelta(seconds=1)})
     first = (await client.put("config", "green")).header.revision
@@ -288,7 +290,7 @@ async def test_a_pruned_prefix_leaves_the_size_to_other_keys(member: RunningMemb
         ([f"app/rate/{one * 7919:x}/minute" for one in range(1000)], 150_000),
     ],
 )
-async def test_hot_counters_push_out_only_their_own_history(
+async def test_hot_counters_evict_only_their_own_history(
     member: RunningMember, client: Client, names: list[str], size: int
 ) -> None:
     await client.set_history_retention(size)

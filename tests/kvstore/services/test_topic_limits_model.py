@@ -1,4 +1,4 @@
-"""Random messages, limits and compactions: each message is delivered, or was dropped by its own topic's limit."""
+"""Under random messages, limits and compactions, each message is delivered or dropped by its own topic's limit."""
 
 import asyncio
 import random
@@ -22,14 +22,15 @@ TOPICS = [*LIMITED, "shop.paid", "web.paid"]
 @dataclass
 class Reader:
     pattern: str
-    unread: dict[int, str] = field(default_factory=dict)  # the topics of the messages that it must get, by revision
+    # Revision -> topic, for each message that this reader must get
+    unread: dict[int, str] = field(default_factory=dict)
 
     def skip(self, gap: MessagesPruned) -> None:
         missed = [self.unread.pop(at) for at in list(self.unread) if gap.first_revision <= at <= gap.last_revision]
         assert set(missed) <= set(LIMITED)
 
     async def drain(self, client: Client, kind: str) -> None:
-        """Never returns if a message is lost without a gap."""
+        """Read all expected messages. This hangs if a message was lost and no gap was reported."""
         name = self.pattern.replace("*", "any")
         async with getattr(client, kind)(name, topic=self.pattern, on_gap=self.skip) as messages:
             reader = aiter(messages)
@@ -47,7 +48,7 @@ async def test_no_message_is_lost_silently(
     rng, patterns = random.Random(seed), [*TOPICS, "shop.*", "*.paid", "*.clicks", "*"]
     rng.shuffle(patterns)
     readers: list[Reader] = []
-    kept: dict[int, str] = {}  # what a new subscription must get
+    kept: dict[int, str] = {}  # the messages that a new subscription must get
     await client.set_unread_retention(0)
     for step in range(240):
         choice, topic = rng.random(), rng.choice(TOPICS)

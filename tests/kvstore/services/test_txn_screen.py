@@ -22,7 +22,7 @@ EXISTS = pb.Compare(key=b"k", range_end=b"l", target=pb.Compare.VERSION, result=
 
 @pytest.fixture
 async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
-    """A member with 10 MB of values, and a budget that is too small for a response with all of them."""
+    """A member with 10 MB of values, and a memory budget that is too small for a response with all of them."""
     async with RunningMember(tmp_path / "state") as member, make_channel(member.url) as channel:
         member.server.store.responses.limit = 16 << 20
         found = Peer(member.server, channel)
@@ -35,7 +35,7 @@ async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
 @pytest.mark.parametrize(
     "txn", [pb.TxnRequest(success=[ALL, PUT]), pb.TxnRequest(compare=[EXISTS] * 128, success=[PUT])]
 )
-async def test_a_costly_txn_changes_nothing(peer: Peer, txn: pb.TxnRequest) -> None:
+async def test_too_costly_txn_is_refused_and_changes_nothing(peer: Peer, txn: pb.TxnRequest) -> None:
     stub, complete = TasksStub(peer.channel), tasks.TaskCompleteRequest(id="t", txn=txn)
     for method, request in (
         (peer.kv.Txn, txn),
@@ -57,14 +57,14 @@ async def test_a_delete_is_refused_only_if_its_previous_values_do_not_fit(peer: 
     assert len(response.responses[0].response_delete_range.prev_kvs) == 5
 
 
-async def test_only_a_txn_that_needs_more_than_its_share_raises_the_feature_level(peer: Peer) -> None:
+async def test_only_a_txn_that_exceeds_its_cost_allowance_raises_the_feature_level(peer: Peer) -> None:
     await peer.kv.Txn(pb.TxnRequest(compare=[pb.Compare(key=b"a", range_end=b"b")], success=[PUT]))
     assert peer.server.store.feature_level == 0
     assert (await peer.kv.Txn(pb.TxnRequest(compare=[EXISTS], success=[PUT]))).succeeded
     assert peer.server.store.feature_level >= schema.LEVEL_GUARDED
 
 
-def test_the_client_knows_that_a_write_without_a_response_was_applied() -> None:
+def test_client_reports_the_revision_of_a_write_whose_response_was_dropped() -> None:
     sent = errors.applied_without_response(42, entry_cost.RANGES_TOO_COSTLY)
     error = from_status(sent.code, sent.message, mutation=True)
     assert isinstance(error, ResponseDropped)

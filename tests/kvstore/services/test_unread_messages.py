@@ -1,4 +1,4 @@
-"""Pruning keeps what subscriptions have not read, up to a limit, and reports a gap exactly when one has missed some."""
+"""Pruning keeps unread messages up to a limit, and reports a gap exactly when a subscription has missed messages."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -81,7 +81,7 @@ def gaps(member: RunningMember) -> int:
 @both_kinds
 @pytest.mark.parametrize("unchecked", [False, True])
 @pytest.mark.parametrize("topic", ["orders", "*ers"])
-async def test_a_subscription_that_missed_nothing_holds_nothing_and_continues(
+async def test_caught_up_subscription_does_not_block_pruning_and_has_no_gap(
     member: RunningMember, client: Client, kind: str, topic: str, unchecked: bool
 ) -> None:
     await publish(client, range(3))
@@ -109,7 +109,9 @@ async def test_unread_messages_are_kept_until_they_are_read(member: RunningMembe
 
 
 @pytest.mark.parametrize("final", [False, True])
-async def test_retries_and_dead_letters_are_kept(member: RunningMember, client: Client, final: bool) -> None:
+async def test_messages_awaiting_retry_and_dead_letters_are_not_pruned(
+    member: RunningMember, client: Client, final: bool
+) -> None:
     await publish(client, range(1))
     async with client.consume("mail", topic="orders", backoff=3600) as messages:
         message = await anext(aiter(messages))
@@ -120,7 +122,9 @@ async def test_retries_and_dead_letters_are_kept(member: RunningMember, client: 
     assert await prune(member, client) == member.server.store.first_revision
 
 
-async def test_an_age_by_prefix_waits_only_for_subscriptions_to_its_keys(member: RunningMember, client: Client) -> None:
+async def test_prefix_retention_waits_only_for_subscriptions_to_that_prefix(
+    member: RunningMember, client: Client
+) -> None:
     hour = timedelta(hours=1)
     await client.set_history_retention(prefixes={"kvstore/topics/orders/": hour, "other": hour})
     await read(client, "subscribe", 0)
@@ -134,7 +138,7 @@ async def test_an_age_by_prefix_waits_only_for_subscriptions_to_its_keys(member:
 
 
 @both_kinds
-async def test_beyond_the_limit_there_is_one_gap_and_the_next_start_continues(
+async def test_messages_pruned_beyond_the_unread_limit_are_reported_as_one_gap(
     member: RunningMember, client: Client, kind: str
 ) -> None:
     assert (await client.set_unread_retention(0)).unread_size == 0
@@ -156,7 +160,7 @@ async def test_beyond_the_limit_there_is_one_gap_and_the_next_start_continues(
 
 
 @both_kinds
-async def test_the_limit_keeps_the_newest_unread_messages(member: RunningMember, client: Client, kind: str) -> None:
+async def test_unread_limit_keeps_the_newest_messages(member: RunningMember, client: Client, kind: str) -> None:
     await client.set_unread_retention(5 * MARK_BYTES)
     await read(client, kind, 0)
     for number in range(10):
@@ -180,7 +184,7 @@ async def test_a_gap_is_reported_again_if_its_callback_raises(member: RunningMem
     await read(client, kind, 0)
     await publish(client, range(2))
     await prune(member, client)
-    for _ in range(5):  # more often than a message is retried
+    for _ in range(5):  # more often than the retry limit of a message
         with pytest.raises(OSError, match="resync"):
             await read(client, kind, 1, on_gap=refuse)
     with pytest.raises(MessagesPruned):
@@ -188,7 +192,7 @@ async def test_a_gap_is_reported_again_if_its_callback_raises(member: RunningMem
 
 
 @both_kinds
-async def test_a_blocking_callback_can_use_its_client(member: RunningMember, client: Client, kind: str) -> None:
+async def test_blocking_gap_callback_can_use_its_own_client(member: RunningMember, client: Client, kind: str) -> None:
     def program() -> None:
         with SyncClient(member.url) as sync:
             on_gap: Callable[[MessagesPruned], object] = lambda _: sync.publish("orders", "7")  # noqa: E731
@@ -204,7 +208,9 @@ async def test_a_blocking_callback_can_use_its_client(member: RunningMember, cli
     assert await read(client, kind, 1) == [8]
 
 
-async def test_a_deferred_key_is_kept_and_then_has_a_gap(member: RunningMember, client: Client) -> None:
+async def test_messages_of_a_deferred_key_are_kept_up_to_the_unread_limit(
+    member: RunningMember, client: Client
+) -> None:
     await publish(client, range(12))
     await publish(client, range(100, 101), key="bob")
     async with client.consume("mail", topic="orders", backoff=3600) as messages:
@@ -222,7 +228,7 @@ async def test_a_deferred_key_is_kept_and_then_has_a_gap(member: RunningMember, 
 
 
 @pytest.mark.parametrize(("stored", "has_missed"), [("4 0", False), ("3 0", True)])
-async def test_an_offset_of_an_earlier_version_that_is_already_pruned(
+async def test_pruned_offset_of_an_earlier_version_has_a_gap_only_if_messages_were_missed(
     member: RunningMember, client: Client, stored: str, has_missed: bool
 ) -> None:
     await publish(client, range(3))
@@ -235,7 +241,7 @@ async def test_an_offset_of_an_earlier_version_that_is_already_pruned(
     assert len(told) == gaps(member) == has_missed
 
 
-async def test_a_message_at_the_horizon_shows_that_its_predecessors_are_missed(
+async def test_gap_is_detected_when_the_oldest_retained_message_follows_pruned_ones(
     member: RunningMember, client: Client
 ) -> None:
     await client.put("kvstore/subscriptions/mail", "1 0")
@@ -249,14 +255,14 @@ async def test_a_message_at_the_horizon_shows_that_its_predecessors_are_missed(
     assert len(told) == 1
 
 
-async def test_an_offset_whose_keys_are_unknown_holds_everything(member: RunningMember, client: Client) -> None:
+async def test_offset_without_a_known_key_range_retains_all_history(member: RunningMember, client: Client) -> None:
     await publish(client, range(3))
     await client.put("kvstore/subscriptions/mail", "2 0")
     await prune(member, client)
     assert await read(client, "subscribe", 2) == [1, 2]
 
 
-async def test_idle_subscriptions_are_written_once_for_many_prunings(member: RunningMember, client: Client) -> None:
+async def test_idle_subscriptions_are_not_rewritten_at_every_pruning(member: RunningMember, client: Client) -> None:
     for number in range(7):
         await client.set_subscription(f"s{number}", topic=f"t{number}")
     revisions = [(await client.put("other", "x")).header.revision for _ in range(4)]
@@ -270,10 +276,10 @@ async def test_idle_subscriptions_are_written_once_for_many_prunings(member: Run
     assert entries == [4, 1, 1], "three batches of checks, and then only the pruning"
 
 
-async def test_below_the_feature_level_messages_are_kept_and_only_real_gaps_are_shown(
+async def test_below_the_feature_level_unread_messages_are_kept_and_only_real_gaps_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Older members would stop at the entries that record a check."""
+    """Older members would exit at the entries that record a check for unread messages, so none is written."""
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
         monkeypatch.setattr(member.server.features, "prefer_level", AsyncMock())
         await client.set_history_retention(0)
@@ -292,7 +298,7 @@ async def test_below_the_feature_level_messages_are_kept_and_only_real_gaps_are_
         assert not any(one.HasField("checked") for one in sources.values())
 
 
-async def test_the_limit_and_the_policy_are_set_independently(client: Client) -> None:
+async def test_unread_limit_and_retention_policy_are_set_independently(client: Client) -> None:
     assert (await client.history_retention()).unread_size == 2 << 30
     assert (await client.set_unread_retention(5)).size == 0
     assert (await client.set_history_retention(7)).unread_size == 5

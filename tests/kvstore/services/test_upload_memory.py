@@ -1,4 +1,4 @@
-"""Requests that have arrived only in part share one budget, whatever their protocol."""
+"""Partially received requests share one memory budget, whatever their protocol."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -62,7 +62,7 @@ class Member:
         self._urls = grpc_url, http_url
 
     async def stall(self, kind: str) -> asyncio.StreamReader:
-        """Send an upload, and wait until the member holds it."""
+        """Send an incomplete upload, and wait until the member has buffered it."""
         sent, before = STALLED[kind], set(self.budget.backlogs)
         url = self._urls[not sent.startswith(raw.PREFACE)]
         reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
@@ -93,7 +93,7 @@ async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 @pytest.mark.parametrize("kind", STALLED)
-async def test_the_longest_stalled_upload_makes_room(member: Member, kind: str) -> None:
+async def test_oldest_stalled_upload_is_dropped_when_the_budget_is_full(member: Member, kind: str) -> None:
     oldest, *_ = [await member.stall(kind) for _ in range(3)]
     assert member.budget.dropped == 1
     assert member.budget.used <= LIMIT
@@ -124,7 +124,7 @@ async def test_completion_and_reset_release_the_memory(member: Member) -> None:
     assert not member.budget.dropped
 
 
-async def test_a_chunk_that_arrives_just_after_the_drop_is_not_used() -> None:
+async def test_chunk_that_arrives_just_after_its_upload_was_dropped_is_refused() -> None:
     budget = ResponseBudget(LIMIT)
 
     async def chunks() -> AsyncIterator[bytes]:

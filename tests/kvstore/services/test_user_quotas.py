@@ -32,7 +32,7 @@ from tests.support.websocket import WebSocket
 
 @pytest.fixture(params=["native", "grpcio"])
 async def member(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[RunningMember]:
-    """A member with the users root, ann and bob. Its clock stands still, so no client regains any of its rate."""
+    """A member with the users root, ann and bob. Its clock is frozen, so rate limits never refill."""
     async with RunningMember(tmp_path, request.param) as member, Client(member.url) as client:
         for user in ("root", "ann", "bob"):
             await client.auth.user_add(user, "secret")
@@ -52,7 +52,7 @@ async def token_of(channel: Any, user: str) -> list[tuple[str, str]]:
     return [("token", (await auth.Authenticate(pb.AuthenticateRequest(name=user, password="secret"))).token)]
 
 
-async def test_a_user_above_its_rate_is_refused_but_renews_its_lease(member: RunningMember) -> None:
+async def test_rate_limited_user_is_refused_but_can_still_renew_leases(member: RunningMember) -> None:
     async with (
         client_of(member, "root") as root,
         client_of(member, "bob") as bob,
@@ -63,7 +63,7 @@ async def test_a_user_above_its_rate_is_refused_but_renews_its_lease(member: Run
         ann, put = await token_of(channel, "ann"), pb.PutRequest(key=b"ann/k")
         await root.set_user_quota("ann", max_requests_per_second=2)
         lease = (await leases.LeaseGrant(pb.LeaseGrantRequest(TTL=60), metadata=ann)).ID
-        # The member makes several requests for a lock, which count as one.
+        # A lock makes several inner requests, which count as one request.
         await v3lock_pb2_grpc.LockStub(channel).Lock(v3lock_pb2.LockRequest(name=b"ann/l", lease=lease), metadata=ann)
 
         error = await refused(kv.Put(put, metadata=ann))
@@ -84,7 +84,7 @@ async def test_a_user_above_its_rate_is_refused_but_renews_its_lease(member: Run
 
 async def test_watches_are_limited_across_streams(member: RunningMember) -> None:
     async with client_of(member, "root") as root, client_of(member, "ann") as one, client_of(member, "ann") as other:
-        async with one.watch("ann/1"):  # it counts although it is older than the quota
+        async with one.watch("ann/1"):  # this watch counts although it was opened before the quota was set
             await root.set_user_quota("*", max_watches=2)
             async with other.watch("ann/2"), root.watch("a"), root.watch("b"), root.watch("c"):
                 with pytest.raises(errors.ClientError, match='user "ann" may have 2 open watches'):
@@ -110,7 +110,8 @@ async def test_every_kind_of_stream_counts_as_a_watch(member: RunningMember) -> 
             await anext(changes)
             assert [quota.watches for quota in (await ann.quotas()).users] == [1]
             for method in streams - UNCOUNTED_STREAMS - only_for_root:
-                request = pb.RangeRequest(key=b"ann/").SerializeToString()  # the key is the first field of each
+                # The key is the first field of every request type
+                request = pb.RangeRequest(key=b"ann/").SerializeToString()
                 error = await refused(channel.unary_stream(method)(request, metadata=token).read())
                 assert error == quota_exceeded('user "ann" may have 1 open watches and streams'), method
             with pytest.raises(errors.QuotaExceeded):
@@ -124,10 +125,10 @@ async def test_every_kind_of_stream_counts_as_a_watch(member: RunningMember) -> 
 
 
 @pytest.mark.parametrize("join", [Client.consume, Client.subscribe])
-async def test_a_consumer_waits_for_room_in_its_quota(
+async def test_consumer_waits_until_its_watch_quota_has_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, join: Any
 ) -> None:
-    """A consumer of a group has the same stream as a worker."""
+    """This also covers workers, which use the same stream as the consumers of a group."""
     monkeypatch.setattr(endpoints, "QUOTA_RETRY_SECONDS", 0.01)
     async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
         await client.set_user_quota("*", max_watches=1)
@@ -140,7 +141,7 @@ async def test_a_consumer_waits_for_room_in_its_quota(
             assert "a cat" in repr(await receiving)
 
 
-async def test_a_follower_that_resumes_waits_for_room_in_its_quota(
+async def test_resuming_follow_stream_waits_until_its_watch_quota_has_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(endpoints, "QUOTA_RETRY_SECONDS", 0.01)
@@ -175,7 +176,7 @@ async def test_only_root_changes_quotas_and_users_see_their_own(member: RunningM
         assert len((await root.quotas()).prefixes) == 4
 
 
-async def test_a_flood_is_read_slowly_and_every_call_is_answered(
+async def test_flooding_connection_is_throttled_and_every_call_gets_a_response(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limits, "DELAYED_MAX", 10)
@@ -196,15 +197,17 @@ async def test_a_flood_is_read_slowly_and_every_call_is_answered(
         await channel.close()
 
 
-async def test_a_new_leader_continues_the_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quota_commands, "STEP_KEYS", 0)  # the first leader gets nowhere
+async def test_new_leader_finishes_counting_the_keys_of_a_prefix_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quota_commands, "STEP_KEYS", 0)  # the first leader makes no progress
     async with Live(tmp_path, 3) as live, Client([one.url for one in live.running]) as client:
         await asyncio.gather(*[client.put(f"k/{number:02}", "v") for number in range(30)])
         assert (await client.set_prefix_quota("k/", max_keys=30)).counting
         first = await live.leader(healthy=False)
         term = first.server.raft_term
         await first.stop()
-        # Or else the new leader could apply an old step with the new size, and finish before its follower.
+        # Without this wait, the new leader could apply an old step with the new size, and finish before its follower.
         await until(lambda: all(one.server.store.applied_term > term for one in live.running), "a new term")
         monkeypatch.setattr(quota_commands, "STEP_KEYS", 10)
         tables = [one.server.store.quotas for one in live.running]
@@ -218,7 +221,7 @@ def embedded() -> Iterator[Member]:
         yield member
 
 
-def test_http_says_when_to_retry_only_for_a_rate_limit(embedded: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_sends_retry_after_only_for_a_rate_limit(embedded: Member, monkeypatch: pytest.MonkeyPatch) -> None:
     def put() -> HTTPError:
         with (
             pytest.raises(HTTPError) as raised,
@@ -238,7 +241,7 @@ def test_http_says_when_to_retry_only_for_a_rate_limit(embedded: Member, monkeyp
         client.remove_prefix_quota("http")
 
 
-def test_streams_of_the_gateway_count_too() -> None:
+def test_gateway_streams_count_towards_the_watch_quota() -> None:
     with Member() as member, SyncClient(member.address) as client:
         client.auth.user_add("root", "secret")
         client.auth.role_add("root")
@@ -259,7 +262,9 @@ def test_streams_of_the_gateway_count_too() -> None:
                 assert "1 open watches and streams" in (socket.receive() or "")
 
 
-def test_kvctl(embedded: Member, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvctl_sets_lists_and_removes_quotas_and_topic_limits(
+    embedded: Member, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("KVCTL_ENDPOINTS", embedded.address)
 
     def kvctl(line: str) -> tuple[int, str]:
