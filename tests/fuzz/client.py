@@ -8,9 +8,9 @@ from tests.fuzz.frames import connection, exchange
 from tests.fuzz.strategies import damaged, message
 from tests.fuzz.target import Target
 
-# These wait, for events or for others: a call of them is given up at once, and must leave nothing behind.
+# These RPCs block, waiting for events or other clients. The fuzzer cancels them quickly, and that must leak nothing.
 WAITING = {"Watch", "LeaseKeepAlive", "Lock", "Campaign", "Observe", "Follow"}
-LEFT_OUT = {"AuthEnable", "MoveLeader", "Defragment"}  # would lock everybody out; would only take time
+LEFT_OUT = {"AuthEnable", "MoveLeader", "Defragment"}  # AuthEnable would lock the fuzzer out; the others are only slow
 WAIT_SECONDS, HANG_SECONDS = 0.02, 30.0
 TYPED = (
     *("etcdserver: ", "auth: ", "election: ", "mutex: ", '"leader" field', "grpc: ", "unknown ", "rpc error: "),
@@ -45,7 +45,7 @@ class ClientPort:
         assert isinstance(value, tuple)
         name, data = value
         if name == "MemberAdd" and b"http" in data and b"//" in data:
-            return  # a voter that does not run would take nothing from three, but two would
+            return  # the cluster would survive one added voter that never starts, but not two
         rpc = RPCS[name]
         streams = (rpc.client_streams, rpc.server_streams)
         kind = {(False, False): "unary_unary", (False, True): "unary_stream", (True, True): "stream_stream"}[streams]

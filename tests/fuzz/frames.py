@@ -17,7 +17,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def framed(message: bytes, compressed: int = 0) -> bytes:
-    """A gRPC message with its five bytes of head."""
+    """Prepend gRPC's five-byte prefix to a message."""
     return struct.pack(">BI", compressed, len(message)) + message
 
 
@@ -27,7 +27,7 @@ def _block(fields: list[tuple[str, str]]) -> bytes:
 
 @st.composite
 def headers(draw: st.DrawFn, paths: list[str]) -> bytes:
-    """A header block, mostly of a gRPC call with something wrong."""
+    """Generate a header block, usually that of a gRPC call with some defect."""
     if draw(st.integers(0, 4)) == 0:
         return draw(st.binary(max_size=60))
     fields = [
@@ -52,7 +52,7 @@ def headers(draw: st.DrawFn, paths: list[str]) -> bytes:
 
 @st.composite
 def connection(draw: st.DrawFn, paths: list[str], bodies: st.SearchStrategy[bytes]) -> bytes:
-    """Everything that one client sends."""
+    """Generate all the bytes that a client sends on one connection."""
     kind = draw(st.integers(0, 9))
     if kind == 0:
         return draw(st.binary(max_size=400))
@@ -89,7 +89,7 @@ def _one(draw: st.DrawFn, streams: st.SearchStrategy[int], paths: list[str], bod
 
 
 def exchange(port: int, sent: bytes) -> bytes:
-    """Send all, and read what comes at once. Whether there is an answer is not looked at: that others get one is."""
+    """Send the bytes and return what arrives immediately. No response is required; the member must only stay up."""
     received = b""
     with socket.create_connection(("127.0.0.1", port), 5) as connection:
         connection.settimeout(ANSWER_SECONDS)
@@ -98,5 +98,5 @@ def exchange(port: int, sent: bytes) -> bytes:
             while len(received) < BYTES_READ_MAX and (part := connection.recv(65536)):
                 received += part
         except OSError:
-            pass  # it was quiet, or it has had enough of us
+            pass  # the server sent nothing more, or closed the connection
     return received

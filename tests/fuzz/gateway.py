@@ -12,7 +12,7 @@ from tests.fuzz.frames import exchange
 from tests.fuzz.strategies import message
 from tests.fuzz.target import Target
 
-# What waits is given up at once; see client.py for what is left out.
+# client.py explains which RPCs are left out. Calls of the blocking RPCs are cancelled quickly.
 LEFT_OUT = {"AuthEnable", "MoveLeader", "Defragment", "MemberAdd"}
 WAITING = {"Watch", "LeaseKeepAlive", "Lock", "Campaign", "Observe", "Follow", "Snapshot"}
 WAIT_SECONDS, HANG_SECONDS = 0.02, 30.0
@@ -46,11 +46,11 @@ class GatewayPort:
                 assert waits, f"{path} hangs"
                 return
             except ConnectionError:
-                pass  # it is looked below at what had come
+                pass  # whatever arrived is still checked below
         _check(path, received)
 
     def close(self) -> None:
-        """Nothing is kept open."""
+        """Do nothing, since no connection stays open between inputs."""
 
 
 def _requests(path: str) -> "st.SearchStrategy[object]":

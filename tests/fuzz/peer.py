@@ -34,7 +34,7 @@ WAIT_SECONDS = 15.0
 
 class PeerPort:
     def __init__(self, target: Target, member: Member | None = None) -> None:
-        """member: another than the target's."""
+        """Fuzz `member`, or the target's default member if none is given."""
         self._target = target
         self._member = member or target.member
         self._channel = grpc.insecure_channel(
@@ -58,7 +58,7 @@ class PeerPort:
         return st.one_of(calls, connection(sorted(REQUESTS), bodies))
 
     def identity(self) -> list[tuple[str, str]]:
-        """Of another member, as the fuzzed one knows it."""
+        """Return the metadata with which another member identifies itself to the fuzzed member."""
         member = self._member
         other = next(one for one in self._target.cluster.members if one is not member)
         status = member.status()
@@ -99,7 +99,7 @@ def _check(path: str, error: Any) -> None:
 
 
 def _old(path: str, data: bytes) -> bytes:
-    """Of the first term, if it is a message at all."""
+    """Lower the terms in a parsable message to at most 1, so that it counts as stale. Leave other bytes unchanged."""
     message: Any = REQUESTS[path]()
     try:
         message.ParseFromString(data)

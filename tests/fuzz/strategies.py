@@ -47,7 +47,7 @@ def _scalar(kind: int) -> st.SearchStrategy[object]:
 
 @cache
 def message(descriptor: Descriptor, depth: int = DEPTH_MAX) -> st.SearchStrategy[Message]:
-    """Any message of this type; of a oneof, at most one field."""
+    """Generate any message of this type, with at most one field of each oneof."""
     choices = {field.name: strategy for field in descriptor.fields if (strategy := _of_field(field, depth)) is not None}
     oneofs = [[field.name for field in oneof.fields] for oneof in descriptor.oneofs]
 
@@ -72,7 +72,7 @@ def _of_field(field: FieldDescriptor, depth: int) -> st.SearchStrategy[object] |
 
 @st.composite
 def damaged(draw: st.DrawFn, descriptor: Descriptor) -> bytes:
-    """The bytes of a message with a few of them changed, cut or repeated; or bytes that never were one."""
+    """Generate a serialized message or random bytes, with a few bytes flipped, cut, repeated or inserted."""
     data = bytearray(
         draw(st.one_of(message(descriptor).map(lambda one: one.SerializeToString()), st.binary(max_size=200)))
     )

@@ -14,14 +14,14 @@ from kvstore.pb import rpc_pb2_grpc
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
-BATCH = 150  # inputs between two looks at the members
-GROWTH_MAX = 160 << 20  # bytes of a member's memory: memtables and caches fill too
-TASKS_MORE_MAX = 20  # than before; what is under way when they are counted
+BATCH = 150  # inputs between two health checks of the members
+GROWTH_MAX = 160 << 20  # bytes that a member's memory may grow, since memtables and caches fill up
+TASKS_MORE_MAX = 20  # extra asyncio tasks allowed for work that is in flight during the count
 BAD_LOG = ("Traceback", "AssertionError", "internal error", "was never awaited", "never retrieved")
 
 
 class Target:
-    """Three members; the first is sent what there is to send."""
+    """A cluster of three members, of which the first receives the fuzzer's input."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -31,7 +31,7 @@ class Target:
         self._memory = {member.name: self._rss(member) for member in cluster.members}
 
     def check(self) -> None:
-        """All members serve and hold the same."""
+        """Assert that all members are running, have logged no bug, and hold the same data."""
         for member in self.cluster.members:
             assert member.running, f"{member.name} has ended:\n{member.log()[-4000:]}"
             for bad in BAD_LOG:
@@ -60,7 +60,8 @@ class Target:
     def _hash(self, member: Member) -> tuple[int, int]:
         stub = rpc_pb2_grpc.MaintenanceStub(member.channel)
         revision = self.cluster.kv(self.member).Range(pb.RangeRequest(key=b"alive"), timeout=10).header.revision
-        self.cluster.kv(member).Range(pb.RangeRequest(key=b"alive"), timeout=10)  # it has applied as much
+        # Waits until the member has applied that revision
+        self.cluster.kv(member).Range(pb.RangeRequest(key=b"alive"), timeout=10)
         answer = stub.HashKV(pb.HashKVRequest(revision=revision), timeout=10)
         return answer.hash, answer.compact_revision
 
@@ -81,7 +82,10 @@ def running_target(folder: Path) -> Iterator[Target]:
 def fuzz(
     target: Target, inputs: "SearchStrategy[object]", send: Callable[[object], None], first: int, seconds: float
 ) -> int:
-    """For so long, from this seed on. Returns the number of executions; a finding raises, made small by hypothesis."""
+    """Fuzz for `seconds`, starting at seed `first`, and return the number of executions.
+
+    A finding is shrunk by Hypothesis and raised.
+    """
     end, executions, number = time.monotonic() + seconds, 0, first
     while time.monotonic() < end:
         executions += send_batch(target, inputs, send, number)

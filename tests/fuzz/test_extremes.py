@@ -27,7 +27,8 @@ VALUES = {
     str: ["a", "a", "a", "b", "b", "c", "\0", "ü" * 64, "x" * 300, "*", "* * * * *", "kvstore/subscription/a"],
     bytes: [b"a", b"a", b"b", b"\0", b"\xff", b"x" * 5000],
 }
-USUAL = {"name", "key", "id", "tasks", "subscription", "schedule"}  # without these, hardly anything is accepted
+# Set often, because few requests are valid without them
+USUAL = {"name", "key", "id", "tasks", "subscription", "schedule"}
 
 
 def fill(message, rng, depth=0):
@@ -41,24 +42,24 @@ def fill(message, rng, depth=0):
         elif not field.is_repeated:
             try:
                 setattr(message, field.name, rng.choice(VALUES[type(value)]))
-            except ValueError:  # not of this field's range
+            except ValueError:  # the value is out of range for this field
                 continue
     return message
 
 
 def held(channel):
-    """Attempts of a worker that comes for a moment."""
+    """Connect briefly as a worker, and return the attempts that are assigned to it."""
     grant = rpc_pb2.LeaseGrantRequest(ID=77, TTL=600).SerializeToString()
     channel.unary_unary("/etcdserverpb.Lease/LeaseGrant").future(grant).code()
     listed = TasksStub(channel).Subscriptions(tasks_pb2.TaskSubscriptionsRequest(), timeout=30).subscriptions
-    if any(one.name == "a" and one.is_ordered for one in listed):  # a worker may serve only a consumer group
+    if any(one.name == "a" and one.is_ordered for one in listed):  # a worker cannot serve an ordered subscription
         TasksStub(channel).DeleteSubscription(tasks_pb2.TaskDeleteSubscriptionRequest(name="a"), timeout=30)
     hello = tasks_pb2.TaskWorkRequest(worker=77, queues=["default", "a", "kvstore/subscription/a"], capacity=20)
     answers = channel.stream_stream("/kvstore.v1.Tasks/Work")(iter([hello.SerializeToString()]), timeout=30)
     return [attempt for one in answers for attempt in tasks_pb2.TaskWorkResponse.FromString(one).attempts]
 
 
-def test_no_request_stops_a_member_or_meets_a_bug():
+def test_extreme_requests_cause_no_crash_or_internal_error():
     rng, accepted = Random(int(os.environ.get("SEED", "1"))), 0
     with Member() as member, grpc.insecure_channel(member.address) as channel:
         for number in range(REQUESTS):
@@ -77,7 +78,7 @@ def test_no_request_stops_a_member_or_meets_a_bug():
     assert accepted > REQUESTS // 4
 
 
-def test_schedules_that_would_overflow_later():
+def test_schedule_values_that_would_overflow_are_rejected_or_reset():
     with Member() as member, grpc.insecure_channel(member.address) as channel:
         tasks = TasksStub(channel)
         far = tasks_pb2.TaskSetScheduleRequest(schedule={"name": "a", "every_ms": 10**15})

@@ -22,7 +22,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 @pytest.mark.parametrize("seed", seeds("FUZZ_SEED"))
 @pytest.mark.parametrize("name", PORTS)
-def test_a_port_survives_anything(target: Target, name: str, seed: int) -> None:
+def test_member_survives_fuzzing_of_each_port(target: Target, name: str, seed: int) -> None:
     port = PORTS[name](target)
     for number in range(seed, seed + BATCHES):
         send_batch(target, port.inputs(), port.send, number)
@@ -30,7 +30,7 @@ def test_a_port_survives_anything(target: Target, name: str, seed: int) -> None:
     port.close()
 
 
-def test_a_member_that_dies_is_a_finding(tmp_path: Path) -> None:
+def test_fuzzer_reports_a_member_that_crashes(tmp_path: Path) -> None:
     with running_target(tmp_path) as target:
 
         def deadly(value: object) -> None:
@@ -41,8 +41,8 @@ def test_a_member_that_dies_is_a_finding(tmp_path: Path) -> None:
             fuzz(target, st.integers(0, 1000), deadly, 1, 5.0)
 
 
-def test_a_forwarded_keep_alive_of_no_lease_is_answered(target: Target) -> None:
-    """Found on the members' port: the leader answered when the last of no leases was renewed, so never."""
+def test_forwarded_keep_alive_without_leases_gets_a_response(target: Target) -> None:
+    """The leader responds when the last lease is renewed, so an empty list of leases could make the call hang."""
     port = PeerPort(target, target.cluster.wait_leader())
     port.send(("/kvstore.v1.Leader/KeepAliveLeases", [b""], port.identity()))
     port.close()

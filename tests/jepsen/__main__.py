@@ -99,6 +99,6 @@ if __name__ == "__main__":
     for number in (
         signal.SIGINT,
         signal.SIGTERM,
-    ):  # also where a shell has told its background jobs to ignore the first
+    ):  # SIGINT too, because a shell makes its background jobs ignore it
         signal.signal(number, signal.default_int_handler)
     sys.exit(main(sys.argv[1:]))

@@ -1,4 +1,4 @@
-"""Runs `make jepsen` in a subprocess for commands that repeat it, and writes their tables into the manual."""
+"""Helpers for commands that repeat `make jepsen`: run it in a subprocess, and write result tables into the manual."""
 
 from __future__ import annotations
 
@@ -16,24 +16,25 @@ from tests.jepsen.guard import ROOT
 
 DOCUMENT = ROOT / "docs/internals/fault-injection.md"
 RECORDED = ROOT / "tests" / "jepsen" / "recorded"
-CHECK_SECONDS = 900.0  # besides the time under faults
-END_SECONDS = 60.0  # of a run that is told to end, to remove all that it has made
+CHECK_SECONDS = 900.0  # allowed in addition to the time under faults
+END_SECONDS = 60.0  # how long an interrupted run may take to clean up
 
 
 class HarnessFailedError(Exception):
-    """The run has said nothing about the members."""
+    """The harness itself failed, so the run produced no verdict about the members."""
 
 
 def run(out: Path, seconds: float, **flags: object) -> dict[str, Any]:
-    """The run's report; flags as the command's, without dashes. What it says is in `out`/verdicts.txt.
+    """Run tests.jepsen with `flags` as its options, and return its report. Its output goes to `out`/verdicts.txt.
 
-    An interruption ends the run first, with all that it has made."""
+    On an interruption, the run is stopped and cleans up before the exception propagates.
+    """
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
     command = [sys.executable, "-m", "tests.jepsen", f"--time={seconds:.0f}", f"--out={out}"]
     command += [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
     with (out / "verdicts.txt").open("w") as said:
-        # In a session of its own: else Ctrl-C would reach it twice, and a second one ends no run in order.
+        # Use a new session. Otherwise Ctrl-C would signal the run twice, and the second signal would abort its cleanup.
         process = subprocess.Popen(command, stdout=said, stderr=said, cwd=ROOT, start_new_session=True)
         try:
             code = process.wait(seconds + CHECK_SECONDS)
@@ -42,7 +43,7 @@ def run(out: Path, seconds: float, **flags: object) -> dict[str, Any]:
         finally:
             _end(process)
     reports = list(out.glob("*/report.json"))
-    if code not in {0, 1} or not reports:  # 1 is also what Python ends with when an error is caught by nobody
+    if code not in {0, 1} or not reports:  # an uncaught exception also exits with 1, but leaves no report
         verdicts = (out / "verdicts.txt").read_text()
         reason = verdicts.partition("HARNESS")[2].strip()[:500] or verdicts[-500:]
         raise HarnessFailedError(f"exit code {code}: {reason}")
@@ -65,14 +66,14 @@ def row(cells: list[str]) -> str:
 
 
 def replace(path: Path, text: str) -> None:
-    """Whole or not at all: hours of results are in there, and an interruption may come at any time."""
+    """Replace the file atomically, because it holds hours of results and the process may be interrupted at any time."""
     new = path.with_suffix(".new")
     new.write_text(text)
     os.replace(new, path)
 
 
 def write_table(name: str, table: str) -> None:
-    """Between the two comments of that name."""
+    """Replace the table between the manual's two marker comments for `name`."""
     begin, end = f"<!-- {name}: made by `make jepsen-{name}` -->", f"<!-- end of {name} -->"
     before, found, rest = DOCUMENT.read_text().partition(begin)
     assert found, f"{DOCUMENT.name} has no place for {name}"

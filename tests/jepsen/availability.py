@@ -21,9 +21,9 @@ RESULTS = RECORDED / "availability.json"
 FOLDER = ROOT / "build" / "jepsen" / "availability"
 FAULTS = ("kill-leader", "isolate-leader", "pause-leader")
 FAULT_SECONDS = "4,6"
-SEED_FIRST = 1000  # so that no round repeats one of the matrix
+SEED_FIRST = 1000  # so that no round repeats a seed of the matrix
 
-Gaps = dict[str, dict[str, list[float]]]  # by server and commit, by fault
+Gaps = dict[str, dict[str, list[float]]]  # "server commit" -> fault -> outages in seconds
 
 
 def load() -> Gaps:

@@ -12,7 +12,7 @@ AUTO = "auto"
 
 
 def choose(wanted: str, found: dict[str, str]) -> str | None:
-    """The one that is wanted, or the first that can run; None: none can. What cannot is named."""
+    """Return the requested backend, or for "auto" the first usable one, or None. Print why any backend is skipped."""
     for backend in BACKENDS if wanted == AUTO else [wanted]:
         why = missing(NEEDS[backend], found)
         if not why:

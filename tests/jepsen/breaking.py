@@ -12,12 +12,12 @@ from tests.jepsen.record import Writer
 
 QUIET_SECONDS = (0.5, 2.0)  # between two rounds
 FAULT_SECONDS = (1.0, 5.0)
-APART_SECONDS = (0.2, 1.5)  # between two beginnings, or ends, within a round
-TOGETHER = 0.35  # of the rounds have two faults, where there are two that differ in kind
+APART_SECONDS = (0.2, 1.5)  # between the starts, or the ends, of two faults in one round
+TOGETHER = 0.35  # the share of rounds with two faults, if faults of different layers are available
 
 
 class NotHealedError(AssertionError):
-    """A fault has ended and is there."""
+    """A fault still has an effect after it was ended."""
 
 
 @dataclass
@@ -25,15 +25,15 @@ class Breaking:
     system: System
     rng: random.Random
     writer: Writer
-    alive: Callable[[], None]  # raises when the clients are gone
+    alive: Callable[[], None]  # raises if the clients have exited
     seconds: tuple[float, float] = FAULT_SECONDS
-    turns: int = 0  # that each fault has at least, even if the time is over
+    turns: int = 0  # the minimum number of times that each fault is injected, even after the time is over
 
     def __post_init__(self) -> None:
         self.told: list[Told] = []
 
     def run(self, able: list[str], seconds: float, is_finished: Callable[[], bool] = lambda: False) -> None:
-        """Inject faults until the time is over or the clients have finished. Each has its turn before any repeats."""
+        """Inject faults until the time is over or the clients have finished. Every fault runs before any repeats."""
         end = time.monotonic() + seconds
         waiting: list[str] = []
         owed = self.turns * len(able)
@@ -62,7 +62,7 @@ class Breaking:
             fault.end()
             told.ended = time.monotonic_ns()
             self.writer.line("nemesis", "info", f"end {told.name}", "", told.what)
-        for fault, told in begun:  # a member that is cut off does not come up before the other fault has ended too
+        for fault, told in begun:  # check after both have ended: a partitioned member cannot recover sooner
             if sick := fault.healed():
                 raise NotHealedError(f"{told.name} does not heal: {sick}")
             self.told.append(told)

@@ -6,7 +6,10 @@ from tests.jepsen.probe import NETNS, missing, probe
 
 
 def require(needed: tuple[str, ...], found: dict[str, str]) -> None:
-    """Skip the test unless the machine has these capabilities. A program that CI should install is no machine limit."""
+    """Skip the test unless the machine has these capabilities.
+
+    A missing program that CI should install is not reported as a machine limit, so that the skip fails in CI.
+    """
     if why := missing(needed, found):
         lacks_tool = any(f"no {program} on the PATH" in why for program in ("ip", "iptables", "strace"))
         pytest.skip(why if lacks_tool else f"machine limit: {why}")
@@ -14,7 +17,7 @@ def require(needed: tuple[str, ...], found: dict[str, str]) -> None:
 
 @pytest.fixture(scope="session")
 def netns() -> dict[str, str]:
-    """The capabilities; skipped where namespaces cannot be made."""
+    """Return the machine's capabilities, or skip the test if network namespaces cannot be created."""
     found = probe()
     require(NETNS, found)
     return found

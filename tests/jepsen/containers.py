@@ -19,8 +19,8 @@ from tests.jepsen.network import Network, NetworkError, run
 from tests.support.cluster import PROGRAM, Member
 from tests.support.waiting import wait_for
 
-USER = 10001  # the image's
-OF_HOST = ("LD_PRELOAD", "PYTHONPATH")  # variables that name what the image does not have
+USER = 10001  # the UID that the image runs as
+OF_HOST = ("LD_PRELOAD", "PYTHONPATH")  # variables that name host paths, which must be mounted into the container
 
 
 class Containers(Network):
@@ -40,7 +40,7 @@ class Containers(Network):
             *("--subnet", f"{subnet}.0/24", "--gateway", f"{subnet}.253"),
             *("--opt", f"com.docker.network.bridge.name={self.prefix}", self.prefix),
         )
-        if engine.own:  # else the engine's bridge is in the harness's namespace
+        if engine.own:  # a shared engine's bridge is already in the harness's namespace
             self._reach(engine.namespace, self.prefix)
         for name in self.names:
             engine.docker(
@@ -54,11 +54,11 @@ class Containers(Network):
             run("ip", "netns", "attach", self._name(name), str(pid))
 
     def holder(self, name: str) -> str:
-        """The container that keeps the namespace of a node."""
+        """Return the name of the container that holds a node's network namespace."""
         return f"{self.prefix}-{name}-net"
 
     def pid(self, container: str) -> int:
-        """Of its first process; 0 while there is none."""
+        """Return the PID of the container's first process, or 0 if it has none."""
         try:
             return int(self.engine.docker("inspect", "--format", "{{.State.Pid}}", container))
         except EngineError:
@@ -68,7 +68,7 @@ class Containers(Network):
         return ContainerMember(self, name, *arguments)
 
     def use_code(self, member: Member, code: Path | None) -> None:
-        """The image's, with other code put before it."""
+        """Make the member run `code` through PYTHONPATH, or the image's own code if None."""
         member.environment.pop("PYTHONPATH", None)
         if code is not None:
             member.environment["PYTHONPATH"] = str(code)
@@ -81,7 +81,9 @@ class Containers(Network):
 
 
 class ContainerMember(Member):
-    """Its process is the client `docker run`, which ends with the container; its pid is that of the container."""
+    """A member in a container. `process` is the `docker run` client, which exits with it, and `pid` is the
+    container's.
+    """
 
     def __init__(self, network: Containers, name: str, path: Path, *arguments: Any) -> None:
         super().__init__(name, path, *arguments)
@@ -94,7 +96,7 @@ class ContainerMember(Member):
     def command(self) -> list[str]:
         if self.program == PROGRAM:
             inside = [IMAGE]
-        else:  # in the base, since etcd refuses flags beside the variables that our image sets
+        else:  # etcd runs in the base image, since it rejects flags that the kvstore image sets as variables
             program = (f"--volume={self.program[0]}:/program:ro", "--entrypoint=/program")
             inside = [*program, f"--user={USER}", BASE, *self.program[1:]]
         return [
@@ -103,7 +105,8 @@ class ContainerMember(Member):
             *("run", "--rm", "--name", self._container, "--label", f"{LABEL}={self._backend.prefix}"),
             *("--network", f"container:{self._backend.holder(self.name)}", "--no-healthcheck", "--log-driver=none"),
             *("--cap-drop", "ALL", "--volume", f"{self._path}:{self._path}"),
-            "--mount=type=volume,dst=/root,volume-nocopy",  # we may lie below it, and the image's is closed to its user
+            # The checkout may be under /root, which the image's user cannot enter
+            "--mount=type=volume,dst=/root,volume-nocopy",
             *self._disk(),
             *(f"--env={name}={value}" for name, value in self.environment.items()),
             *(f"--volume={path}:{path}:ro" for name in OF_HOST if (path := self.environment.get(name))),
@@ -112,8 +115,11 @@ class ContainerMember(Member):
         ]
 
     def _disk(self) -> list[str]:
-        """Where its data are on a disk of their own. The engine may not see the harness's mounts, so it mounts the
-        same device once more: to the kernel it is one file system, whose faults both have."""
+        """Return Docker flags that mount the member's own disk, if it has one.
+
+        The engine may not see the harness's mounts, so it mounts the same device again. The kernel treats both mounts
+        as one file system, so faults affect both.
+        """
         mounted = self.data_dir.parent.resolve()
         if not mounted.is_mount():
             return []

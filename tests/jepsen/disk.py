@@ -1,10 +1,10 @@
 """A disk that can fill up, hang, fail and lose power: an ext4 image mounted as one member's data directory.
 
-Power goes by ext4's own switch (EXT4_IOC_SHUTDOWN): from then on nothing reaches the file, what was written and not
-synced is lost, and the next mount finds what a machine finds after a power cut, its journal half written too. Before
-that some pages that nobody has synced are written, so that the end of a log is torn.
+A power cut is simulated with EXT4_IOC_SHUTDOWN. After it nothing reaches the image, unsynced writes are lost, and the
+next mount finds what it would after a real power cut, including a half-written journal. Just before the shutdown, some
+unsynced pages are flushed, so that the end of the log is torn.
 
-The image's name begins with the network's prefix: by it tests.jepsen.guard finds what to unmount.
+The image's name begins with the network's prefix, by which tests.jepsen.guard finds the mounts to clean up.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from tests.jepsen.network import run
 SIZE = 192 << 20
 SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN
 NO_LOG_FLUSH = 2
-SYNC_RANGE = 7  # of sync_file_range(2): wait, write, wait
-TORN = 0.5  # the part of pages that are written without being asked
+SYNC_RANGE = 7  # flags of sync_file_range(2): wait before, write, wait after
+TORN = 0.5  # the share of unsynced pages that are flushed before a power cut
 TAIL_BYTES = 512 << 10
 HANG_SECONDS = 0.3
 OLD, NEW = b"synced", b"unsync"
@@ -47,7 +47,7 @@ class Disk:
         run("mkfs.ext4", "-q", "-F", "-m", "0", str(self.image))
         self.mountpoint.mkdir(parents=True)
         self.mount()
-        os.chown(self.mountpoint, self.mountpoint.parent.stat().st_uid, -1)  # a member may be of another user
+        os.chown(self.mountpoint, self.mountpoint.parent.stat().st_uid, -1)  # the member may run as another user
         with self._canary.open("wb") as file:
             file.write(OLD)
             file.flush()
@@ -60,9 +60,9 @@ class Disk:
         run("umount", str(self.mountpoint))
 
     def revive(self) -> None:
-        """After `shut_down`: mounted again, with what had reached the image."""
+        """Mount the disk again after `shut_down`, with only the data that had reached the image."""
         self.unmount()
-        # Into another file: a mount namespace that somebody made meanwhile may hold on to what is dead.
+        # Copy the image, because a mount namespace created meanwhile may still hold the old, shut-down file system.
         dead, self._life = self.image, self._life + 1
         self.image = dead.with_name(f"{dead.name.partition('.')[0]}.{self._life}.img")
         run("cp", "--sparse=always", str(dead), str(self.image))
@@ -75,7 +75,7 @@ class Disk:
         return stat.f_bavail * stat.f_frsize
 
     def fill(self) -> None:
-        """To the last block."""
+        """Fill the disk up to its last block."""
         with contextlib.suppress(FileNotFoundError):
             self._filler.unlink()
         descriptor = os.open(self._filler, os.O_WRONLY | os.O_CREAT | os.O_SYNC, 0o600)
@@ -97,7 +97,7 @@ class Disk:
         self._filler.unlink(missing_ok=True)
 
     def freeze(self) -> None:
-        """Whatever writes waits, unkillable, for `thaw`."""
+        """Freeze the file system. Any process that writes blocks, and cannot be killed, until `thaw`."""
         run("fsfreeze", "-f", str(self.mountpoint))
 
     def thaw(self) -> None:
@@ -106,11 +106,11 @@ class Disk:
             self._writers.pop().wait()
 
     def wake(self) -> None:
-        """If it is frozen."""
+        """Thaw the file system if it is frozen."""
         subprocess.run(["fsfreeze", "-u", str(self.mountpoint)], check=False, stderr=subprocess.DEVNULL)
 
     def hangs(self) -> bool:
-        """Whoever writes waits."""
+        """Return whether a write to the disk blocks."""
         writer = subprocess.Popen(["touch", str(self._canary)])
         self._writers.append(writer)
         try:
@@ -120,7 +120,7 @@ class Disk:
         return False
 
     def shut_down(self, rng: random.Random | None = None) -> None:
-        """Every write fails from now on, and what was not synced is lost; with `rng`, not all of that is."""
+        """Make every write fail from now on, and lose the unsynced data. With `rng`, a random part of it survives."""
         with self._canary.open("r+b", buffering=0) as file:
             file.write(NEW)
         if rng is not None:
@@ -143,5 +143,5 @@ class Disk:
                     libc.sync_file_range(file.fileno(), ctypes.c_int64(page), ctypes.c_int64(4096), SYNC_RANGE)
 
     def lost_what_was_not_synced(self) -> bool:
-        """Since the last `shut_down`, once it is mounted again."""
+        """Return whether the last `shut_down` lost an unsynced write. The disk must be mounted again first."""
         return self._canary.read_bytes() == OLD

@@ -1,11 +1,11 @@
 """Provides a container engine for the tests: the running one, or else a private dockerd.
 
-Our own has a network namespace, a mount namespace and a control group to itself, all of the harness's prefix, so that
-the host's rules, bridges and mounts stay as they are, and the guard ends it with all its containers. It has no way
-out: images are imported or built from files. They are kept below build/docker from run to run. It has been seen with
-Docker 20.10 (overlay2, control groups version 1); an engine that runs already, only where it was one of these.
+The private engine has its own network namespace, mount namespace and control group, named with the harness's prefix. So
+the host's firewall rules, bridges and mounts stay untouched, and the guard can stop the engine with all its containers.
+The engine has no outside network, so images are imported or built from files. They are kept in build/docker between
+runs. It was tested with Docker 20.10 (overlay2, cgroup v1), and an already running engine only with that same setup.
 
-    python -m tests.jepsen.engine COMMAND...     runs a command for which DOCKER_HOST is such an engine
+    python -m tests.jepsen.engine COMMAND...  runs a command with DOCKER_HOST set to such an engine
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ MADE_HERE = "kvstore.base"  # a label of the base image that deploy/base.sh make
 
 
 class EngineError(Exception):
-    """There is no engine, or it has refused something."""
+    """No container engine is available, or a Docker command failed."""
 
 
 def image_build() -> str:
-    """Which build the image has. The plain one is quick to make."""
+    """Return which build the image contains, "compiled" or "plain". The plain one is quicker to build."""
     return "compiled" if os.environ.get("COMPILE_KVSTORE") == "1" else "plain"
 
 
 def running() -> bool:
-    """Whether an engine answers that we have not started."""
+    """Return whether a container engine that the tests did not start is responding."""
     return shutil.which("docker") is not None and _answers(dict(os.environ))
 
 
@@ -48,11 +48,11 @@ def _answers(environment: dict[str, str]) -> bool:
 
 
 def lacking() -> str:
-    """Why the tests cannot have an engine with a base image here; "" when they can."""
+    """Return why this machine cannot provide an engine with a base image, or an empty string if it can."""
     if shutil.which("docker") is None:
         return "no docker client on the PATH"
     if running():
-        return ""  # it pulls the base image, or says that it cannot
+        return ""  # a running engine pulls the base image itself, or reports an error
     if os.geteuid() != 0:
         return "no engine runs, and only root can start one"
     if shutil.which("dockerd") is None:
@@ -61,17 +61,17 @@ def lacking() -> str:
 
 
 class Engine:
-    """`docker` of the running engine, or of one that `start` starts inside a guarded prefix."""
+    """Runs `docker` commands on the running engine, or on a private one that `start` creates under a guarded prefix."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
         self.own = False
-        self.client = ["docker"]  # put before a command of docker's
+        self.client = ["docker"]  # the start of every Docker command line
         self.environment = dict(os.environ)
 
     @property
     def namespace(self) -> str:
-        """Of the network: its name below /run/netns; only of our own engine."""
+        """The name of the private engine's network namespace in /run/netns."""
         return f"{self.prefix}-engine"
 
     def start(self) -> None:
@@ -86,7 +86,7 @@ class Engine:
         self.client = ["docker", f"--host=unix://{socket}"]
         subprocess.run(["ip", "netns", "add", self.namespace], check=True)
         subprocess.run(["ip", "-n", self.namespace, "link", "set", "lo", "up"], check=True)
-        # With a /run of its own it does not meet the containerd, nor the pid files, of another engine.
+        # A private /run keeps the daemon away from another engine's containerd and PID files.
         daemon = (
             f"mount -t tmpfs tmpfs /run && exec dockerd --host unix://{socket} --data-root {STATE}/data "
             f"--exec-root /run/docker --pidfile /run/docker.pid --bip 198.18.0.1/24 "
@@ -121,7 +121,7 @@ class Engine:
             time.sleep(0.1)
 
     def _forget(self) -> None:
-        """What containers a killed run has had."""
+        """Remove the containers, networks and volumes that a killed run left behind."""
         if dead := self.docker("ps", "-aq").split():
             self.docker("rm", "-f", "-v", *dead)
         self.docker("network", "prune", "-f")
@@ -145,7 +145,9 @@ class Engine:
         return done.stdout
 
     def build(self) -> None:
-        """The image of this code, from the wheels of `make wheels` where they are: our own engine reaches no index."""
+        """Build the image from this checkout. It uses the wheels of `make wheels`, as a private engine reaches no
+        index.
+        """
         local = self.docker("images", "-q", "--filter", f"label={MADE_HERE}", BUILDER).strip() != ""
         if self.own and not local:
             raise EngineError("no base image: make docker-base")
@@ -155,7 +157,7 @@ class Engine:
 
 
 class EngineOnly(Guarded):
-    """An engine and nothing else, as a context."""
+    """A context manager that provides a container engine without a test network."""
 
     def __enter__(self) -> Engine:
         self.guard()

@@ -1,6 +1,6 @@
-"""Runs kvstore-etcd as etcd's robustness test needs it: with gofail's HTTP protocol, and without losing its log.
+"""Runs kvstore-etcd for etcd's robustness test: it serves gofail's HTTP protocol, and keeps removed log segments.
 
-This is a program of the tests, so that no installed member can be made to fail over the network.
+This program lives in the tests, so that no installed member can be made to fail over the network.
 """
 
 import os
@@ -17,7 +17,7 @@ from kvstore.common import failpoints
 
 KEPT = "removed-log"  # the folder, beside the log, for copies of the segments that the member has removed
 
-# For each of etcd's failpoints, the nearest one of ours.
+# Maps each of etcd's failpoints to the closest one in kvstore.
 POINTS = {
     "raftBeforeLeaderSend": "raftBeforeLeaderSend",
     "raftBeforeFollowerSend": "raftBeforeFollowerSend",
@@ -75,7 +75,7 @@ def arm(name: str, action: str) -> None:
 
 
 def keep_segment(event: str, arguments: tuple) -> None:
-    """An audit hook, which works in compiled modules too. It copies a segment before it is removed or recycled."""
+    """Copy a log segment before it is removed or recycled. This is an audit hook, so it also works in compiled code."""
     if event in {"os.remove", "os.rename"}:
         segment = Path(os.fsdecode(arguments[0]))
         if segment.match("log/*.log"):
@@ -85,9 +85,9 @@ def keep_segment(event: str, arguments: tuple) -> None:
 
 
 def small_log(flags: dict[str, str]) -> list[str]:
-    """Flags with which a member needs a snapshot when the suite expects it to.
+    """Return flags that shorten the log, so that a member needs a snapshot when the suite expects that.
 
-    The suite counts revisions. Our entries hold up to eight of them, and only whole segments are removed.
+    The suite counts revisions, but a kvstore entry holds up to eight of them, and only whole segments are removed.
     """
     if int(flags.get("snapshot-catchup-entries", 5000)) > 100:
         return []
@@ -98,7 +98,7 @@ def small_log(flags: dict[str, str]) -> list[str]:
 def main() -> None:
     flags = etcd.go_flags(sys.argv[1:])
     if "," not in flags.get("initial-cluster", ""):
-        POINTS["raftBeforeLeaderSend"] = "raftBeforeSave"  # etcd passes this point even with nothing to send
+        POINTS["raftBeforeLeaderSend"] = "raftBeforeSave"  # etcd reaches this failpoint even with no peers to send to
     if address := os.environ.get("GOFAIL_HTTP"):
         host, port = address.split(":")
         threading.Thread(target=HTTPServer((host, int(port)), Gofail).serve_forever, daemon=True).start()

@@ -1,4 +1,4 @@
-"""The parts of the robustness runner that depend on our code, which may change between its rare runs."""
+"""Tests the parts of the robustness runner that depend on kvstore's code, which may change between its rare runs."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from tests.compat.suites import robustness, robustness_log, robustness_member
 from tests.jepsen.mutants.case import read_cases
 
 
-def test_its_failpoints_and_known_bugs_exist() -> None:
+def test_failpoints_and_mutants_that_the_runner_names_exist() -> None:
     assert set(robustness_member.POINTS.values()) <= set(POINTS)
     assert set(robustness.MUTANTS) <= {case.name for case in read_cases()}
 

@@ -26,7 +26,7 @@ def findings(folder: Path) -> list[Path]:
 
 
 def prepare(folder: Path, digest: str) -> None:
-    """If the code has changed, forget the results. The inputs of findings join the corpus, and so are checked again."""
+    """Discard the results if the code has changed. Inputs that failed move to the corpus, to be checked again."""
     for part in ("corpus", "findings"):
         (folder / part).mkdir(parents=True, exist_ok=True)
     if read_result(folder).get("code") == digest:

@@ -1,4 +1,4 @@
-"""What several targets need: inputs that consist of pieces, a scratch folder, and a server without sockets."""
+"""Helpers for several fuzz targets: inputs made of pieces, a scratch folder, and a server without sockets."""
 
 import asyncio
 import logging
@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from kvstore.rpc.server.base import Stream
 
-# It separates the pieces of an input. A target computes their lengths and checksums, which a mutation would break.
+# Separates the pieces of an input. The target adds each piece's length and checksum, which mutations would break.
 CUT = b"\xfe\xc7"
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ def chunks(data: bytes, size: int) -> list[bytes]:
 
 
 class _Inline(ThreadPoolExecutor):
-    """Runs each function at once, so that an input always takes the same path."""
+    """An executor that runs each function immediately, so that an input always takes the same code path."""
 
     def submit(self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
         future: Future[T] = Future()
@@ -61,7 +61,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:
         assert not asyncio.all_tasks(loop), asyncio.all_tasks(loop)
         return result
     finally:
-        while tasks := asyncio.all_tasks(loop):  # or their errors would be logged during a later input
+        while tasks := asyncio.all_tasks(loop):  # cancel leftovers, or their errors would appear under a later input
             for task in tasks:
                 task.cancel()
             loop.run_until_complete(settle())

@@ -1,4 +1,4 @@
-"""Inputs of the kinds that once broke a parser. The targets' own checks judge them."""
+"""Regression tests for inputs that broke a parser. Each input goes through its fuzz target's own checks."""
 
 import pytest
 
@@ -28,16 +28,16 @@ HTTP1 = {
 
 
 @pytest.mark.parametrize("name", HTTP1)
-def test_http1(name: str) -> None:
+def test_malformed_http1_request_causes_no_internal_error(name: str) -> None:
     http1.check(HTTP1[name])
 
 
-def test_an_error_that_quotes_half_a_surrogate_pair() -> None:
+def test_json_error_can_quote_a_lone_surrogate() -> None:
     kind = next(at for at, kind in enumerate(gateway_json.KINDS) if "rate" in kind.DESCRIPTOR.fields_by_name)
     assert not gateway_json.check(bytes([kind]) + b'{"rate": "1e4\\ud800"}')
 
 
-def test_a_header_value_that_looks_like_an_idempotency_key() -> None:
+def test_header_value_that_resembles_an_idempotency_key_is_decoded_correctly() -> None:
     assert hpack.check(CUT.join(encode([(KEY, b"k"), (b"a", encode([(KEY, key)]))]) for key in (b"k", b"c")))
 
 
@@ -46,33 +46,33 @@ def test_a_header_value_that_looks_like_an_idempotency_key() -> None:
     [(b'"time_ns": ', b'"time_ns": 99999999'), (b'"m"', b'"\\ud800"'), (b'"m"', b"[" * 100_000)],
     ids=["time", "surrogate", "nesting"],
 )
-def test_header_of_a_backup(old: bytes, new: bytes) -> None:
+def test_backup_with_an_invalid_header_is_rejected(old: bytes, new: bytes) -> None:
     assert not backup.check(backup.seeds()[0].replace(old, new))
 
 
-def test_a_shipped_entry_of_an_unknown_kind() -> None:
+def test_shipped_log_entry_of_an_unknown_kind_is_rejected() -> None:
     assert not backup.check(backup.seeds()[-1].replace(b"\1\2\0\0\0\5hello", b"\1\x09\0\0\0\5hello"))
 
 
-def test_a_revision_without_a_change() -> None:
+def test_snapshot_with_an_empty_revision_row_is_rejected() -> None:
     row = schema.revision_row(5, 0)
     assert not snapshot.check(bytes([snapshot.BUCKETS.index(schema.KEY), len(row)]) + row)
 
 
 @pytest.mark.parametrize("bucket", [schema.KEY, schema.META], ids=["change", "compaction"])
-def test_a_revision_that_leaves_no_room_for_a_write(bucket: bytes) -> None:
+def test_snapshot_at_the_maximum_revision_is_rejected(bucket: bytes) -> None:
     last = schema.revision_row(schema.NUMBER_MAX, 0)
     row, value = (last + b"t", b"\n\1k") if bucket == schema.KEY else (schema.SCHEDULED_COMPACTION, last)
     assert not snapshot.check(bytes([snapshot.BUCKETS.index(bucket), len(row)]) + row + value)
 
 
 @pytest.mark.parametrize("size", [1, 2**62])
-def test_a_wrong_size_of_the_tasks(size: int) -> None:
+def test_restore_corrects_a_wrong_total_size_of_tasks(size: int) -> None:
     totals = bytes([snapshot.BUCKETS.index(schema.TASKS), 1]) + b"n" + LedgerTotals(bytes=size).SerializeToString()
     assert snapshot.check(snapshot.seeds()[-1] + CUT + totals)
 
 
-def test_a_task_whose_worker_is_missing() -> None:
+def test_snapshot_with_a_task_whose_worker_is_missing_is_rejected() -> None:
     worker = bytes([snapshot.BUCKETS.index(schema.TASKS), 9]) + b"o"
     assert not snapshot.check(snapshot.seeds()[-1].replace(worker, worker[:-1] + b"p"))
 
@@ -89,5 +89,5 @@ def test_a_task_whose_worker_is_missing() -> None:
     ],
     ids=["no vote", "no configuration", "gap", "unknown type", "truncated before the start", "gap between segments"],
 )
-def test_a_log_record_that_is_intact_but_impossible(record: bytes) -> None:
+def test_impossible_log_record_with_a_valid_checksum_is_rejected(record: bytes) -> None:
     assert not raft_log.check(raft_log.seeds()[0] + CUT + record)

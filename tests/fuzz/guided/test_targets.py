@@ -1,4 +1,4 @@
-"""The targets of `make fuzz` fit today's parsers: each accepts its seeds. This needs no atheris."""
+"""Checks that the targets of `make fuzz` still match the parsers: each must accept its seeds. Needs no atheris."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from tests.fuzz.guided import targets
 
 
 @pytest.mark.parametrize("name", targets.NAMES)
-def test_seeds_are_accepted(name: str) -> None:
+def test_fuzz_target_accepts_its_seed_inputs(name: str) -> None:
     target = targets.load(name)
     for seed in target.seeds():
         assert target.check(seed), seed

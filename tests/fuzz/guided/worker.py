@@ -1,8 +1,8 @@
-"""`python -m tests.fuzz.guided.worker TARGET FOLDER [SECONDS]`: fuzz up to SECONDS in all, or else replay the corpus.
+"""`python -m tests.fuzz.guided.worker TARGET FOLDER [SECONDS]`: fuzz until SECONDS are spent, or replay the corpus.
 
-    FOLDER/corpus/      the inputs that reach new code
-           findings/    NAME is an input that fails, and NAME.txt its traceback
-           current      the input that is being checked, for the case that it ends the process
+    FOLDER/corpus/     the inputs that reach new code
+           findings/   NAME is an input that fails, and NAME.txt its traceback
+           current     the input that is being checked, in case it crashes the process
            result.json
 
 All times are CPU times, so a busy or suspended machine causes no finding and does not shorten a run.
@@ -28,10 +28,10 @@ from tests.fuzz.guided.support import CUT
 
 INPUT_BYTES_MAX = 8192
 INPUT_SECONDS_MAX = 10
-INPUT_MEMORY_MAX = 128 << 20  # by how much one input may raise the peak of resident memory
-MEMORY_MAX = 2 << 30  # of the process, which also catches leaks
+INPUT_MEMORY_MAX = 128 << 20  # how much one input may raise the peak resident memory
+MEMORY_MAX = 2 << 30  # a limit for the whole process, which also catches leaks
 SAVE_SECONDS = 5
-NEVER = 10**8  # seconds; the timeout of atheris goes by the wall clock, and 0 does not turn it off
+NEVER = 10**8  # seconds; atheris's timeout uses the wall clock, and 0 does not disable it
 
 
 def read_result(folder: Path) -> dict[str, Any]:
@@ -46,7 +46,7 @@ def update_result(folder: Path, **changes: Any) -> None:
 
 
 def save_finding(folder: Path, name: str, data: bytes, text: str) -> None:
-    """Keep the shortest input of each name."""
+    """Save a failing input and its traceback, unless a finding of this name has an input that is no longer."""
     path = folder / "findings" / name
     if not path.exists() or len(data) < path.stat().st_size:
         path.write_bytes(data)
@@ -64,7 +64,7 @@ class Worker:
         self._current = os.open(folder / "current", os.O_WRONLY | os.O_CREAT)
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_MAX, MEMORY_MAX))
         faulthandler.enable()
-        faulthandler.register(signal.SIGPROF, chain=True)  # unlike a handler in Python, this also ends a loop in C
+        faulthandler.register(signal.SIGPROF, chain=True)  # unlike a Python handler, this also interrupts a loop in C
 
     def check(self, data: bytes) -> None:
         os.ftruncate(self._current, os.pwrite(self._current, data, 0))
@@ -87,7 +87,7 @@ class Worker:
         return [one for one in gc.get_objects() if type(one) is FunctionType and one.__code__.co_filename in files]
 
     def fuzz(self, seconds: float) -> None:
-        """Does not return."""
+        """Run atheris until the target has used `seconds` of CPU time in total, then exit the process."""
         import atheris
 
         for seed in self._target.seeds():
@@ -110,7 +110,7 @@ class Worker:
                 saved = spent
                 update_result(self._folder, inputs=inputs, seconds=spent)
                 if spent >= seconds:
-                    os._exit(0)  # libFuzzer can only stop by the wall clock
+                    os._exit(0)  # libFuzzer's own time limit uses the wall clock
 
         options = [
             f"-dict={words}",
@@ -122,7 +122,9 @@ class Worker:
         atheris.Fuzz()
 
     def replay(self) -> None:
-        """Check the corpus without atheris, and measure how many lines of our modules' functions it reaches."""
+        """Check the corpus without atheris, and count the lines that it reaches in the target's kvstore and
+        raft code.
+        """
         for seed in self._target.seeds():
             self.check(seed)
         ours = [one for one in self.functions() if one.__module__.startswith(("kvstore.", "raft."))]

@@ -1,5 +1,5 @@
 """History checkers, one module per workload. Each returns a list of violations, which is empty on success.
 
-The register workload uses tests.support.consistency.checkers, which checks the linearizability of each key without the
-headers, and the order of revisions.
+The register workload uses tests.support.consistency.checkers instead. That module checks each key's linearizability,
+ignoring the response headers, and separately the order of revisions.
 """

@@ -17,10 +17,10 @@ from tests.jepsen.record import Call
 
 @dataclass(eq=False)
 class _Txn:
-    """A transaction as others see it."""
+    """The reads and appends of a transaction that are relevant to other transactions."""
 
     call: Call
-    reads: dict[str, tuple[int, ...]] = field(default_factory=dict)  # the list before its own appends
+    reads: dict[str, tuple[int, ...]] = field(default_factory=dict)  # each list as read before this txn's own appends
     appends: dict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
 
     def __repr__(self) -> str:
@@ -28,7 +28,7 @@ class _Txn:
 
 
 class _Lists:
-    """Who appended what, and in which order."""
+    """The writer of each element and the order of each list, derived from the history."""
 
     def __init__(self, calls: list[Call]) -> None:
         self.complaints: list[str] = []
@@ -85,7 +85,7 @@ class _Lists:
                 self.complaints.append(f"{key}: {element} was acknowledged and is in no read: {writer}")
 
     def dependencies(self) -> dict[_Txn, set[_Txn]]:
-        """Edges to what must come later: overwrote (ww), read from (wr), read what it overwrote (rw)."""
+        """Map each transaction to those that must follow it, by write-write, write-read and read-write dependencies."""
         edges: dict[_Txn, set[_Txn]] = defaultdict(set)
 
         def edge(one: _Txn | None, other: _Txn | None) -> None:
@@ -108,7 +108,7 @@ class _Lists:
 def check_append(calls: list[Call]) -> list[str]:
     lists = _Lists(calls)
     if lists.complaints:
-        return lists.complaints  # without an order there are no dependencies
+        return lists.complaints  # dependencies are undefined if the lists have no consistent order
     graph: dict[object, set[object]] = defaultdict(set)
     for txn, others in lists.dependencies().items():
         graph[txn] |= others
@@ -121,7 +121,7 @@ def check_append(calls: list[Call]) -> list[str]:
 
 
 def _real_time(txns: list[_Txn], graph: dict[object, set[object]]) -> None:
-    """Who ended before whom began, by way of a chain of moments: an edge each instead of one for every pair."""
+    """Add real-time dependencies. They pass through a chain of time nodes, to avoid an edge for every pair."""
     events = sorted(
         [(txn.call.invoked, 1, number) for number, txn in enumerate(txns)]
         + [(txn.call.returned, 0, number) for number, txn in enumerate(txns) if txn.call.ok]
@@ -138,7 +138,7 @@ def _real_time(txns: list[_Txn], graph: dict[object, set[object]]) -> None:
 
 
 def _components(graph: dict[object, set[object]]) -> Iterable[list[object]]:
-    """Strongly connected ones (Tarjan 1972), without recursion."""
+    """Yield the strongly connected components (Tarjan 1972), without recursion."""
     number: dict[object, int] = {}
     low: dict[object, int] = {}
     stack: list[object] = []

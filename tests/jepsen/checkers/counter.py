@@ -21,7 +21,7 @@ def check_counter(calls: list[Call]) -> list[str]:
 
 
 class _Sum:
-    """What had been added by a time."""
+    """The running total of (time, amount) pairs, which can be queried for any time."""
 
     def __init__(self, amounts: list[tuple[int, int]]) -> None:
         amounts.sort()

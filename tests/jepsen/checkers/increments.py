@@ -26,7 +26,7 @@ def errors_of(writes: list[Call]) -> list[str]:
 
 
 def waits(calls: list[Call]) -> str:
-    """Say what the faults cost the callers."""
+    """Summarize how long the increments took under faults."""
     seconds = [(call.returned - call.invoked) / 1e9 for call in calls if call.f == "increment" and call.ok]
     slow = sum(one > 1 for one in seconds)
     return f"{slow} of {len(seconds)} increments took more than 1 s, the longest {max(seconds, default=0):.1f} s"

@@ -1,10 +1,10 @@
 """Checks the lease workload, allowing for requests with an unknown outcome.
 
-never early     a key is away only when its lease was revoked, or not renewed for its TTL: an answered renewal counts
-                from when it was asked for
-never back      once a lease has been seen to be gone, nothing renews it and none of its keys is there
-never longer    no answer promises more than was granted
-together        all keys of a lease go in one revision
+- A key disappears only after its lease was revoked, or was not renewed for its TTL. An acknowledged renewal counts from
+  the time that it was sent.
+- Once a client has seen that a lease is gone, no renewal succeeds and none of its keys exists.
+- No renewal returns a longer TTL than was granted.
+- All keys of a lease are deleted in one revision.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from tests.jepsen.record import NEVER, Call
 from tests.support.consistency.checkers import Truth
 
 SECOND = 10**9
-GONE = 0  # the answer to a keep-alive of a lease that is not there
+GONE = 0  # the TTL that a keep-alive returns for a lease that does not exist
 
 
 @dataclass
 class _Lease:
-    ttl: int = 0  # granted; 0: nobody knows
-    renewals: list[Call] = field(default_factory=list)  # answered with a TTL, the grant among them
+    ttl: int = 0  # the granted TTL, or 0 if unknown
+    renewals: list[Call] = field(default_factory=list)  # the grant and the successful keep-alives
     revokes: list[Call] = field(default_factory=list)
     bound: dict[str, Call] = field(default_factory=dict)
-    away: list[Call] = field(default_factory=list)  # what has seen that it is gone
+    away: list[Call] = field(default_factory=list)  # calls that observed that the lease is gone
     there: list[Call] = field(default_factory=list)
 
     @property
     def revoking(self) -> int:
-        """When it may have been revoked first."""
+        """The earliest time at which the lease may have been revoked."""
         return min((one.invoked for one in self.revokes if one.type != "fail"), default=NEVER)
 
     def renewed(self, before: int) -> int:
-        """When the last renewal was asked for that was answered before then."""
+        """Return when the latest renewal was sent, among those that were acknowledged before the given time."""
         return max((one.invoked for one in self.renewals if one.returned < before), default=0)
 
 
@@ -68,7 +68,7 @@ def _gather(calls: list[Call]) -> dict[int, _Lease]:
 
 
 def check_lease(calls: list[Call], truth: Truth | None, fastest: float = 1.0) -> list[str]:
-    """fastest: how fast a member's clock may have run."""
+    """Return the violations. `fastest` is the highest rate at which a member's clock may have run."""
     complaints: list[str] = []
     for number, lease in sorted(_gather(calls).items()):
         if not lease.ttl:

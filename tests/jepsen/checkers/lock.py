@@ -1,10 +1,11 @@
 """Checks the guarantees of each kind of lock.
 
-fenced       strict: no acknowledged append is lost, none is there twice or though it failed, and each result is
-             a beginning of the last read
-bare         nothing is promised to who overslept its lease: lost appends are counted, and only what nobody has
-             written may not be there
-exclusion    nobody believes to hold a lock while another one does; who slept, or knows that it has lost it, does not
+- Fenced: no acknowledged append is lost, none is duplicated, and none that failed is present. Each append's result is a
+  prefix of the final read.
+- Bare (no fencing): a holder that pauses beyond its lease has no guarantee, so lost appends are only counted. The only
+  violation is an element that no client appended.
+- Exclusion: two clients never believe that they hold a lock at the same time. A client that has paused, or knows that
+  it has lost the lock, does not count as a holder.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def check_bare(calls: list[Call]) -> list[str]:
 
 
 def lost_bare(calls: list[Call]) -> str:
-    """What a lock without fencing has cost, for people."""
+    """Summarize for the report how many acknowledged appends were lost under the lock without fencing."""
     acknowledged = lost = 0
     for appends, last in _lists(calls, "bare").values():
         sure = [call.asked for call in appends if call.ok]
@@ -58,7 +59,7 @@ def _strangers(name: str, appends: list[Call], last: list[int]) -> list[str]:
 
 
 def _lists(calls: list[Call], kind: str) -> dict[str, tuple[list[Call], list[int] | None]]:
-    """By name: the appends, and the last read."""
+    """Map each list's name to its appends and its final read."""
     found: dict[str, list[Call]] = defaultdict(list)
     reads: dict[str, list[int]] = {}
     for call in calls:

@@ -33,9 +33,11 @@ def check_queue(calls: list[Call]) -> list[str]:
 
 
 def _order(calls: list[Call]) -> list[str]:
-    """A look at the oldest sees nothing that came after what was there before it began, and was there after it."""
+    """Check FIFO order: a peek never skips an older element that was in the queue for the whole duration of
+    the peek.
+    """
     complaints = []
-    ends: dict[int, int] = {}  # when somebody asked to take it first
+    ends: dict[int, int] = {}  # element -> when its first dequeue was sent
     for call in calls:
         if call.f == "dequeue" and call.type != "fail":
             ends[call.asked[0]] = min(call.invoked, ends.get(call.asked[0], NEVER))
@@ -46,7 +48,7 @@ def _order(calls: list[Call]) -> list[str]:
     for look in sorted((call for call in calls if call.f == "peek" and call.ok), key=lambda call: call.invoked):
         while coming and coming[-1][0] < look.invoked:
             heappush(there, coming.pop()[1:])
-        aside = []  # may be gone for this look, and not for a later one
+        aside = []  # elements that this peek may miss, but a later peek may not
         while there and ends.get(there[0][1], NEVER) <= look.returned:
             oldest = heappop(there)
             if ends[oldest[1]] > look.invoked:

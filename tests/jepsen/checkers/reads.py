@@ -1,5 +1,6 @@
-"""Checks rejected reads: `compacted` needs a requested compaction, and `future` an unseen revision.
+"""Checks that reads at a past revision are rejected only for a reason.
 
+`compacted` requires that a compaction was requested, and `future` that no client had seen the revision yet.
 tests.support.consistency.checkers.check_revisions checks the content of successful reads.
 """
 
@@ -9,10 +10,11 @@ from tests.jepsen.record import NEVER, Call
 
 
 def check_reads(calls: list[Call], others: int = NEVER) -> list[str]:
-    """others: when a fault began that compacts up to the newest revision (ns)."""
+    """Return the violations. `others` is the time (ns) at which a fault began compacting up to the newest revision."""
     complaints: list[str] = []
     compactions = [call for call in calls if call.f == "compact"]
-    # Before that, faults were tried. A serializable read tells less: a member that has just been replaced begins at 1.
+    # The faults' self-tests may have compacted anything before this revision. Serializable reads are ignored, because a
+    # member that was just replaced starts at revision 1.
     first = min((call.revision for call in calls if call.ok and call.f != "stale"), default=0)
     newest = sorted((call.returned, call.revision) for call in calls if call.ok)
     for call in calls:

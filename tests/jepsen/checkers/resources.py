@@ -11,8 +11,8 @@ from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
 SETTLED_SECONDS = 15.0
-SLACK = 4  # tasks or sockets that come and go
-MEMORY_MAX = 600 << 20  # bytes of a process; an idle member has some 70 MiB, and a run is short
+SLACK = 4  # the tolerance for short-lived asyncio tasks or sockets
+MEMORY_MAX = 600 << 20  # bytes per process; an idle member uses about 70 MiB, and a run is short
 
 
 @dataclass
@@ -36,7 +36,7 @@ def uses(cluster: Cluster) -> dict[str, Use]:
 
 
 def compare(before: dict[str, Use], after: dict[str, Use]) -> list[str]:
-    """Of a member that has come since nothing was known before: it is compared with who held most."""
+    """Compare each member with the largest use of any member before, since a new member has no baseline of its own."""
     tasks = max(use.tasks for use in before.values()) + SLACK
     sockets = max(use.sockets for use in before.values()) + SLACK
     complaints = []
@@ -60,6 +60,6 @@ def check_resources(before: dict[str, Use], cluster: Cluster) -> list[str]:
 
 
 def most(found: dict[str, Use]) -> str:
-    """For people."""
+    """Summarize the largest resource use for the report."""
     largest = Use(*(max(getattr(use, name) for use in found.values()) for name in ("tasks", "sockets", "memory")))
     return f"at most {largest.tasks} tasks, {largest.sockets} sockets, {largest.memory >> 20} MiB"

@@ -14,7 +14,7 @@ def check_set(calls: list[Call]) -> list[str]:
     for call in adds.values():
         by_set[call.key].append(call)
     complaints: list[str] = []
-    seen_by: dict[int, int] = {}  # element -> when a read that has it returned first
+    seen_by: dict[int, int] = {}  # element -> when the first read that contains it returned
     for read in sorted((one for one in calls if one.f == "read" and one.ok), key=lambda one: one.returned):
         there = set(read.value)
         if len(there) != len(read.value):

@@ -1,6 +1,6 @@
-"""Checks the ttl workload: a key is never gone before its TTL has passed, and is not returned long after that.
+"""Checks the ttl workload: a key never expires before its TTL has passed, and is not returned long after that.
 
-The TTL begins at some moment between the call of the put and its return.
+The TTL starts at some moment between the put's request and its response.
 """
 
 from __future__ import annotations

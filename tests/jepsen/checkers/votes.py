@@ -1,12 +1,13 @@
 """Checks elections, using the members' traces (--raft-trace) and their disks after the run.
 
-one leader        in each term
-one vote          of each member in each term, its own candidacy included
-remembered        who voted in a term and has entries of it on its disk, has the vote there too: it was saved before
+- Each term has at most one leader.
+- Each member votes at most once in a term, including its vote for itself.
+- A member that voted in a term and has entries of that term on disk also has the vote on disk, since votes are saved
+  first.
 
-A vote is traced before it is saved and sent after that. One that was not saved when its process ended has harmed
-nobody, and the next process may give it to another. So a vote counts for the process that gave it, and that of a
-leader for all later ones too: nobody leads before its own vote is saved.
+A vote is traced, then saved, then sent. If the process exits before saving it, the vote was never sent, and the
+restarted member may vote differently. So a traced vote binds only the process that cast it. A leader's vote also binds
+later processes, because no member leads before its own vote is saved.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ VOTED, CANDIDATE, LEADER = "voted for n", "became candidate", "became leader"
 @dataclass
 class Voter:
     name: str
-    trace: Iterable[str]  # lines; an empty one begins another process
+    trace: Iterable[str]  # lines; an empty line marks a restart
     log: LogImage | None = None
 
 
@@ -32,7 +33,7 @@ def check_votes(voters: list[Voter]) -> list[str]:
     complaints: list[str] = []
     leaders: dict[int, set[str]] = defaultdict(set)
     for voter in voters:
-        votes: dict[tuple[str, int], str] = {}  # those that count, by who gave them, and the term
+        votes: dict[tuple[str, int], str] = {}  # (voter, term) -> its binding vote
         node = ""
         for line in voter.trace:
             if not line:
@@ -47,7 +48,7 @@ def check_votes(voters: list[Voter]) -> list[str]:
                 first = votes.setdefault((node, term), vote)
                 if vote != first:
                     complaints.append(f"{voter.name} voted in term {term} for {first} and {vote}")
-        if voter.log is not None:  # of whom it was at last: one that was replaced is another
+        if voter.log is not None:  # the log belongs to the last node ID; a replaced member gets a new one
             complaints += _forgotten(voter.name, votes.get((node, voter.log.last_term)), voter.log)
     for term, nodes in sorted(leaders.items()):
         if len(nodes) > 1:
@@ -56,7 +57,7 @@ def check_votes(voters: list[Voter]) -> list[str]:
 
 
 def _forgotten(name: str, vote: str | None, log: LogImage) -> list[str]:
-    """vote: its own in the term of its last entry."""
+    """Check the term and vote on a member's disk. `vote` is its traced vote in the term of its last entry."""
     state = log.hard_state
     if state.term < log.last_term:
         return [f"{name} has entries of term {log.last_term} on its disk, and remembers term {state.term}"]

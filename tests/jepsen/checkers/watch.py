@@ -1,10 +1,10 @@
-"""Watches as lines of the history, and checked by tests.support.consistency.watches.
+"""Converts watches to and from history lines, and checks them with tests.support.consistency.watches.
 
     {"process": "w3", "type": "invoke", "f": "watch", "key": "17", "value": {"key": ..., "start": 40, ...}}
     {"process": "w3", "type": "info", "f": "watch", "key": "17", "value": {"events": [...]}, "revision": 52}
 
-`key` is the number of the watch. An event is [kind, key, value, create_revision, mod_revision, version, previous], the
-last one null or [value, create_revision, mod_revision, version].
+`key` is the number of the watch. An event is [kind, key, value, create_revision, mod_revision, version, previous],
+where `previous` is null or [value, create_revision, mod_revision, version].
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def check_watch(lines: list[dict[str, Any]], calls: list[Call], truth: Truth | N
     assert truth is not None, "without the members' history nobody knows"
     logs = logs_of(lines)
     asked = [call.asked for call in calls if call.f == "compact"]
-    compacted = max([truth.compact_revision, *asked])  # faults compact, too
+    compacted = max([truth.compact_revision, *asked])  # faults can also trigger compactions
     told = sum(len(response.events) for log in logs for response in log.responses)
     complaints = check_watch_logs(logs, truth, compacted)
     return complaints if told else [*complaints, f"{len(logs)} watches were told nothing"]

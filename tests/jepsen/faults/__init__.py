@@ -28,4 +28,4 @@ FAULTS: dict[str, type[Fault]] = {
     **FAILPOINTS,
     **VERSIONS,
 }
-NEMESES = {**FAULTS, **SCENARIOS}  # by their names; "all" are FAULTS, of which the scenarios are made
+NEMESES = {**FAULTS, **SCENARIOS}  # by name; "all" selects only FAULTS, from which the scenarios are composed

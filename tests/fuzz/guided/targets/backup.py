@@ -1,7 +1,7 @@
-"""Complete backups and the parts of a shipped log. The pieces are flags, the header and the body.
+"""Fuzzes the readers of complete backups and of shipped log parts. An input's pieces are flags, a header and a body.
 
-The target adds the checksums, and compresses and encrypts if the flags say so. What is read must be what was written,
-and a file that has changed after that must be refused.
+The target adds the checksums, and compresses and encrypts as the flags say. The reader must return the data that was
+written, and must reject the file once it is corrupted.
 """
 
 import io
@@ -83,7 +83,7 @@ def _file(flags: int, header: bytes, body: bytes) -> bytes:
 def _read_backup(folder: Path, content: bytes) -> bytes:
     (folder / "a.db").write_bytes(content)
     for listed in archive.list_backups(Bucket(folder)):
-        if listed.header:  # what kvctl prints
+        if listed.header:  # the fields that kvctl prints must be printable
             f"{listed.header.file_name} {shown_ns(listed.header.time_ns)} {listed.header.member}".encode()
     archive.Archive(io.BytesIO(content), "a.db", [KEY]).verify()
     backup = archive.Archive(io.BytesIO(content), "a.db", [KEY])

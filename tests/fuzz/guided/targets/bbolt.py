@@ -1,6 +1,7 @@
-"""The bbolt reader. A piece is a page without its last zeros, and the checksums of the meta pages are repaired.
+"""Fuzzes the bbolt reader. Each piece of an input is a page without its trailing zeros.
 
-A bucket's keys must ascend, its rows must not be larger than the file, and our writer must reproduce them.
+The target repairs the checksums of the meta pages. A bucket's keys must ascend, its rows must not be larger than the
+file, and kvstore's bbolt writer must reproduce them.
 """
 
 from contextlib import suppress
@@ -19,11 +20,11 @@ _CHECKSUM_AT = fmt.PAGE.size + fmt.META.size
 
 
 def seeds() -> list[bytes]:
-    # The zeros at the end of a value make it fill a page, and cost the input nothing.
+    # Trailing zeros make a value fill a page without making the input longer.
     tree = {b"a": {b"k%d" % number: b"v".ljust(3000, b"\0") for number in range(3)}, b"b": {b"k": bytes(5000)}}
     files = [encode({b"key": {bytes(7) + b"\1_" + bytes(8): b"v"}, b"meta": {}}), encode(tree)]
     found = [[page.rstrip(b"\0") for page in chunks(data, fmt.PAGE_BYTES)] for data in files]
-    # Only bbolt itself writes a small bucket into its parent's page.
+    # An inline bucket (one inside its parent's page) is built by hand, because only the real bbolt writes those.
     inline = fmt.BUCKET.pack(0, 0) + _leaf(0, 0, b"v")
     found.append([*found[0][:-1], _leaf(len(found[0]) - 1, fmt.IS_BUCKET, inline)])
     return [CUT.join(pages) for pages in found]

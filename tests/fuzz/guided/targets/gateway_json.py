@@ -1,7 +1,7 @@
-"""The JSON of the gateway. The first byte selects the type of the request, and the rest is the body.
+"""Fuzzes the gateway's JSON parsing. An input's first byte selects the request type, and the rest is the body.
 
-A body must split into the same documents however it arrives. A document is refused with a text that can be sent, or
-gives a message that survives a round trip through JSON.
+A body must yield the same documents however it is split into reads. A document must either be rejected with an error
+that can be serialized, or produce a message that survives a round trip through JSON.
 """
 
 import json

@@ -1,6 +1,6 @@
-"""HPACK and the header cache. The pieces are the header blocks of one connection.
+"""Fuzzes the HPACK decoder and the header cache. An input's pieces are the header blocks of one connection.
 
-Both must give the headers that the hpack library gives, and refuse the blocks that it refuses.
+Both must return the same headers as the hpack library, and reject the blocks that the library rejects.
 """
 
 import hpack
@@ -16,7 +16,8 @@ WORDS = (b"\x00\x0f" + KEY, b"\x00\x0cgrpc-timeout", b"\x00\x02te", b"\x0f\x0d",
 
 TIMEOUT = b"grpc-timeout"
 REQUEST = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a"), (b"content-type", b"application/grpc")]
-OUR_LIMITS = ("more than", "comes too late", "a number that is too long")  # RFC 7541 allows them; the library's differ
+# Errors for kvstore's own limits, which RFC 7541 allows and the library does not share.
+OUR_LIMITS = ("more than", "comes too late", "a number that is too long")
 
 
 def seeds() -> list[bytes]:
@@ -57,6 +58,8 @@ def _joined(head: Head) -> list[Header]:
 
 
 def _comparable(headers: list[Header]) -> tuple[list[Header], list[Header]]:
-    """The cache keeps the order of all headers but two, and an empty key counts as none."""
+    """Normalize headers for comparison: the cache may reorder the timeout and idempotency key, and drops an
+    empty key.
+    """
     moved = [header for header in headers if header[0] in (TIMEOUT, KEY) and header != (KEY, b"")]
     return [header for header in headers if header[0] not in (TIMEOUT, KEY)], sorted(moved)

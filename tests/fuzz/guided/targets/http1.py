@@ -1,7 +1,7 @@
-"""The gateway over HTTP/1.1 and WebSocket, up to the handlers. A piece is one read.
+"""Fuzzes the gateway over HTTP/1.1 and WebSocket, up to the handlers. Each piece of an input is one socket read.
 
-h11 and wsproto parse the bytes, and our code interprets the paths, headers and bodies. No request may cause an
-internal error, and nothing may be held after the client has left.
+h11 and wsproto parse the bytes, and kvstore interprets the paths, headers and bodies. No request may cause an internal
+error, and no resource may stay allocated after the client disconnects.
 """
 
 import re
@@ -76,7 +76,7 @@ def check(data: bytes) -> bool:
 
 @cache
 def _pages() -> Any:
-    """The web UI. The pages that show a member's state need a member, and are left out."""
+    """Return an app with only the web UI. The pages that show a member's state are left out, as they need a member."""
     app = make_app(SimpleNamespace(health=SimpleNamespace(routes=list), expose=_pages), metrics_only=True)
     app.router.routes[:] = ui.routes()
     return app

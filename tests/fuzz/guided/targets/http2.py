@@ -1,7 +1,8 @@
-"""The gRPC server, from frames to handlers. A piece is a frame: type, flags, stream (a byte each), payload.
+"""Fuzzes the gRPC server, from HTTP/2 frames to handlers.
 
-The connection must report the same events however the bytes are split into reads. The server must write valid frames,
-and hold nothing after the client has left.
+Each piece of an input is a frame: one byte each for type, flags and stream, and then the payload. The connection must
+report the same events however the bytes are split into reads. The server must write valid frames, and release all
+resources after the client disconnects.
 """
 
 from functools import partial
@@ -29,8 +30,8 @@ MODULES = (
 )
 WORDS = (PROBE, b"\x7f\xff\xff\xff", encode([(b"grpc-timeout", b"1n")]), encode([(b"content-length", b"7")]))
 
-RAW = 0xFF  # in place of a type: the rest of the piece is sent as it is
-NEXT_READ = 0xFE  # likewise: the server responds before it reads on
+RAW = 0xFF  # a pseudo frame type: the rest of the piece is sent without a frame header
+NEXT_READ = 0xFE  # a pseudo frame type: starts a new read, so the server responds first
 
 
 def seeds() -> list[bytes]:
@@ -79,14 +80,14 @@ def check(data: bytes) -> bool:
 
 
 def _options(**more: Any) -> ServerOptions:
-    """The limits are low enough for a short input to reach them."""
+    """Return server options whose limits are low enough for a short input to reach them."""
     return ServerOptions(
         max_concurrent_streams=4, metadata_bytes_max=1000, stream_window_bytes=1000, pending_calls_max=3, **more
     )
 
 
 class _Events:
-    """What a connection reports and sends for these reads."""
+    """Records the events that a connection reports and the bytes that it sends for the given reads."""
 
     def __init__(self, reads: list[bytes]) -> None:
         self.events: list[object] = []
@@ -129,7 +130,7 @@ async def _serve(reads: list[bytes]) -> bytes:
 
 
 def _check_output(written: bytes) -> set[int]:
-    """Return the types of the frames."""
+    """Assert that the server wrote a valid sequence of frames, and return their types."""
     kinds, begun, ended, at = set(), set(), set(), 0
     while at < len(written):
         first, flags, stream_id = HEAD.unpack_from(written, at)

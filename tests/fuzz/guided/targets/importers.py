@@ -1,7 +1,7 @@
-"""The formats of `kvctl import`. Two bytes select the file's name and the options, and the rest is the file.
+"""Fuzzes the file formats of `kvctl import`. Two bytes select the file name and the options; the rest is the file.
 
-A file is refused with a message, or gives records that survive an export and another import. A JSON document must have
-the values that Python's json module finds in it.
+A file must either be rejected with an error message, or yield records that survive an export and another import. A JSON
+document must yield the same values as it does with Python's json module.
 """
 
 import io

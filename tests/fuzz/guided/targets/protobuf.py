@@ -1,7 +1,7 @@
-"""The protobuf that we parse or encode by hand. The input is offered to each fast path.
+"""Fuzzes the hand-written protobuf parsers and encoders. Each input is passed to every fast path.
 
-A fast path must leave the bytes to the protobuf library, or find the same fields as the library does. What we encode
-must mean the same to the library.
+A fast path must either fall back to the protobuf library, or find the same fields as the library. The library must
+decode the output of the hand-written encoders to the same values.
 """
 
 from types import FunctionType, SimpleNamespace
@@ -57,7 +57,7 @@ def seeds() -> list[bytes]:
 
 
 def check(data: bytes) -> bool:
-    # In a batch of its own, the input needs no lengths around it that fit.
+    # Also wrap the input in a batch, so that the fuzzer need not guess the enclosing length fields.
     batches = [command.encode_batch(9, [command.encode_request(op, data, 7, 1, 1)]) for op in (Op.PUT, Op.TXN)]
     accepted = [_check_batch(one) for one in (data, command.encode_batch(9, [data]), *batches)]
     assert accepted[2:] == [is_plain_put(data), is_guarded_put(data)]
@@ -105,7 +105,7 @@ def _check_batch(data: bytes) -> bool:
 
 def _check_range(data: bytes) -> bool:
     if not isinstance(KvService.range, FunctionType):
-        return True  # a compiled method takes no stand-in for its service
+        return True  # compiled methods reject a fake `self`
     reads: list[list[Any]] = []
     service = SimpleNamespace(_read=lambda *lists: reads.extend(lists))
     KvService.range(service, [SimpleNamespace(request=data, fail=lambda _: None)])

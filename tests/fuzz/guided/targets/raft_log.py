@@ -1,7 +1,7 @@
-"""The Raft log on disk. A piece is a record without the fields that the target computes: checksums, tag and length.
+"""Fuzzes the Raft log on disk. Each piece of an input is a record, to which the target adds checksums, tag and length.
 
-Recovery and the reader for inspection must agree on whether the log is usable, and on what it holds. A log that was
-recovered must accept another entry, and be the same at the next start.
+Recovery and the inspection reader must agree on whether the log is usable, and on its content. A recovered log must
+accept another entry, and have the same content at the next start.
 """
 
 import json
@@ -105,7 +105,7 @@ def _next(last: Entry) -> Entry:
 
 
 def _recover(folder: Path) -> tuple[HardState, int, list[Entry]]:
-    """Return the hard state, the first index and the entries. Then append an entry."""
+    """Recover the log and append one entry. Return the hard state, first index and entries from before the append."""
     storage = SegmentedStorage(folder)
     state = storage.load().hard_state
     try:

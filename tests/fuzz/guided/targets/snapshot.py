@@ -1,6 +1,8 @@
-"""The restore of a snapshot in etcd's format. A piece is a row: bucket, length of the key (a byte each), key, value.
+"""Fuzzes the restore of a snapshot in etcd's format.
 
-A file is refused, or gives a store on which a member starts, and whose keys survive another snapshot and restore.
+Each piece of an input is a row: one byte each for the bucket and the key's length, and then the key and the value. A
+file must either be rejected, or produce a store on which a member starts and whose keys survive another snapshot and
+restore.
 """
 
 from pathlib import Path
@@ -93,7 +95,7 @@ def check(data: bytes) -> bool:
 
 
 def _in_memory() -> StoreOptions:
-    """Return options with which each store that is opened has the same rows. RocksDB takes too long to open."""
+    """Return options whose stores all share one in-memory engine, because RocksDB takes too long to open."""
     engine = MemoryEngine(Path(), Rows(Table()), None)
     return StoreOptions(engine=lambda _: engine)
 
@@ -114,7 +116,7 @@ async def _restore_twice(path: Path, has_messages: bool) -> bool:
     await save(first.store, path)
     second = _restored(path)
     assert second.store.current_revision == first.store.current_revision
-    if not has_messages:  # a restore trusts that they agree with the keys
+    if not has_messages:  # a restore does not check that topic messages agree with the keys
         assert (await range_(second.store, EVERY_KEY)).kvs == (await range_(first.store, EVERY_KEY)).kvs
     await second.apply(pb.PutRequest(key=b"a"))
     return True
