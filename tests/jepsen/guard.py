@@ -21,7 +21,7 @@ from pathlib import Path
 NAMESPACES = Path("/run/netns")
 CGROUPS = Path("/sys/fs/cgroup")
 NAME = re.compile(r"(kj(\d+)h)")  # the number is the harness's pid
-LABEL = "kvstore.jepsen"  # of a container or its network; the value is the prefix
+LABEL = "kvstore.jepsen"  # the label of containers and Docker networks; its value is the prefix
 CLEAN_SECONDS = 120.0
 DOCKER_SECONDS = 30.0
 TRIES = 3
@@ -29,7 +29,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 class Guarded:
-    """With it, everything whose name begins with `prefix` ends when the harness does."""
+    """Owns a guard process, which removes every resource named with `prefix` when the harness exits."""
 
     def __init__(self) -> None:
         self.prefix = prefix_of(os.getpid())
@@ -45,7 +45,7 @@ class Guarded:
         )
 
     def close(self) -> None:
-        """Everything is gone when this returns, the processes inside too. Idempotent."""
+        """Remove all resources, including the processes in them, and wait until that is done. Idempotent."""
         if self._guard is not None and self._guard.stdin is not None:
             self._guard.stdin.close()
             self._guard.wait(CLEAN_SECONDS)
@@ -61,7 +61,7 @@ def namespaces(prefix: str) -> list[str]:
 
 
 def cgroups(prefix: str) -> list[Path]:
-    """Deepest first. Version 1 has one tree for each controller, version 2 one for all."""
+    """Return the prefix's control groups, deepest first. cgroup v1 has a tree per controller, and v2 a single tree."""
     found: list[Path] = []
     for top in [*CGROUPS.glob(prefix), *CGROUPS.glob(f"*/{prefix}")]:
         found += [Path(folder) for folder, _, _ in os.walk(top, topdown=False)]
@@ -69,20 +69,20 @@ def cgroups(prefix: str) -> list[Path]:
 
 
 def containers(prefix: str = "") -> dict[str, str]:
-    """Those of harnesses in the engine that runs here anyway: identity, prefix."""
+    """Map the ID of each harness container in the machine's own Docker engine to its prefix."""
     label = f"{LABEL}={prefix}" if prefix else LABEL
     lines = _docker("ps", "-a", "--filter", f"label={label}", "--format", f'{{{{.ID}}}} {{{{.Label "{LABEL}"}}}}')
     return dict(line.split() for line in lines)
 
 
 def networks(prefix: str = "") -> list[str]:
-    """Names, which are prefixes."""
+    """Return the names of the harnesses' Docker networks. Each name is a harness's prefix."""
     label = f"{LABEL}={prefix}" if prefix else LABEL
     return _docker("network", "ls", "--filter", f"label={label}", "--format", "{{.Name}}")
 
 
 def _docker(*arguments: str) -> list[str]:
-    """Lines of output; none where there is no client or no engine."""
+    """Run `docker` and return its lines of output, or no lines if the client or the engine is missing."""
     if shutil.which("docker") is None:
         return []
     try:
@@ -95,14 +95,14 @@ def _docker(*arguments: str) -> list[str]:
 
 
 def processes_in(inodes: set[int]) -> list[int]:
-    """The processes whose network namespace is one of these."""
+    """Return the PIDs of the processes whose network namespace has one of these inodes."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
                 inode = (entry / "ns" / "net").stat().st_ino
             except OSError:
-                continue  # it has ended
+                continue  # the process has exited
             if inode in inodes:
                 found.append(int(entry.name))
     return found
@@ -111,13 +111,13 @@ def processes_in(inodes: set[int]) -> list[int]:
 def processes_of(groups: Iterable[Path]) -> list[int]:
     found = []
     for group in groups:
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # the group has just been removed
             found += [int(line) for line in (group / "cgroup.procs").read_text().split()]
     return found
 
 
 def mounts(prefix: str) -> list[str]:
-    """Where images of this prefix are mounted."""
+    """Return the mount points of this prefix's disk images."""
     devices = set()
     for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
         try:
@@ -131,9 +131,13 @@ def mounts(prefix: str) -> list[str]:
 
 
 def clean(prefix: str) -> None:
-    """Idempotent. First the names go, so that nothing more can enter; what has entered is then killed by pid."""
+    """Remove everything with this prefix. Idempotent.
+
+    The namespaces' names are deleted first, so that no new process can enter. Then the processes inside are killed by
+    PID.
+    """
     names = namespaces(prefix)
-    held = []  # open files keep a namespace's inode from being used again
+    held = []  # an open descriptor keeps a namespace's inode from being reused
     for name in names:
         try:
             held.append(os.open(NAMESPACES / name, os.O_RDONLY))
@@ -142,7 +146,7 @@ def clean(prefix: str) -> None:
     inodes = {os.fstat(one).st_ino for one in held} - {os.stat("/proc/self/ns/net").st_ino}
     for name in names:
         subprocess.run(["ip", "netns", "del", name], check=False, stderr=subprocess.DEVNULL)
-    for target in mounts(prefix):  # who waits for a frozen disk cannot be killed
+    for target in mounts(prefix):  # a process that is blocked on a frozen disk cannot be killed
         subprocess.run(["fsfreeze", "-u", target], check=False, stderr=subprocess.DEVNULL)
     while pids := {*processes_in(inodes), *processes_of(cgroups(prefix))}:
         for pid in pids:
@@ -157,7 +161,7 @@ def clean(prefix: str) -> None:
     for group in cgroups(prefix):
         with contextlib.suppress(OSError):
             group.rmdir()
-    for _ in range(TRIES):  # the engine may be at work on what a client asked for before it was killed
+    for _ in range(TRIES):  # the engine may still be creating a container for a killed client
         if found := containers(prefix):
             _docker("rm", "-f", "-v", *found)
     for network in networks(prefix):
@@ -165,7 +169,7 @@ def clean(prefix: str) -> None:
 
 
 def sweep() -> list[str]:
-    """Remove what harnesses have left whose guard was killed as well. Returns the prefixes."""
+    """Clean up after harnesses that were killed together with their guard, and return their prefixes."""
     names = [path.name for path in (*NAMESPACES.glob("kj*"), *CGROUPS.glob("kj*"), *CGROUPS.glob("*/kj*"))]
     found = {
         match[1]: int(match[2]) for name in [*names, *containers().values(), *networks()] if (match := NAME.match(name))

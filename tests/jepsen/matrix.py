@@ -35,28 +35,28 @@ from tests.jepsen.workloads import WORKLOADS
 
 RESULTS = RECORDED / "matrix.json"
 FOLDER = ROOT / "build" / "jepsen" / "matrix"
-TURNS = 2  # how often a run injects each of its faults, at least; a run with all faults only goes by its time
-AROUND_SECONDS = 55.0  # that a run takes beyond its time, until some are recorded
-LOST_MAX = 5  # runs of the harness that fail one after the other: so will the next
+TURNS = 2  # the minimum injections of each fault per run; a run with all faults is limited only by time
+AROUND_SECONDS = 55.0  # the assumed overhead per run, until some runs are recorded
+LOST_MAX = 5  # give up after this many harness failures in a row
 HARNESS_FAILED, CANNOT, STOPPED = 2, 3, 130
 
 
 @dataclass
 class Cell:
-    """A run that was done."""
+    """The result of one completed run."""
 
     workload: str
     nemesis: str
     seed: int
-    seconds: float  # that were planned
+    seconds: float  # the planned time under faults
     backend: str
     members: int
     operations: dict[str, int]
     gaps: dict[str, list[float]]  # seconds without an acknowledged write, by kind of fault
-    failed: list[str]  # verdicts that are no pass
-    took: float = 0.0  # seconds, all in all
-    build: str = "plain"  # as the members have logged it
-    injected: dict[str, int] = field(default_factory=dict)  # by fault, alone or beside another
+    failed: list[str]  # the verdicts that did not pass
+    took: float = 0.0  # the total duration in seconds
+    build: str = "plain"  # as the members logged it
+    injected: dict[str, int] = field(default_factory=dict)  # injections of each fault, including overlapping ones
 
     @property
     def job(self) -> Job:
@@ -73,7 +73,7 @@ def load() -> dict[str, list[Cell]]:
 
 
 def save(kept: dict[str, list[Cell]]) -> None:
-    """A file of one line for each cell, so that results of two branches merge."""
+    """Write the results with one line per run, so that Git can merge the results of two branches."""
     RECORDED.mkdir(exist_ok=True)
     blocks = []
     for at, cells in kept.items():
@@ -98,7 +98,7 @@ def cell_of(report: dict[str, Any], job: Job, took: float) -> Cell:
 
 
 def expected_minutes(jobs: list[Job], cells: list[Cell]) -> int:
-    """How long these will take, by what the recorded runs have taken beyond their time."""
+    """Estimate the minutes that the jobs will take, including the average overhead of the recorded runs."""
     around = sum(cell.took - cell.seconds for cell in cells) / len(cells) if cells else AROUND_SECONDS
     return round(sum(job.seconds + around for job in jobs) / 60)
 
@@ -148,7 +148,7 @@ def _sums(cells: list[Cell]) -> list[str]:
 
 
 def resumed(cells: list[Cell]) -> list[str]:
-    """In a line: how soon writes went on after the faults that must not stop them for longer than an election."""
+    """Return a sentence on how soon writes resumed after faults that should cost no more than an election."""
     left = [name for name, fault in NEMESES.items() if fault.leaves_majority]
     gaps = [gap for cell in cells for name in left for gap in cell.gaps.get(name, [])]
     soon = sum(gap <= RESUMED_SECONDS for gap in gaps)
@@ -197,15 +197,15 @@ def parse(arguments: list[str]) -> argparse.Namespace:
 
 
 class Matrix:
-    """What is recorded of this commit with one backend and build, and what is done about the rest."""
+    """Tracks this commit's recorded runs for one backend and build, and performs the missing ones."""
 
     def __init__(self, jobs: list[Job], backend: str, build: str) -> None:
         self.jobs = jobs
         self.backend = backend
         self.build = build
         self.at = commit()
-        self.lost = 0  # runs of the harness that failed, since the last that did not
-        self.lacking: list[Job] = []  # all of them
+        self.lost = 0  # consecutive harness failures
+        self.lacking: list[Job] = []  # the jobs at which the harness failed
 
     @property
     def cells(self) -> list[Cell]:
@@ -221,12 +221,12 @@ class Matrix:
         return f"left: {len(self.left)} runs, about {expected_minutes(self.left, self.cells)} min"
 
     def run(self, end: float) -> None:
-        """A run at which the harness fails is not repeated, because the members may have been the cause."""
+        """Do the remaining jobs until `end`. A harness failure is not retried, since the members may have caused it."""
         while time.monotonic() < end and self.lost < LOST_MAX and (left := self.left):
             self.run_one(left[0])
 
     def flags(self, job: Job) -> dict[str, object]:
-        """A fault's self-test is done once, in its first run."""
+        """Return the options for a job. A fault's self-test is skipped if an earlier run has injected that fault."""
         tested = sorted({name for cell in self.cells for name in cell.injected})
         return {
             "workload": job.workload,
@@ -263,7 +263,7 @@ class Matrix:
             f"most, {cell.took:.0f} s; {self.progress}",
             flush=True,
         )
-        if not cell.failed:  # its page and history are of no use to anybody
+        if not cell.failed:  # the report and history of a passed run are not needed
             shutil.rmtree(out)
 
     @property
@@ -272,7 +272,7 @@ class Matrix:
 
 
 def build_image() -> bool:
-    """Build it before the first run, whose time limit the compiler would use up."""
+    """Build the image before the first run, because compiling would exceed a run's time limit."""
     print(f"building the image with the {image_build()} build, unless the engine has it", flush=True)
     try:
         with EngineOnly() as engine:
@@ -321,6 +321,6 @@ if __name__ == "__main__":
     for number in (
         signal.SIGINT,
         signal.SIGTERM,
-    ):  # also where a shell has told its background jobs to ignore the first
+    ):  # SIGINT too, because a shell makes its background jobs ignore it
         signal.signal(number, signal.default_int_handler)
     sys.exit(main(sys.argv[1:]))

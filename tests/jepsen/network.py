@@ -1,14 +1,14 @@
-"""A network of namespaces: one for each node, joined by a bridge that lies in a namespace of its own.
+"""A network of namespaces: one for each node, joined by a bridge in a namespace of its own.
 
     with Network(["m1", "m2", "m3", "clients"]) as network:
-        network.enter("m1")                     # put before a command
-        network.cut({("m1", "m2")})             # what m1 sends does not reach m2
-        network.delivered(network.names)        # what arrives now, pair by pair, by sending it
+        network.enter("m1")               # a prefix that runs a command on m1
+        network.cut({("m1", "m2")})       # packets from m1 no longer reach m2
+        network.delivered(network.names)  # sends datagrams, and counts arrivals for each pair
         network.heal()
 
-The harness has an address too, which no fault touches, so that it can look inside while others cannot.
-Rules stand in the receiver's namespace; they, the links and the processes go with the namespaces (tests.jepsen.guard).
-Addresses are of 198.18.0.0/16, which is set aside for tests (RFC 2544).
+The harness has its own address, which no fault affects, so it can observe members that are partitioned. Firewall rules
+live in the receiver's namespace. Rules, links and processes are removed with the namespaces (tests.jepsen.guard).
+Addresses are in 198.18.0.0/16, which is reserved for tests (RFC 2544).
 """
 
 from __future__ import annotations
@@ -62,7 +62,8 @@ class Network(Guarded):
             self._number()
             self._make()
             for name in self.names:
-                # Else the kernel does not tell each peer that it was rejected: REJECT would turn into DROP.
+                # Turn off ICMP rate limiting. Otherwise some peers would get no rejection, and REJECT would act as
+                # DROP.
                 unlimited = Path("/proc/sys/net/ipv4/icmp_ratemask")
                 self.inside(name, functools.partial(unlimited.write_text, "0"))
         except BaseException:
@@ -80,7 +81,7 @@ class Network(Guarded):
         self.address = {name: f"198.18.{self._third}.{number}" for number, name in enumerate(self.names, 1)}
 
     def _make(self) -> None:
-        """A namespace for each node, `_name(node)` below /run/netns, and ways between them and to the harness."""
+        """Create a namespace in /run/netns for each node, and link the nodes to each other and to the harness."""
         switch = self._name("switch")
         run("ip", "netns", "add", switch)
         run("ip", "-n", switch, "link", "add", "bridge0", "type", "bridge")
@@ -99,43 +100,43 @@ class Network(Guarded):
             run("ip", "-n", switch, "link", "set", f"to{number}", "master", "bridge0", "up")
 
     def _reach(self, namespace: str, bridge: str) -> None:
-        """The harness's own link to a bridge in a namespace."""
+        """Link the harness to a bridge in another namespace."""
         run("ip", "link", "add", self.prefix, "type", "veth", "peer", "name", "harness", "netns", namespace)
         run("ip", "address", "add", f"198.18.{self._third}.254/24", "dev", self.prefix)
         run("ip", "link", "set", self.prefix, "up")
         run("ip", "-n", namespace, "link", "set", "harness", "master", bridge, "up")
 
     def member(self, name: str, *arguments: Any) -> Member:
-        """As the class Member is called, with the node's namespace around it."""
+        """Create a Member that runs in the node's namespace. The arguments are those of Member."""
         member = Member(name, *arguments)
         member.wrapper = self.enter(name)
         return member
 
     def use_code(self, member: Member, code: Path | None) -> None:
-        """Of this directory, from its next start on; None: the harness's own."""
+        """Make the member run the code in this directory from its next start on, or the harness's code if None."""
         member.wrapper = [*self.enter(member.name), *(["env", f"--chdir={code}"] if code is not None else [])]
 
     def code_of(self, member: Member) -> Path | None:
-        """The directory whose code runs there."""
-        return Path(f"/proc/{member.pid}/cwd").readlink()  # `-m kvstore` is of there
+        """Return the directory whose code the member is running."""
+        return Path(f"/proc/{member.pid}/cwd").readlink()  # `-m kvstore` imports from the working directory
 
     def _name(self, node: str) -> str:
         return f"{self.prefix}-{node}"
 
     def enter(self, node: str) -> list[str]:
-        """Put before a command, it runs in the node's namespace, with the same pid."""
-        return ["nsenter", f"--net={NAMESPACES / self._name(node)}"]  # unlike ip netns exec, with all mounts
+        """Return a command prefix that runs a program in the node's namespace, without changing its PID."""
+        return ["nsenter", f"--net={NAMESPACES / self._name(node)}"]  # unlike `ip netns exec`, this keeps all mounts
 
     # Faults
 
     def cut(self, pairs: Iterable[Pair], target: str = "DROP", loss: float = 1.0) -> None:
-        """Let what the first of each pair sends to the second be lost: all, or the part `loss` at random."""
+        """Drop the packets from the first node of each pair to the second, each with probability `loss`."""
         by_receiver: dict[str, list[str]] = {}
         for sender, receiver in sorted(pairs):
             by_receiver.setdefault(receiver, []).append(self.address[sender])
         chance = [] if loss == 1.0 else ["-m", "statistic", "--mode", "random", "--probability", str(loss)]
         if target == "REJECT":
-            chance += ["!", "-p", "icmp"]  # which tells the sender, also where both directions are cut
+            chance += ["!", "-p", "icmp"]  # let the rejections through, even if both directions are cut
         for receiver, senders in by_receiver.items():
             rule = ["-A", "INPUT", "-s", ",".join(senders), *chance, "-j", target]
             run(*self.enter(receiver), "iptables", "-w", *rule)
@@ -144,10 +145,10 @@ class Network(Guarded):
         for name in self.names:
             run(*self.enter(name), "iptables", "-w", "-F", "INPUT")
 
-    # What really goes through
+    # Measuring connectivity
 
     def inside(self, node: str, action: Callable[[], T]) -> T:
-        """The result of `action`, run in a thread that has entered the node's namespace: a socket stays there."""
+        """Run `action` in a thread inside the node's namespace and return its result. Its sockets stay in there."""
         results: list[T] = []
 
         def enter() -> None:
@@ -162,7 +163,7 @@ class Network(Guarded):
         return results[0]
 
     def delivered(self, names: list[str], count: int = 1) -> Counter[Pair]:
-        """How many of `count` datagrams arrive, for each ordered pair of nodes."""
+        """Send `count` datagrams between each ordered pair of nodes, and return how many arrived."""
         sockets = {name: self.inside(name, functools.partial(self._bound, name)) for name in names}
         names_of = {self.address[name]: name for name in names}
         arrived: Counter[Pair] = Counter()
@@ -170,7 +171,7 @@ class Network(Guarded):
         def receive(seconds: float) -> bool:
             ready = select.select(list(sockets.values()), [], [], seconds)[0]
             for one in ready:
-                with contextlib.suppress(ConnectionRefusedError):  # an earlier one came back rejected
+                with contextlib.suppress(ConnectionRefusedError):  # an earlier datagram was rejected
                     sender = one.recvfrom(16)[1][0]
                     arrived[names_of[sender], names_of[one.getsockname()[0]]] += 1
             return bool(ready)
@@ -196,7 +197,7 @@ class Network(Guarded):
         return one
 
     def connects(self, sender: str, receiver: str, port: int, timeout: float = 1.0) -> str:
-        """ "yes", "refused" at once, or "silence" for all of `timeout` seconds."""
+        """Try a TCP connection. Return "yes", "refused", or "silence" if it times out."""
 
         def attempt() -> str:
             try:

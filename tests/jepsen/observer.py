@@ -20,7 +20,7 @@ SILENT, FOLLOWER, LEADER = "silent", "follower", "leader"
 
 @dataclass
 class Span:
-    """A member was seen like this, from `began` to `ended` (ns)."""
+    """A period, from `began` to `ended` (ns), in which a member had the same state and term."""
 
     member: str
     state: str
@@ -30,7 +30,7 @@ class Span:
 
 
 class Observer:
-    """`spans` by member and time. The harness's way to the members is one that no fault touches."""
+    """Records each member's state over time in `spans`. It polls over the harness's link, which no fault affects."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.spans: list[Span] = []
@@ -68,7 +68,7 @@ def _ask(member: Member) -> Any:
         return rpc_pb2_grpc.MaintenanceStub(member.channel).Status.future(
             rpc_pb2.StatusRequest(), timeout=ANSWER_SECONDS
         )
-    except ValueError:  # its channel has just been closed: it is removed
+    except ValueError:  # the member was just removed, and its channel closed
         return None
 
 

@@ -1,11 +1,11 @@
 """Delays, throttles, reorders and duplicates packets in user space, using NFQUEUE.
 
     links = Links(network, {("m1", "m2"): Link(delay=0.05)}, random.Random(1))
-    links.open()                                # what m1 sends to m2 arrives 50 ms later
-    links.close()                               # what still waits is let through
+    links.open()   # packets from m1 to m2 arrive 50 ms later
+    links.close()  # releases the packets that are still waiting
 
-One thread for all links of a network. Unlike tc netem it needs no module of the kernel that is often missing, and
-unlike a proxy no other addresses. The messages are those of linux/netfilter/nfnetlink_queue.h.
+One thread serves all links of a network. Unlike tc netem, this needs no kernel module that is often missing. Unlike a
+proxy, it needs no extra addresses. The netlink messages are defined in linux/netfilter/nfnetlink_queue.h.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from tests.jepsen.network import Network, Pair, run
 
 NETLINK_NETFILTER = 12
-QUEUE = 21_018  # its number; each namespace has its own
+QUEUE = 21_018  # the queue's number; each namespace has its own queue
 SUBSYSTEM = 3 << 8  # NFNL_SUBSYS_QUEUE
 PACKET, VERDICT, CONFIG = SUBSYSTEM | 0, SUBSYSTEM | 1, SUBSYSTEM | 2
 REQUEST, ACKNOWLEDGE = 1, 4
@@ -36,28 +36,28 @@ BIND, COPY_PACKET = 1, 2
 CONFIG_COMMAND, CONFIG_PARAMETERS, CONFIG_LENGTH = 1, 2, 3
 PACKET_HEADER, VERDICT_HEADER, PAYLOAD = 1, 2, 10
 DROP, ACCEPT = 0, 1
-PACKETS_MAX = 20_000  # that wait in one namespace; the kernel drops what is more
+PACKETS_MAX = 20_000  # queued packets per namespace; the kernel drops any more
 BYTES_MAX = 65_535
-BACKLOG_SECONDS = 2.0  # of a link with a rate; what would wait longer is dropped, as a router does
+BACKLOG_SECONDS = 2.0  # a rate-limited link drops packets that would wait longer, as a router does
 
 
 @dataclass(frozen=True)
 class Link:
-    """One direction. The order stays unless `reorder`."""
+    """The properties of one direction of a link. Packets stay in order unless `reorder` is set."""
 
     delay: float = 0.0  # seconds
-    jitter: float = 0.0  # seconds that the delay may be longer or shorter
+    jitter: float = 0.0  # the maximum deviation from the delay, in seconds
     reorder: bool = False
-    duplicate: float = 0.0  # the part of packets that come twice
+    duplicate: float = 0.0  # the share of packets that are duplicated
     rate: float = math.inf  # bytes a second
 
 
 class _State:
-    """What a link remembers."""
+    """The timing state of one link."""
 
     def __init__(self) -> None:
-        self.free = 0.0  # when everything so far is through, at its rate
-        self.last = 0.0  # when the last packet is let through
+        self.free = 0.0  # when the link finishes transmitting its backlog
+        self.last = 0.0  # when the latest packet is due
 
 
 class Links:
@@ -85,7 +85,7 @@ class Links:
             run(*self._network.enter(receiver), "iptables", "-w", *rule)
 
     def close(self) -> None:
-        """First nothing more comes, then everything goes. Idempotent."""
+        """Stop queueing packets, then release those that are waiting. Idempotent."""
         self._network.heal()
         if self._thread.is_alive():
             os.write(self._woken, b"!")
@@ -117,7 +117,7 @@ class Links:
                 message = queue.recv(BYTES_MAX + 4096, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 return
-            except OSError:  # ENOBUFS: some were dropped on their way here
+            except OSError:  # ENOBUFS: the kernel dropped some packets
                 continue
             now = time.monotonic()
             for number, packet in _packets(message):
@@ -128,11 +128,11 @@ class Links:
                     continue
                 heapq.heappush(self._waiting, (due, next(self._numbers), queue, number))
                 if self._rng.random() < self._links[sender, receiver].duplicate:
-                    with contextlib.suppress(OSError):  # its queue is full
+                    with contextlib.suppress(OSError):  # the send buffer is full
                         self._senders[sender].sendto(packet, (self._network.address[receiver], 0))
 
     def _due(self, pair: Pair, size: int, now: float) -> float | None:
-        """When a packet goes through; None: never."""
+        """Return the time at which to release a packet, or None to drop it."""
         link, state = self._links[pair], self._states[pair]
         start = max(now, state.free)
         if start - now > BACKLOG_SECONDS:
@@ -150,7 +150,7 @@ class Links:
             _decide(queue, number, ACCEPT)
 
 
-# The kernel's messages
+# Netlink messages
 
 
 def _attribute(kind: int, data: bytes) -> bytes:
@@ -163,7 +163,7 @@ def _message(kind: int, attributes: bytes, flags: int = REQUEST) -> bytes:
 
 
 def queue() -> socket.socket:
-    """The queue of the namespace we are in; only one at a time can have it. Raises OSError."""
+    """Bind the current namespace's packet queue, which only one socket can hold. Raise OSError on failure."""
     one = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
     one.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 20)
     for kind, data in (
@@ -184,12 +184,12 @@ def _raw() -> socket.socket:
 
 
 def _decide(queue: socket.socket, number: int, verdict: int) -> None:
-    with contextlib.suppress(OSError):  # the packet has gone
+    with contextlib.suppress(OSError):  # the packet no longer exists
         queue.send(_message(VERDICT, _attribute(VERDICT_HEADER, struct.pack("!II", verdict, number))))
 
 
 def _packets(message: bytes) -> Iterator[tuple[int, bytes]]:
-    """Number and bytes of each packet of a message."""
+    """Yield the ID and bytes of each packet in a netlink message."""
     at = 0
     while at + 16 <= len(message):
         length, kind = struct.unpack_from("=IH", message, at)
@@ -207,14 +207,14 @@ def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
         at += max(4, (length + 3) & ~3)
 
 
-# What really comes through
+# Measuring links
 
 
 @dataclass(frozen=True)
 class Flight:
-    """What arrived of the datagrams from one node to another."""
+    """The datagrams that arrived from one node at another."""
 
-    arrived: list[tuple[int, float]]  # number and seconds, in the order of arrival
+    arrived: list[tuple[int, float]]  # sequence number and latency in seconds, in order of arrival
 
     @property
     def fastest(self) -> float:
@@ -226,7 +226,7 @@ class Flight:
 
 
 def flights(network: Network, pairs: list[Pair], count: int, size: int, seconds: float) -> dict[Pair, Flight]:
-    """`count` datagrams of `size` bytes for each pair at once; what arrives in `seconds`."""
+    """Send `count` datagrams of `size` bytes for each pair, and return those that arrive within `seconds`."""
     names = sorted({name for pair in pairs for name in pair})
     sockets = {name: network.inside(name, functools.partial(_bound, network.address[name])) for name in names}
     name_of = {network.address[name]: name for name in names}
@@ -246,7 +246,7 @@ def flights(network: Network, pairs: list[Pair], count: int, size: int, seconds:
             for sender, receiver in pairs:
                 stamped = struct.pack("=Id", number, time.monotonic()).ljust(size, b"?")
                 sockets[sender].sendto(stamped, (network.address[receiver], sockets[receiver].getsockname()[1]))
-            while receive(0):  # else the later ones wait for us
+            while receive(0):  # read as we go, or the sending time would inflate the latencies
                 pass
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline and any(len(set(one.numbers)) < count for one in found.values()):

@@ -16,10 +16,10 @@ from tests.jepsen.report import by_class, operations, quantiles
 
 WIDTH, LEFT, RIGHT = 1200, 110, 20
 LANE = 18
-BINS = 160  # of the plots over time
-SHOWN = 4  # complaints of a verdict
-GAP_SECONDS = 1.0  # without an acknowledged write: marked
-UNKNOWN_MAX = 1500  # operations of unknown outcome that are drawn one by one
+BINS = 160  # time buckets per plot
+SHOWN = 4  # violations shown per verdict
+GAP_SECONDS = 1.0  # a longer time without an acknowledged write is highlighted
+UNKNOWN_MAX = 1500  # the most operations with an unknown outcome that are drawn
 
 OK, FAILED, INFO, QUIET = "#2e7d32", "#c98a00", "#c62828", "#e4e7ea"
 TERMS = ("#1565c0", "#6a1b9a", "#00838f", "#ad1457", "#4e6b12", "#b75a00")
@@ -89,7 +89,7 @@ def _verdicts(report: dict[str, Any]) -> str:
 
 
 def _table(heads: list[str], rows: Iterable[list[str]], numbers: int = 0) -> str:
-    """The last `numbers` columns are numbers."""
+    """Render an HTML table whose last `numbers` columns are right-aligned numbers."""
     first = len(heads) - numbers
 
     def line(cells: list[str], tag: str) -> str:
@@ -100,7 +100,7 @@ def _table(heads: list[str], rows: Iterable[list[str]], numbers: int = 0) -> str
 
 
 class Axis:
-    """Seconds of the run to a place on the picture."""
+    """The time axis of a plot, which maps seconds of the run to x coordinates."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = max(seconds, 1.0)
@@ -127,7 +127,7 @@ class Axis:
         return "".join(lines)
 
     def shades(self, faults: list[dict[str, Any]], top: float, bottom: float) -> str:
-        """Where faults were, behind a plot."""
+        """Draw background shading for the periods of the faults."""
         return "".join(
             self.bar(one["began"], one["ended"], top, bottom - top, FAULT, one["name"], 0.08) for one in faults
         )
@@ -213,7 +213,7 @@ def _leaders(report: dict[str, Any], axis: Axis) -> str:
 
 
 def _bins(axis: Axis, found: list[Call], started: int, key: Callable[[Call], Any]) -> dict[Any, dict[int, list[Call]]]:
-    """By key and by number of the bin in which they ended; those that nobody answered do not end."""
+    """Group calls by `key`, and then by the time bucket of their response. Calls without a response are left out."""
     binned: dict[Any, dict[int, list[Call]]] = defaultdict(lambda: defaultdict(list))
     for call in found:
         if call.returned != NEVER:
@@ -249,7 +249,7 @@ def _members(report: dict[str, Any], found: list[Call], axis: Axis, started: int
 def _plot(
     axis: Axis, faults: list[dict[str, Any]], top: float, lines: list[tuple[str, list[tuple[float, float]]]]
 ) -> str:
-    """Lines of (seconds, value) over a scale from 0 to `top`."""
+    """Plot lines of (seconds, value) points on a scale from 0 to `top`."""
     height = 110.0
 
     def y(value: float) -> float:

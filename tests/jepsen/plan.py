@@ -1,7 +1,8 @@
-"""The runs that make up the matrix. Both plans run each fault with two workloads.
+"""The runs that make up the matrix. There are two plans, and both run each fault with two workloads.
 
-The short plan puts all faults of a workload's round into one run. The long plan gives each of them a run of its own,
-and then runs every workload under all faults at random.
+The faults are distributed over the workloads in two rounds. The short plan has one run for each workload and round,
+with all of its faults. The long plan has a run for each of those faults, and then runs every workload under all faults
+at random.
 """
 
 from __future__ import annotations
@@ -11,26 +12,26 @@ from typing import NamedTuple
 
 ROUNDS = 2
 EVERYTHING = "all"
-RUN_SECONDS, RANDOM_SECONDS = 90.0, 450.0  # at least
-# A workload is not dealt the faults under which one of its checks is skipped.
+RUN_SECONDS, RANDOM_SECONDS = 90.0, 450.0  # minimum durations
+# A workload is not assigned the faults under which one of its checks is skipped.
 UNCHECKED = {"ttl": "clock-", "lock": "clock-speed"}
 
 
 class Job(NamedTuple):
     workload: str
-    nemesis: str  # as NEMESIS
+    nemesis: str  # the value of `make jepsen NEMESIS=`
     seed: int
     seconds: float
 
 
 def deal(workloads: Sequence[str], nemeses: Sequence[str]) -> list[tuple[str, list[str]]]:
-    """Deal the faults out in each round. Faults of a family follow each other, so they go to different workloads."""
+    """Distribute the faults over the workloads in each round. Related faults are adjacent, so they get spread out."""
     hands: list[tuple[str, list[str]]] = []
     pairs: set[tuple[str, str]] = set()
     for number in range(ROUNDS):
         dealt: dict[str, list[str]] = {workload: [] for workload in workloads}
         for at, nemesis in enumerate(nemeses):
-            first = (at + number * (1 + at // len(workloads))) % len(workloads)  # so that a hand differs in each round
+            first = (at + number * (1 + at // len(workloads))) % len(workloads)  # varies the assignment between rounds
             turns = [*workloads[first:], *workloads[:first]]
             able = [one for one in turns if (one, nemesis) not in pairs and _is_checked(one, nemesis)]
             workload = min(able, key=lambda one: len(dealt[one]))

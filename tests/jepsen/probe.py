@@ -1,6 +1,6 @@
 """Detects which faults this machine can inject, by trying each capability.
 
-`probe()` gives each capability's name and the reason why it is missing ("" when it is there).
+`probe()` maps each capability's name to the reason why it is missing, or to an empty string if it is available.
 """
 
 import os
@@ -22,7 +22,7 @@ SECONDS_MAX = 10.0
 
 
 def _run(command: str) -> str:
-    """The reason why the command failed; "" when it did not."""
+    """Run the command, and return why it failed, or an empty string if it succeeded."""
     words = command.split()
     if shutil.which(words[0]) is None:
         return f"no {words[0]} on the PATH"
@@ -44,7 +44,7 @@ def _packet_queue() -> str:
 
 
 def _disk_image() -> str:
-    """An ext4 in a file can be mounted, loses what was not synced, and hangs when it is told to."""
+    """Check that an ext4 image can be mounted, frozen and shut down. Return the error, or an empty string."""
     with tempfile.TemporaryDirectory() as folder:
         disk = Disk(Path(folder) / "kjprobe.img", Path(folder) / "mounted")
         try:
@@ -85,7 +85,9 @@ def _faked_clock() -> str:
 
 
 def probe() -> dict[str, str]:
-    """By capability: "" or why not. Needs some 200 ms; leaves nothing behind."""
+    """Map each capability to why it is missing, or to "" if available. Takes about 200 ms, and cleans up
+    after itself.
+    """
     found = {"docker engine": lacking()}
     found["strace inject"] = _run("strace -qq -o /dev/null -e inject=fsync:retval=0 true")
     found["disk image"] = _disk_image() if os.geteuid() == 0 else "not root"
@@ -112,12 +114,13 @@ def probe() -> dict[str, str]:
     return found
 
 
-NETNS = ("ip netns", "bridge", "veth", "iptables DROP", "iptables REJECT")  # without these the backend cannot run
-BACKENDS = {"docker": ("docker engine", *NETNS), "netns": NETNS}  # what each needs; the first is preferred
+NETNS = ("ip netns", "bridge", "veth", "iptables DROP", "iptables REJECT")  # what the netns backend requires
+# Each backend's requirements; the first backend is preferred
+BACKENDS = {"docker": ("docker engine", *NETNS), "netns": NETNS}
 
 
 def missing(needed: tuple[str, ...], found: dict[str, str]) -> str:
-    """What of `needed` this machine cannot do, and why; "" when it can do all."""
+    """Describe which of the needed capabilities are missing and why. Return an empty string if none is."""
     return "; ".join(f"{name}: {found[name]}" for name in needed if found[name])
 
 

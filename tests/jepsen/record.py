@@ -1,37 +1,37 @@
-"""The history of a run, history.jsonl: one JSON object a line, in the order of time.
+"""The history of a run, history.jsonl: one JSON object per line, in order of time.
 
     {"process": 3, "type": "invoke", "f": "write", "key": "chaos/0000/1", "value": "7", "time_ns": 81, "revision": 0}
     {"process": 3, "type": "ok", "f": "write", "key": "chaos/0000/1", "value": "7", "time_ns": 95, "revision": 12}
 
-process     who; one operation at a time. "nemesis" tells of faults.
-type        `invoke`, then `ok`, `fail` or `info`. `fail` is said only when it is certain that nothing was done and
-            nothing will be: of a refusal that comes before a proposal. Where nobody can know, it is `info`: a time-out,
-            a lost connection, a change of leaders. A process that got an `info` never does anything again: its client
-            goes on under a new number.
-time_ns     the machine's monotonic clock
-revision    of the answer's header; 0 without an answer
-f, value    what is asked, then what came of it:
-    read                     null, then what was read
-    write                    the value
-    cas                      [expected, new]; one that fails with the error `compare` has seen something else
-    add                      the element
-    txn                      a list of ["append", key, element] and ["r", key, list], in this order; `key` is empty
-    increment                the amount, then the sum
-    put-ttl                  the TTL in seconds
-    enqueue                  the element
-    peek, dequeue            [element, create_revision]
-    grant                    the TTL that is asked for, then the one that is given
-    keepalive                the TTL; 0: there is no lease
-    lock                     the holder's key, and until when it is held at most
-    fenced, bare             the element, then the list
-    submit                   null, then the number; the key is the task's id
-    ends                     all tasks: see workloads/tasks.py
-    at                       the revision
-    watch                    see checkers/watch.py
+process   the client, which has one operation open at a time. The process "nemesis" records the faults.
+type      `invoke`, then `ok`, `fail` or `info`. `fail` means that the operation certainly has no effect and never will,
+          because it was rejected before it was proposed. `info` means that the outcome is unknown, as after a timeout,
+          a lost connection or a leader change. After an `info`, the client continues under a new process number.
+time_ns   the machine's monotonic clock
+revision  from the response header; 0 without a response
+f, value  the operation, and its value in the invocation and then in the completion:
+
+    read              null, then the value that was read
+    write             the value
+    cas               [expected, new]; the error `compare` means that the key had another value
+    add               the element
+    txn               a list of ["append", key, element] and ["r", key, list], in this order; `key` is empty
+    increment         the amount, then the sum
+    put-ttl           the TTL in seconds
+    enqueue           the element
+    peek, dequeue     [element, create_revision]
+    grant             the requested TTL, then the granted TTL
+    keepalive         the TTL, or 0 if the lease does not exist
+    lock              the holder's key, and the latest time until which the lock is held
+    fenced, bare      the element, then the list
+    submit            null, then the number; the key is the task's id
+    ends              all tasks: see workloads/tasks.py
+    at                the revision
+    watch             see checkers/watch.py
     bind, revoke, unlock, delete, pair, compact, stale
 
-Where it is known there is more: `member`, `error`, `wrote` (all keys and values that the revision consists of), and
-`saw`, the key before the operation as [value, create_revision, mod_revision, version].
+These fields are added where they are known: `member`, `error`, `wrote` (all keys and values of the revision), and `saw`
+(the key before the operation, as [value, create_revision, mod_revision, version]).
 """
 
 import json
@@ -46,7 +46,7 @@ NEVER = 2**62
 
 
 class Writer:
-    """Appends lines; a line is whole in the file before the next thing happens, whatever kills the process."""
+    """Appends history lines, and flushes each one, so that the file is complete even if the process is killed."""
 
     def __init__(self, file: TextIO) -> None:
         self._file = file
@@ -60,7 +60,7 @@ class Writer:
 
 @dataclass(slots=True)
 class Call:
-    """An invocation together with what became of it."""
+    """An operation's invocation together with its outcome."""
 
     process: int
     f: str
@@ -70,13 +70,13 @@ class Call:
     type: str = "info"
     value: Any = None
     returned: int = NEVER
-    noticed: int = 0  # when the client gave up, if nobody answered; else as `returned`
+    noticed: int = 0  # when the client gave up waiting; equals `returned` if there was a response
     revision: int = 0
     member: str = ""
     error: str = ""
     saw: list[Any] | None = None  # [value, create_revision, mod_revision, version] of the key, before the operation
-    lost: bool = False  # of an unlock: its holder knows better than to believe that it had it all the time
-    wrote: dict[str, str | None] | None = None  # all that the revision consists of; None for a deleted key
+    lost: bool = False  # for an unlock: the holder knows that it may have lost the lock earlier
+    wrote: dict[str, str | None] | None = None  # every key and value in the revision; None for a deleted key
 
     @property
     def ok(self) -> bool:
@@ -84,13 +84,13 @@ class Call:
 
 
 def read(path: Path) -> list[dict[str, Any]]:
-    """None where there is no file; a last line that its writer did not finish is none."""
+    """Return the lines of a history file, or an empty list if it is missing. An incomplete last line is ignored."""
     text = path.read_text() if path.exists() else ""
     return [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith("\n")]
 
 
 def calls(lines: list[dict[str, Any]]) -> list[Call]:
-    """Of the clients, by time of invocation. An invocation without an end is an `info`."""
+    """Return the clients' calls in order of invocation. A call that never completed has the type `info`."""
     found: list[Call] = []
     pending: dict[int, Call] = {}
     for line in lines:
@@ -117,9 +117,10 @@ def _state(saw: list[Any] | None) -> KeyState | None:
 
 
 def history(found: list[Call]) -> History:
-    """The calls in the words of tests.support.consistency.history, for its checkers.
+    """Convert the calls to a tests.support.consistency.history.History, for the checkers there.
 
-    A compare-and-set that was refused by the comparison is `fail` in the file, and to the checkers a read."""
+    A compare-and-set whose comparison failed is a `fail` in the file, but a read to those checkers.
+    """
     told = History()
     outcomes = {"ok": Outcome.OK, "fail": Outcome.FAILED, "info": Outcome.UNKNOWN}
     for call in found:
@@ -127,7 +128,7 @@ def history(found: list[Call]) -> History:
         refused = call.error == "compare"
         outcome = Outcome.OK if refused else outcomes[call.type]
         if call.f in ("read", "stale", "at") and outcome is not Outcome.OK:
-            continue  # a failed read says nothing
+            continue  # a failed read has no information
         returned = float("inf") if call.returned == NEVER else call.returned / 1e9
         operation = Operation(
             call.f, call.process, call.member, call.invoked / 1e9, returned, outcome, revision=call.revision
@@ -143,15 +144,15 @@ def history(found: list[Call]) -> History:
         elif call.f == "cas" and not refused:
             expected, new = call.asked
             operation.wrote = {key: new.encode()}
-            # An answered one says all of what it has seen; of an unknown one only the value is known.
+            # A successful one reports the key's full previous state. Otherwise only the expected value is known.
             operation.saw = {key: _state(call.saw) if call.ok else KeyState(expected.encode())}
         elif call.f == "delete":
             operation.saw = {key: _state(call.saw)} if call.ok else {}
             operation.wrote = {key: None} if call.saw is not None or not call.ok else {}
         elif call.f in ("keepalive", "unlock", "submit", "filler"):
-            operation.stale = True  # whoever passes a keep-alive on puts its own revision into the header
+            operation.stale = True  # a member that forwards a keep-alive puts its own revision in the header
         elif call.f in ("stale", "at"):
-            operation.stale = True  # true of a revision, whichever
+            operation.stale = True  # valid for some revision, not necessarily the latest
             operation.revision = call.asked if call.f == "at" else call.revision
             operation.saw = {key: _state(call.saw)}
         elif call.f == "cas" or (call.f == "read" and key.startswith(LOW)):

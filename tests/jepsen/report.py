@@ -1,6 +1,6 @@
 """Writes a run's report.json, and report.html from that file and the history.
 
-python -m tests.jepsen.report DIRECTORY     writes the page anew
+`python -m tests.jepsen.report DIRECTORY` regenerates report.html.
 """
 
 from __future__ import annotations
@@ -17,34 +17,38 @@ from typing import Any
 from tests.jepsen.guard import ROOT
 from tests.jepsen.record import Call, calls, read
 
-AFTER_SECONDS = 5.0  # to recover: counted to a fault's time without writes, unless another fault begins
+AFTER_SECONDS = 5.0  # recovery time that counts toward a fault's outage, unless another fault begins
 TOGETHER = "two at once"
-SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclude)*.md")  # what results are about
+# The code that results are attributed to
+SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclude)*.md")
 
 
 def writes(call: Call) -> bool:
-    """Whether its answer shows that something could be written. Nobody waits for an answer to an unlock."""
+    """Return whether the call proves that the cluster could write. An unlock does not, since it is not awaited."""
     reads = call.f in {"read", "stale", "at", "peek", "keepalive", "unlock", "holders"}
     return call.ok and not reads and (call.f != "txn" or any(step[0] == "append" for step in call.asked))
 
 
 def unavailability(found: list[Call], faults: list[dict[str, Any]], started: int, stopped: int) -> None:
-    """Notes at each fault the longest time between two acknowledged writes, in seconds. started, stopped: ns."""
+    """Set each fault's "unavailable" to its longest gap between acknowledged writes, in seconds.
+
+    `started` and `stopped` are in nanoseconds.
+    """
     answers = sorted((call.returned - started) / 1e9 for call in found if writes(call))
     nexts = [*(fault["began"] for fault in faults[1:]), (stopped - started) / 1e9]
-    for fault, following in zip(faults, nexts, strict=False):  # a run that ended early has none
+    for fault, following in zip(faults, nexts, strict=False):  # a run that stopped early has no faults
         end = min(fault["ended"] + AFTER_SECONDS, max(fault["ended"], following))
         fault["unavailable"] = round(longest_gap(answers, fault["began"], end), 3)
 
 
 def longest_gap(answers: list[float], start: float, end: float) -> float:
-    """At most between two answers within [start, end], those two included."""
+    """Return the longest time within [start, end] that contains no response."""
     inside = [start, *(at for at in answers if start <= at <= end), end]
     return max(later - earlier for earlier, later in pairwise(inside))
 
 
 def quantiles(values: Iterable[float]) -> dict[str, float]:
-    """count, p50, p99 and max, as the tables show them."""
+    """Return the count, p50, p99 and maximum of the values."""
     ordered = sorted(values)
     if not ordered:
         return {"count": 0}
@@ -58,7 +62,7 @@ def quantiles(values: Iterable[float]) -> dict[str, float]:
 
 
 def by_class(faults: list[dict[str, Any]]) -> dict[str, dict[str, float]]:
-    """The time without acknowledged writes, for each kind of fault; two at once are a kind of their own."""
+    """Return the quantiles of the write outages for each kind of fault. Overlapping faults count as one extra kind."""
     gaps: dict[str, list[float]] = {}
     for fault in faults:
         gaps.setdefault(TOGETHER if fault["beside"] else fault["name"], []).append(fault["unavailable"])
@@ -73,7 +77,7 @@ def operations(found: list[Call]) -> dict[str, dict[str, int]]:
 
 
 def commit(folders: Sequence[str] = SERVER_CODE) -> str:
-    """The last that touched the code there; with a "+" when the working tree differs from it."""
+    """Return the last commit that changed these folders, with a "+" if they have uncommitted changes."""
     done = subprocess.run(
         ["git", "log", "-1", "--format=%h", "--", *folders], capture_output=True, text=True, check=False, cwd=ROOT
     )
@@ -82,7 +86,7 @@ def commit(folders: Sequence[str] = SERVER_CODE) -> str:
 
 
 def write(path: Path, report: dict[str, Any]) -> None:
-    """Both files, into the run's directory."""
+    """Write report.json and report.html into the run's directory."""
     (path / "report.json").write_text(json.dumps(report, indent=1) + "\n")
     rewrite(path)
 

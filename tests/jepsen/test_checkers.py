@@ -22,7 +22,7 @@ def call(f: str, key: str, asked: Any, begin: int, end: int, kind: str = "ok", v
 # Logs
 
 WHOLE = '{"level": "info", "msg": "starting"}'
-CUT = '{"level": "warning", "msg": "no stream to'  # as SIGKILL leaves it; the next process goes on behind it
+CUT = '{"level": "warning", "msg": "no stream to'  # cut off by SIGKILL; the next process appends to the same line
 GOOD_LOGS = [f"{WHOLE}\n{WHOLE}\n", f"{CUT}{WHOLE}\n", f"{CUT}{CUT}{WHOLE}\n", f"made by the test\n{WHOLE}\n"]
 BAD_LOGS = [
     (f'{WHOLE}\n{{"level": "error", "msg": "oh"}}\n', "oh"),
@@ -42,12 +42,12 @@ def check_log_of(text: str, path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", GOOD_LOGS)
-def test_good_logs(text: str, tmp_path: Path) -> None:
+def test_log_check_accepts_expected_and_truncated_lines(text: str, tmp_path: Path) -> None:
     check_log_of(text, tmp_path)
 
 
 @pytest.mark.parametrize(("text", "complaint"), BAD_LOGS)
-def test_bad_logs(text: str, complaint: str, tmp_path: Path) -> None:
+def test_log_check_reports_unexpected_errors(text: str, complaint: str, tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=complaint):
         check_log_of(text, tmp_path)
 
@@ -65,16 +65,17 @@ def read(elements: list[int], begin: int, end: int) -> Call:
 
 GOOD_SETS = [
     [add(1, 0, 1), read([1], 2, 3)],
-    [add(1, 0, 5), read([], 2, 3), read([1], 6, 7)],  # at the same time: either
+    [add(1, 0, 5), read([], 2, 3), read([1], 6, 7)],  # a concurrent read may miss the element
     [add(1, 0, 5), read([1], 2, 3), read([1], 6, 7)],
-    [add(1, 0, 0, "info"), read([], 2, 3), read([1], 4, 5), read([1], 6, 7)],  # late, but it stays
+    [add(1, 0, 0, "info"), read([], 2, 3), read([1], 4, 5), read([1], 6, 7)],  # an unknown add may take effect late
     [add(1, 0, 1, "fail"), read([], 2, 3)],
 ]
 BAD_SETS = [
-    ([add(1, 0, 1), read([], 2, 3)], "was there"),  # lost
-    ([add(1, 0, 9), read([1], 2, 3), read([], 4, 5), read([1], 10, 11)], "was there"),  # seen, and then not
+    ([add(1, 0, 1), read([], 2, 3)], "was there"),  # an acknowledged element is lost
+    # An element disappears after it was read
+    ([add(1, 0, 9), read([1], 2, 3), read([], 4, 5), read([1], 10, 11)], "was there"),
     ([add(1, 0, 1, "fail"), read([1], 2, 3)], "add fail"),
-    ([read([1], 2, 3), add(1, 4, 5), read([1], 6, 7)], "began at"),  # before it was asked for
+    ([read([1], 2, 3), add(1, 4, 5), read([1], 6, 7)], "began at"),  # an element is read before it was added
     ([add(1, 0, 1), read([1, 1], 2, 3)], "twice"),
     ([add(1, 0, 1), read([1, 2], 2, 3)], "never added"),
     ([add(1, 0, 1)], "never read"),
@@ -82,12 +83,12 @@ BAD_SETS = [
 
 
 @pytest.mark.parametrize("found", GOOD_SETS)
-def test_good_set(found: list[Call]) -> None:
+def test_set_checker_accepts_a_valid_history(found: list[Call]) -> None:
     assert check_set(found) == []
 
 
 @pytest.mark.parametrize(("found", "why"), BAD_SETS)
-def test_bad_set(found: list[Call], why: str) -> None:
+def test_set_checker_names_the_violation(found: list[Call], why: str) -> None:
     assert any(why in complaint for complaint in check_set(found))
 
 
@@ -95,7 +96,7 @@ def test_bad_set(found: list[Call], why: str) -> None:
 
 
 def txn(steps: str, begin: int, end: int, kind: str = "ok") -> Call:
-    """steps: "a x 1" appends, "r x 1,2" reads."""
+    """Build a transaction from steps separated by "; ". "a x 1" appends 1 to x, and "r x 1,2" reads [1, 2] from x."""
     done: list[list[Any]] = []
     for step in steps.split("; "):
         what, key, *rest = step.split()
@@ -119,30 +120,30 @@ BAD_LISTS = [
     ([txn("a x 1", 0, 1, "fail"), txn("r x 1", 2, 3)], "certainly failed"),
     ([txn("a x 1; a x 2", 0, 1), txn("r x 1", 0, 1), txn("r x 1,2", 2, 3)], "between the appends"),
     ([txn("a x 1; r x", 0, 1), txn("r x 1", 2, 3)], "had appended"),
-    # Stale: the append was over before the read began.
+    # Stale read: the append completed before the read began.
     ([txn("a x 1", 0, 1), txn("r x", 2, 3), txn("r x 1", 4, 5)], "cycle"),
-    # Write skew: neither saw the other, though all are at the same time.
+    # Write skew: two concurrent transactions each miss the other's append.
     ([txn("r x; a y 1", 0, 9), txn("r y; a x 2", 0, 9), txn("r x 2; r y 1", 10, 11)], "cycle"),
-    # A lost update would be two that read the same and append: the second's order shows it.
+    # Lost update: both transactions read the same list and then append to it.
     ([txn("r x; a x 1", 0, 9), txn("r x; a x 2", 0, 9), txn("r x 1,2", 10, 11)], "cycle"),
-    # Appended before what had ended already.
+    # An append is ordered before another that had already completed.
     ([txn("a x 1", 0, 1), txn("a x 2", 2, 3), txn("r x 2,1", 4, 5)], "cycle"),
-    # Half of a transaction.
+    # A read sees only half of a transaction.
     ([txn("a x 1; a y 1", 0, 9), txn("r x 1; r y", 0, 9), txn("r x 1; r y 1", 10, 11)], "cycle"),
 ]
 
 
 @pytest.mark.parametrize("found", GOOD_LISTS)
-def test_good_list(found: list[Call]) -> None:
+def test_append_checker_accepts_a_valid_history(found: list[Call]) -> None:
     assert check_append(found) == []
 
 
 @pytest.mark.parametrize(("found", "why"), BAD_LISTS)
-def test_bad_list(found: list[Call], why: str) -> None:
+def test_append_checker_names_the_violation(found: list[Call], why: str) -> None:
     assert any(why in complaint for complaint in check_append(found)), check_append(found)
 
 
-# The register, by way of a file of lines
+# The register, checked from history lines
 
 
 def line(process: int, kind: str, f: str, value: Any, time: int, **more: Any) -> dict[str, Any]:
@@ -166,18 +167,18 @@ def reading(value: str | None, begin: int) -> list[dict[str, Any]]:
     [
         ([*WRITE, *reading("1", 10)], True),
         ([*WRITE, *reading(None, 10)], False),
-        ([*WRITE, *CAS, *reading("1", 10), *reading("2", 20)], True),  # unknown: it may come late
+        ([*WRITE, *CAS, *reading("1", 10), *reading("2", 20)], True),  # an unknown outcome may take effect late
         ([*WRITE, *CAS, *reading("2", 10), *reading("1", 20)], False),
-        ([*CAS, *reading("2", 10)], False),  # compared with what was never there
-        ([*WRITE, line(1, "invoke", "cas", ["1", "2"], 3), *reading("2", 10)], True),  # without an end
+        ([*CAS, *reading("2", 10)], False),  # the expected value never existed
+        ([*WRITE, line(1, "invoke", "cas", ["1", "2"], 3), *reading("2", 10)], True),  # the cas never completes
         (
             [*WRITE, CAS[0], line(1, "fail", "cas", ["1", "2"], 4, error="FAILED_PRECONDITION: x"), *reading("2", 10)],
             False,
         ),
-        # Refused by the comparison is a read of what it saw.
+        # A cas whose comparison failed counts as a read of the value that it saw.
         ([*WRITE, CAS[0], line(1, "fail", "cas", ["1", "2"], 4, error="compare", saw=["1", 0, 0, 0])], True),
         ([*WRITE, CAS[0], line(1, "fail", "cas", ["1", "2"], 4, error="compare", saw=None)], False),
     ],
 )
-def test_register(lines: list[dict[str, Any]], good: bool) -> None:
+def test_register_checker_accepts_only_linearizable_histories(lines: list[dict[str, Any]], good: bool) -> None:
     assert (check_linearizable(history(calls(lines))) == []) is good

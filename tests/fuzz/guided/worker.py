@@ -46,7 +46,7 @@ def update_result(folder: Path, **changes: Any) -> None:
 
 
 def save_finding(folder: Path, name: str, data: bytes, text: str) -> None:
-    """Save a failing input and its traceback, unless a finding of this name has an input that is no longer."""
+    """Save a failing input and its traceback. Only the shortest input is kept for each name."""
     path = folder / "findings" / name
     if not path.exists() or len(data) < path.stat().st_size:
         path.write_bytes(data)

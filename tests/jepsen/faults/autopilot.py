@@ -1,6 +1,6 @@
-"""Membership changes that the cluster makes by itself: members that start with --join, and the autopilot's votes.
+"""Membership changes that the cluster makes by itself: members that start with --join, and autopilot promotions.
 
-The harness never promotes or demotes a member here. It only removes one, or says how many voters there should be.
+The harness never promotes or demotes a member here. It only removes a member, or sets the wanted number of voters.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ FLAGS = (VOTE_AFTER, "--replace-after=1s")
 STANDBYS = 2
 POLL_SECONDS = 0.2
 COPY_BYTES_PER_SECOND = 100_000  # so that a copy of a small store takes long enough to be interrupted
-INTERRUPTED_SECONDS = (0.0, 1.0)  # after the new member has been admitted
-ADMITTED = '"starting"'  # in the log of a member, once it has an identity
-FETCHED = "fetched a snapshot"  # from followers, and not from the leader
+INTERRUPTED_SECONDS = (0.0, 1.0)  # the delay between the new member's admission and the kill
+ADMITTED = '"starting"'  # logged by a member once it has an identity
+FETCHED = "fetched a snapshot"  # logged for a snapshot from followers, not for one from the leader
 
 
 def voters(system: System) -> list[Member]:
@@ -44,7 +44,7 @@ def wait_voters(system: System, is_reached: Callable[[list[Member]], bool], what
 
 
 def want_voters(system: System, count: int) -> bool:
-    """Return whether a member has acknowledged the number."""
+    """Set the wanted number of voters. Return whether a member acknowledged the request."""
     for member in system.cluster.running:
         with contextlib.suppress(grpc.RpcError):
             PeersStub(member.channel).SetVoters(SetVotersRequest(voters=count), timeout=CALL_SECONDS / 5)
@@ -53,7 +53,7 @@ def want_voters(system: System, count: int) -> bool:
 
 
 def all_vote(system: System) -> str:
-    """Wait until the autopilot has given every member a vote."""
+    """Make every member a voter through the autopilot, and wait until that is done."""
     count = len(system.cluster.members)
     wait_for(lambda: want_voters(system, count), f"{count} voters are wanted", CHANGE_SECONDS)
     wait_voters(system, lambda found: len(found) == count, "a vote for every member")
@@ -61,12 +61,12 @@ def all_vote(system: System) -> str:
 
 
 class Join(Fault):
-    """A member is removed, and joins again without data. It must copy the store from followers and get its vote."""
+    """A member is removed and rejoins without data. It must copy the store from followers and become a voter."""
 
     ours = True
     leaves_majority = True
     members_min = 3
-    more: tuple[str, ...] = ()  # flags of the new member
+    more: tuple[str, ...] = ()  # extra flags for the new member
 
     def begin(self) -> str:
         self.victim = victim = self.pick("one")[0]
@@ -93,7 +93,7 @@ class Join(Fault):
 
     def healed(self) -> str:
         wait_voters(self.system, lambda found: self.victim in found, f"a vote for {self.victim.name}")
-        self.victim.arguments = [*self.arguments, EXISTING]  # other faults add the member as etcd does
+        self.victim.arguments = [*self.arguments, EXISTING]  # other faults re-add members in etcd's way, without --join
         return ""
 
 
@@ -123,7 +123,7 @@ class InterruptedJoin(Join):
 
 
 class FewerVoters(Repeated):
-    """Fewer voters are wanted, and then all again. Another fault may strike while the autopilot changes the votes."""
+    """Lowers the wanted number of voters, and later restores it. Another fault may overlap the autopilot's changes."""
 
     layer = "maintenance"
     ours = True
@@ -149,7 +149,7 @@ class FewerVoters(Repeated):
 
 
 class Replaced(Fault):
-    """With two standby learners, a voter is killed or partitioned until the autopilot gives its vote to one of them."""
+    """A voter is killed or partitioned until the autopilot replaces it with one of two standby learners."""
 
     needs = ("iptables DROP",)
     ours = True

@@ -20,11 +20,11 @@ HOW_MANY = ("one", "leader", "minority", "majority", "all")
 
 @dataclass
 class System:
-    """What faults act on. A context manager: members run within."""
+    """The network, cluster and disks that faults act on. The members run inside this context manager."""
 
     network: Network
     cluster: Cluster
-    disks: dict[str, Disk] = field(default_factory=dict)  # of each member, where a fault needs them
+    disks: dict[str, Disk] = field(default_factory=dict)  # by member name, if a fault needs disks
 
     def __enter__(self) -> System:
         self.cluster.__enter__()
@@ -32,7 +32,7 @@ class System:
 
     def __exit__(self, *raised: Any) -> None:
         for disk in self.disks.values():
-            disk.wake()  # who waits for it cannot be killed
+            disk.wake()  # a process that is blocked on a frozen disk cannot be killed
         self.cluster.__exit__(*raised)
 
     @property
@@ -41,7 +41,7 @@ class System:
 
 
 def push(members: list[Member], seconds: float = 1.0, size: int = 64 << 10, count: int = 1) -> None:
-    """Writes at once that take room in everybody's log. Whether they go through is nobody's concern."""
+    """Send `count` concurrent puts to make the members' logs grow. Failures are ignored."""
     request = rpc_pb2.PutRequest(key=b"push", value=bytes(size))
     for member in members:
         stub = rpc_pb2_grpc.KVStub(member.channel)
@@ -52,13 +52,13 @@ def push(members: list[Member], seconds: float = 1.0, size: int = 64 << 10, coun
 
 
 class Fault:
-    """Begun, then ended; in between it may be asked whether it really is there."""
+    """A fault, injected by `begin` and removed by `end`. `bites` and `healed` verify that each of those worked."""
 
     needs: tuple[str, ...] = ()
-    layer = ""  # faults of two layers can be there at once; "": none beside it
-    ours = False  # only our own members can be asked what it asks
-    leaves_majority = False  # of members that run and reach each other at full speed
-    flags: tuple[str, ...] = ()  # that all members need for it
+    layer = ""  # faults of different layers may overlap; "" means that the fault runs alone
+    ours = False  # the fault needs kvstore members, and does not work on etcd
+    leaves_majority = False  # a majority keeps running and stays connected at full speed
+    flags: tuple[str, ...] = ()  # flags that all members need for this fault
     members_min = 1
 
     def __init__(self, system: System, rng: random.Random) -> None:
@@ -66,22 +66,22 @@ class Fault:
         self.rng = rng
 
     def begin(self) -> str:
-        """Returns what is done to whom, in a few words."""
+        """Inject the fault, and return a few words on what was done to which members."""
         raise NotImplementedError
 
     def bites(self) -> str:
-        """ "" when it shows, else what is seen instead."""
+        """Return an empty string if the fault has taken effect, or else what was observed instead."""
         raise NotImplementedError
 
     def end(self) -> None:
         raise NotImplementedError
 
     def healed(self) -> str:
-        """ "" when nothing of it is left."""
+        """Return an empty string if the fault has no remaining effect, or else a description of that effect."""
         raise NotImplementedError
 
     def pick(self, how_many: str) -> list[Member]:
-        """Members, running ones if there are any, by a word of HOW_MANY; all numbers are of the whole cluster."""
+        """Pick members, preferring running ones. `how_many` is a word of HOW_MANY, relative to the whole cluster."""
         members = self.system.cluster.members
         running = self.system.cluster.running or members
         if how_many == "leader":
@@ -91,7 +91,7 @@ class Fault:
 
 
 class Repeated(Fault):
-    """`again` is done over and over, in a thread of its own, until the end. Its errors come out there."""
+    """A fault that calls `again` in a loop on its own thread until `end`, which re-raises any error of the loop."""
 
     def begin(self) -> str:
         what = self.prepare()
@@ -108,14 +108,14 @@ class Repeated(Fault):
         raise NotImplementedError
 
     def pause(self, low: float, high: float) -> None:
-        """Within `again`: some seconds, fewer when the end has come."""
+        """Sleep for a random number of seconds between the bounds, but return early if the fault has ended."""
         self._over.wait(self.rng.uniform(low, high))
 
     def _run(self) -> None:
         try:
             while not self._over.is_set():
                 self.again()
-        except BaseException as error:  # it is raised by `end`
+        except BaseException as error:  # `end` re-raises it
             self._error = error
 
     def end(self) -> None:
@@ -127,11 +127,11 @@ class Repeated(Fault):
 
 @dataclass
 class Told:
-    """A fault as the report tells it. Times are seconds from the start of the run."""
+    """The record of an injected fault, for the report. Times are seconds from the start of the run."""
 
     name: str
     what: str
     began: float
     ended: float = 0.0
-    beside: str = ""  # another fault at the same time
+    beside: str = ""  # the name of an overlapping fault, if any
     unavailable: float = field(default=0.0)  # the longest time without an acknowledged operation, in seconds

@@ -17,19 +17,19 @@ from tests.support.waiting import wait_for
 LIBRARY = next(iter(sorted(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1"))), None)
 JUMP_SECONDS = (0.5, 300.0)
 BETWEEN_SECONDS = (0.1, 1.0)
-NEAR_SECONDS = 0.25  # an answer's way, and its reader's
+NEAR_SECONDS = 0.25  # tolerance for the latency of reading a member's clock
 SPEEDS = (0.7, 0.9, 1.1, 1.5)
 MEASURED_SECONDS = 1.0
 
 
 def clocks(member: Member) -> tuple[float, float]:
-    """Its wall clock less ours, and its monotonic one, in seconds."""
+    """Return the offset of the member's wall clock from the harness's, and its monotonic clock, in seconds."""
     answer = member.admin(do="status")["clock"]
     return answer["wall_ns"] / 1e9 - time.time(), answer["monotonic_ns"] / 1e9
 
 
 class Clocks(Fault):
-    """Its victims are started again with the library in between; at the end without it."""
+    """The base of clock faults. The victims restart with libfaketime at the beginning, and without it at the end."""
 
     needs = ("libfaketime",)
     ours = True
@@ -41,7 +41,7 @@ class Clocks(Fault):
             member.kill()
             member.environment |= {"LD_PRELOAD": str(LIBRARY), **environment}
             member.start()
-            member.wait_ready()  # one after the other: the fault is the clock
+            member.wait_ready()  # one at a time, so that the restarts are not a fault themselves
 
     def stop(self) -> None:
         for member, environment in zip(self.victims, self.old, strict=True):
@@ -58,13 +58,13 @@ class Clocks(Fault):
 
 
 class Jumps(Repeated, Clocks):
-    """Forward and back by up to five minutes, over and over."""
+    """The victims' wall clocks repeatedly jump forward or back by up to five minutes."""
 
     def prepare(self) -> str:
         self.victims = self.pick(self.how_many)
         self.offset = 0.0
         self.seen = 0
-        # Of this life of the fault: one that ends must not move the clock of the next.
+        # Each injection has its own file, so that one that is ending cannot move the clock of the next.
         self.file = self.victims[0].log_path.with_suffix(f".clock{time.monotonic_ns()}")
         self._write()
         self.restart(FAKETIME_TIMESTAMP_FILE=str(self.file), FAKETIME_NO_CACHE="1", FAKETIME_DONT_FAKE_MONOTONIC="1")
@@ -93,7 +93,7 @@ class Jumps(Repeated, Clocks):
 
 
 class Speeds(Clocks):
-    """Each victim's clocks, both of them, run too fast or too slow."""
+    """The victims' wall clocks and monotonic clocks run too fast or too slowly."""
 
     speeds: ClassVar[tuple[float, ...]] = SPEEDS
 
@@ -112,7 +112,7 @@ class Speeds(Clocks):
         return "" if near else f"speeds are {found}"
 
     def _read(self) -> list[tuple[float, float]]:
-        """Our clock and each victim's, at the same time: one's answer may take longer than another's."""
+        """Read each victim's clock together with the harness's, separately because response times vary."""
         return [(time.monotonic(), clocks(member)[1]) for member in self.victims]
 
     def end(self) -> None:

@@ -15,12 +15,12 @@ from tests.support.waiting import wait_for
 
 PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)
-# What its log says of a disk that fails: before it ends, and where it meets that in a snapshot, a moment earlier.
+# What a member logs when its disk fails: on exit, or slightly earlier if a snapshot hits the error first.
 LAST_WORDS = ("member is exiting after a fatal error", " dies", "free or replace the disk")
 REFUSED = "must not rejoin"  # what a member logs about a corrupt log
 BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # written before a bit flips
-LAST_BATCH_BYTES = 80 << 10  # at most: a push of another fault, and what clients wrote beside it
-UNSYNCED_SECONDS = 0.5  # to catch a member between a write and its sync
+LAST_BATCH_BYTES = 80 << 10  # an upper bound: another fault's push plus concurrent client writes
+UNSYNCED_SECONDS = 0.5  # how long a member is held between a write and its sync
 
 
 class OnDisk(Fault):
@@ -37,7 +37,7 @@ class OnDisk(Fault):
         return self.system.disks[member.name]
 
     def all_ended(self) -> str:
-        """Those that were to end have, by themselves, and said so."""
+        """Wait until all victims have exited by themselves. Return a complaint if any did not log a fatal error."""
 
         def ended() -> bool:
             push(self.system.cluster.running)
@@ -59,7 +59,7 @@ class OnDisk(Fault):
 
 
 class Full(Repeated, OnDisk):
-    """No block is left, while the others' writes go on."""
+    """The victims' disks are full, while writes to the cluster continue."""
 
     def prepare(self) -> str:
         what = self.choose()
@@ -78,13 +78,13 @@ class Full(Repeated, OnDisk):
     def end(self) -> None:
         super().end()
         for member in self.victims:
-            member.kill()  # one that still runs may be exiting, or may do so at its next write
+            member.kill()  # a victim that still runs may be exiting, or may exit at its next write
             self.disk(member).empty()
         self.start()
 
 
 class Dead(OnDisk):
-    """Every write and sync fails. Later the disk is replaced by what was synced."""
+    """Every write and sync on the victims' disks fails. Afterwards each disk returns with only its synced data."""
 
     def begin(self) -> str:
         what = self.choose()
@@ -104,12 +104,12 @@ class Dead(OnDisk):
 
 
 class PowerCut(OnDisk):
-    """The machine is off between two of its writes: what was not synced is lost, and not all of it."""
+    """The victims lose power between a write and its sync. A random part of the unsynced data is lost."""
 
     def begin(self) -> str:
         what = self.choose()
         for member in self.victims:
-            member.expected += LAST_WORDS  # when it sees its disk go before it is killed
+            member.expected += LAST_WORDS  # it may notice the disk failure before it is killed
         self._wait_for_a_write()
         for member in self.victims:
             self.disk(member).shut_down(self.rng)
@@ -119,7 +119,7 @@ class PowerCut(OnDisk):
         return what
 
     def _wait_for_a_write(self) -> None:
-        """Until one of them has written and not yet synced; it waits there."""
+        """Hold the victims at a failpoint between a write and its sync."""
         for member in self.victims:
             member.arm("walBeforeSync", f"1*sleep({UNSYNCED_SECONDS * 1000:.0f})")
         push(self.system.cluster.running, UNSYNCED_SECONDS / 2)
@@ -134,7 +134,7 @@ class PowerCut(OnDisk):
 
 
 class Hanging(OnDisk):
-    """Nothing can be written, and nothing fails: what writes waits."""
+    """The victims' disks are frozen: writes block instead of failing."""
 
     def begin(self) -> str:
         what = self.choose()
@@ -162,7 +162,7 @@ class Hanging(OnDisk):
 
 
 class SlowDisk(Repeated, Hanging):
-    """It hangs for a moment, over and over."""
+    """The victims' disks repeatedly freeze for a moment."""
 
     def bites(self) -> str:
         wait_for(lambda: any(_blocked(member) for member in self.victims), "a member waits for its disk", 10)
@@ -185,13 +185,13 @@ class SlowDisk(Repeated, Hanging):
 
 
 def _blocked(member: Member) -> bool:
-    """Some thread of it waits in the kernel and cannot be interrupted."""
+    """Return whether a thread of the member is in uninterruptible sleep."""
     threads = Path(f"/proc/{member.pid}/task").glob("*/stat")
     return any(one.read_text().rpartition(")")[2].split()[0] == "D" for one in threads)
 
 
 class SyncError(OnDisk):
-    """The next fdatasync fails, once (strace). A second one would say that all is well."""
+    """The next fdatasync fails once, by injection with strace. A retry would wrongly report success."""
 
     needs = ("strace inject",)
 
@@ -220,7 +220,9 @@ class SyncError(OnDisk):
 
 
 class BitFlip(Fault):
-    """Bits of a minority's logs flip while it is down, where all was synced. It must not start, until they are back."""
+    """Flips a bit in the synced log of each member of a stopped minority. Each must refuse to start until it
+    is undone.
+    """
 
     layer = "process"
     ours = True
@@ -241,12 +243,12 @@ class BitFlip(Fault):
         return " ".join(told)
 
     def _flip(self, member: Member) -> str:
-        """Where records of later syncs lie behind it: a corrupt last batch looks like a torn tail."""
+        """Flip a bit before the last batch, because corruption in the last batch would look like a torn write."""
         path = max((member.data_dir / "log").glob("*.log"), key=_used)
         content = path.read_bytes()
         safe = _used(path) - LAST_BATCH_BYTES
         if safe <= 0:
-            return "nothing"  # it has not heard of enough: another fault keeps it from that
+            return "nothing"  # the log is too short, because another fault holds the member back
         at = self.rng.randrange(safe)
         self.flipped.append((path, at, content[at : at + 1]))
         with path.open("r+b") as file:

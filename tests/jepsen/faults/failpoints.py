@@ -12,9 +12,9 @@ from tests.jepsen.faults.base import Fault, push
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
-FOLLOWERS = "raftBeforeFollowerSend"  # the leader does not pass it
+FOLLOWERS = "raftBeforeFollowerSend"  # only followers reach this failpoint
 
-# What members pass under writes; at each an end would break another promise.
+# Failpoints on the write path. A crash at each one tests a different guarantee.
 CRASHES = (
     "raftBeforeSave",
     "walBeforeSync",
@@ -27,7 +27,7 @@ CRASHES = (
 
 
 class Armed(Fault):
-    """`points` are armed on `how_many` of the members."""
+    """Arms the failpoints in `points` on `how_many` of the members."""
 
     layer = "process"
     ours = True
@@ -38,7 +38,7 @@ class Armed(Fault):
     def begin(self) -> str:
         self.victims = self.pick(self.how_many)
         for member in self.victims:
-            member.expected += [f"failpoint {name}" for name in self.points]  # of the errors made there
+            member.expected += [f"failpoint {name}" for name in self.points]  # the injected errors get logged
             for name, actions in self.points.items():
                 member.arm(name, actions)
         return f"{' '.join(member.name for member in self.victims)}: {' '.join(self.points)}"
@@ -52,13 +52,13 @@ class Armed(Fault):
         return ""
 
     def provoke(self) -> None:
-        """Something that passes the points."""
+        """Send requests that reach the failpoints."""
         for member in self.system.cluster.running:
             push([member], size=1000)
 
     def end(self) -> None:
         for member in self.victims:
-            with contextlib.suppress(OSError):  # it is not there to be asked
+            with contextlib.suppress(OSError):  # the member may be down
                 member.admin(do="clear")
 
     def healed(self) -> str:
@@ -76,7 +76,7 @@ def _fired(member: Member, name: str) -> bool:
 
 
 class Crash(Fault):
-    """A minority ends at a place, each at one of its own, some hundred writes on; later it is started."""
+    """Each member of a minority crashes at a random failpoint within a few hundred writes, and is restarted later."""
 
     layer = "process"
     ours = True
@@ -102,7 +102,7 @@ class Crash(Fault):
         return "" if set(codes.values()) == {PANIC_EXIT} else f"exit codes {codes}"
 
     def _let_followers_pass(self) -> None:
-        """A leader that is to end where only followers come hands leadership on."""
+        """If the leader must crash at a failpoint that only followers reach, transfer its leadership."""
         if FOLLOWERS not in self.at.values():
             return
         leader = self.system.cluster.leader()

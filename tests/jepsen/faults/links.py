@@ -12,12 +12,12 @@ from tests.jepsen.faults.base import Fault
 from tests.jepsen.network import Pair
 from tests.jepsen.packets import Flight, Link, Links, flights
 
-COUNT, SIZE = 40, 500  # datagrams, bytes; that none of them comes twice happens once in 10^6
+COUNT, SIZE = 40, 500  # datagrams per pair, and their bytes; the chance of no duplicate at all is 1 in 10^6
 ARRIVAL_SECONDS = 3.0
 
 
 class Slow(Fault):
-    """All links between members, or those of one, are like `link`."""
+    """Gives the properties of `link` to all links between members, or only to those of one member."""
 
     needs = ("packet queue",)
     layer = "network"
@@ -42,7 +42,7 @@ class Slow(Fault):
         self.links.close()
 
     def healed(self) -> str:
-        quick = self.link.delay / 2 or 0.05  # the fastest of some: a busy machine delays one, not all
+        quick = self.link.delay / 2 or 0.05  # applied to the fastest datagram, since a busy machine delays only some
         return self._differing(
             list(permutations(self.system.names, 2)),
             lambda flight: sorted(flight.numbers) == list(range(COUNT)) and flight.fastest < quick,
@@ -55,7 +55,7 @@ class Slow(Fault):
 
 def _shows(link: Link, flight: Flight) -> bool:
     numbers = flight.numbers
-    narrowest = (COUNT - 1) * SIZE / link.rate / 2  # a busy machine sends them over some time
+    narrowest = (COUNT - 1) * SIZE / link.rate / 2  # halved, since a busy machine spreads out the sending
     return (
         flight.fastest >= link.delay - link.jitter
         and max(seconds for _, seconds in flight.arrived) >= narrowest

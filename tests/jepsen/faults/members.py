@@ -18,16 +18,17 @@ from tests.support.waiting import wait_for
 CALL_SECONDS = 5.0
 CHANGE_SECONDS = 60.0  # all members must have been connected for some seconds before one may be added
 UPKEEP_SECONDS = (0.1, 0.3)
-PUSHES, PUSH_BYTES = 20, 2000  # at once, until a log is truncated
-# With the last error, the autopilot was quicker to promote a learner, which the next list of members shows.
+PUSHES, PUSH_BYTES = 20, 2000  # concurrent puts per round, sent until a log is truncated
+# Errors that are retried. The last one means that the autopilot has already promoted the learner, which the next member
+# list shows.
 NOT_YET = ("unhealthy cluster", "not enough started members", "in sync with leader", "leader changed", "only promote")
-REMOVED = "has been removed from the cluster"  # what a member says before it ends
+REMOVED = "has been removed from the cluster"  # logged by a removed member before it exits
 WIPED = "from another data directory"
 EXISTING = "--initial-cluster-state=existing"
 
 
 class Changes:
-    """What an operator asks for, from whoever answers, until it is done."""
+    """Performs membership changes as an operator would, retrying on any running member until each succeeds."""
 
     def __init__(self, system: System) -> None:
         self._system = system
@@ -51,7 +52,7 @@ class Changes:
         wait_for(done, what, CHANGE_SECONDS)
 
     def listed(self) -> dict[str, rpc_pb2.Member]:
-        """By peer URL: who is a member, as a quorum knows it."""
+        """Return the members by peer URL, from a linearizable read."""
         found: dict[str, rpc_pb2.Member] = {}
 
         def read(stub: rpc_pb2_grpc.ClusterStub) -> None:
@@ -63,7 +64,7 @@ class Changes:
         return found
 
     def remove(self, member: Member) -> None:
-        """It may be that it is done, and not known to be."""
+        """Remove the member. The list is checked before each attempt, since a failed call may still have succeeded."""
 
         def removed(stub: rpc_pb2_grpc.ClusterStub) -> None:
             row = self.listed().get(member.peer_url)
@@ -73,7 +74,7 @@ class Changes:
         self.ask(removed, f"{member.name} is removed")
 
     def add(self, member: Member, *, learner: bool) -> None:
-        """With an empty data directory, as somebody new at the same address."""
+        """Add the member as a new one at the same address, and start it with an empty data directory."""
 
         def added(stub: rpc_pb2_grpc.ClusterStub) -> None:
             if member.peer_url not in self.listed():
@@ -95,7 +96,7 @@ class Changes:
 
 
 class Removed(Fault):
-    """One is removed, and later joins as somebody new: as a voter at once, or as a learner that is promoted."""
+    """A member is removed, and later rejoins as a new member: directly as a voter, or as a learner that is promoted."""
 
     leaves_majority = True
     who = "one"
@@ -109,11 +110,11 @@ class Removed(Fault):
         return self.victim.name
 
     def bites(self) -> str:
-        self.victim.wait_exit()  # it hears of it
+        self.victim.wait_exit()  # a member exits when it learns of its removal
         return "it is still listed" if self.victim.peer_url in self.changes.listed() else ""
 
     def end(self) -> None:
-        with contextlib.suppress(AssertionError):  # it may be cut off, or be told late
+        with contextlib.suppress(AssertionError):  # it may be partitioned, or learn of its removal late
             self.victim.wait_exit(5)
         self.victim.kill()
         self.changes.add(self.victim, learner=self.learner)
@@ -127,7 +128,7 @@ class Removed(Fault):
 
 
 class Wiped(Removed):
-    """One comes back without its data and with its old flags: nobody listens to it. Then it is replaced."""
+    """A member restarts with its old flags but no data. The others must reject it, and then it is replaced."""
 
     learner = True
 
@@ -153,7 +154,7 @@ class Wiped(Removed):
 
 
 class LeaderTransfer(Repeated):
-    """Leadership is handed to another member, over and over."""
+    """Leadership is repeatedly transferred to another member."""
 
     layer = "maintenance"
     leaves_majority = True
@@ -183,7 +184,7 @@ class LeaderTransfer(Repeated):
 
 
 class Maintenance(Repeated):
-    """Compaction at the newest revision, defragmentation, snapshots for a backup: of members at random."""
+    """Repeatedly asks a random member to compact at the newest revision, defragment, or send a backup snapshot."""
 
     layer = "maintenance"
     leaves_majority = True
@@ -218,7 +219,7 @@ class Maintenance(Repeated):
 
     def bites(self) -> str:
         def all_done() -> bool:
-            push(self.system.cluster.running)  # something to compact
+            push(self.system.cluster.running)  # so that there is something to compact
             return self.done.keys() == set(self.what)
 
         wait_for(all_done, f"each of {self.what}")
@@ -229,8 +230,11 @@ class Maintenance(Repeated):
 
 
 class Lagging(Partition):
-    """One is cut off until what it lacks is no longer in the log, so that it needs a snapshot. Before it is heard again
-    it is started anew: else what was under way to it on an old connection comes late, and may be all that it lacks."""
+    """A member is partitioned until the entries that it lacks are truncated from the logs, so it needs a snapshot.
+
+    It is restarted before the partition heals. Otherwise entries still in flight on an old connection could arrive late
+    and catch it up.
+    """
 
     layer = ""
     shape = staticmethod(isolate)
@@ -250,8 +254,10 @@ class Lagging(Partition):
 
 
 def truncate_logs(members: list[Member]) -> None:
-    """Write until these members' logs begin after all that another member can have, so that it needs a snapshot."""
-    push(members, size=PUSH_BYTES)  # so that the newest segments have something that it lacks
+    """Write until these members have truncated all entries that an absent member can have, so that it needs a
+    snapshot.
+    """
+    push(members, size=PUSH_BYTES)  # so that the newest segments hold entries that the absent member lacks
     newest = {one.name: max(_segments(one)) for one in members}
 
     def forgotten() -> bool:

@@ -11,8 +11,8 @@ from tests.jepsen.network import Pair
 from tests.support.waiting import wait_for
 
 LOSS = 0.3
-DATAGRAMS = 60  # for each pair, to see a loss; chance takes none of them once in 10^9
-PARTIAL = 0.2  # of the pairs besides the first
+DATAGRAMS = 60  # per pair; the chance that none of them is lost is 1 in 10^9
+PARTIAL = 0.2  # the chance that `partial` cuts each pair after the first
 FLAP_SECONDS = (0.1, 0.8)
 
 
@@ -25,31 +25,31 @@ def isolate(names: list[str], _: random.Random) -> set[Pair]:
 
 
 def halves(names: list[str], _: random.Random) -> set[Pair]:
-    """A minority and a majority."""
+    """Split the members into a minority and a majority."""
     cut = len(names) // 2
     return both(names[:cut], names[cut:])
 
 
 def bridge(names: list[str], _: random.Random) -> set[Pair]:
-    """Two halves that only the first member can talk to."""
+    """Split the members into two halves, with only the first member connected to both."""
     rest = names[1:]
     return both(rest[: len(rest) // 2], rest[len(rest) // 2 :])
 
 
 def ring(names: list[str], _: random.Random) -> set[Pair]:
-    """Each talks to its two neighbours; with five members every one sees another majority."""
+    """Connect each member only to its two neighbours. With five members, each sees a different majority."""
     count = len(names)
     near = {(names[i], names[(i + step) % count]) for i in range(count) for step in (1, -1)}
     return set(permutations(names, 2)) - near
 
 
 def one_way(names: list[str], rng: random.Random) -> set[Pair]:
-    """One member is not heard, or hears nobody."""
+    """Drop either all packets from one member or all packets to it."""
     return set(product(names[:1], names[1:]) if rng.random() < 0.5 else product(names[1:], names[:1]))
 
 
 def partial(names: list[str], rng: random.Random) -> set[Pair]:
-    """The first two cannot talk to each other, nor some other pairs; all others can, with both."""
+    """Cut the link between the first two members, and a few other links at random."""
     cut = both(names[:1], names[1:2])
     for one, other in list(combinations(names, 2))[1:]:
         if rng.random() < PARTIAL:
@@ -65,7 +65,7 @@ class Partition(Fault):
     layer = "network"
     leaves_majority = True
     target = "DROP"
-    to_leader = 0.5  # chance that it is the leader which comes first: what happens to it matters most
+    to_leader = 0.5  # the chance that the shape centres on the leader, the most interesting victim
     shape: Shape
 
     def choose(self) -> str:
@@ -100,7 +100,7 @@ class OfLeader(Partition):
 
 
 class Rejecting(Partition):
-    """The sender is told at once, by ICMP, where else it would wait."""
+    """A partition that rejects packets with ICMP, so the sender fails immediately instead of timing out."""
 
     needs = ("iptables REJECT",)
     target = "REJECT"
@@ -113,7 +113,7 @@ class Rejecting(Partition):
 
 
 class Flapping(Repeated, Partition):
-    """Cut and healed, many times a second."""
+    """A member is partitioned and reconnected in quick succession."""
 
     leaves_majority = False
     shape = staticmethod(isolate)
@@ -165,7 +165,7 @@ class Flaky(Partition):
 
 
 class ClientsCut(Fault):
-    """The clients do not reach one member any more, nor it them; among themselves the members are well."""
+    """The clients are partitioned from one member, while the members stay connected to each other."""
 
     needs = ("iptables DROP",)
     layer = "network"

@@ -10,11 +10,11 @@ from tests.jepsen.faults.base import HOW_MANY, Fault, Repeated
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
-STORM_SECONDS = (0.1, 1.5)  # a start takes about one: many are killed in it
+STORM_SECONDS = (0.1, 1.5)  # a start takes about 1 s, so many kills interrupt one
 
 
 class Processes(Fault):
-    """To `how_many` of the members."""
+    """The base of faults that signal `how_many` of the members."""
 
     layer = "process"
     how_many = "one"
@@ -27,7 +27,7 @@ class Processes(Fault):
         return " ".join(member.name for member in self.victims)
 
     def prepare(self) -> None:
-        """Before the first is hurt."""
+        """A hook that runs before any victim is signalled."""
 
     def hurt(self, member: Member) -> None:
         raise NotImplementedError
@@ -35,7 +35,7 @@ class Processes(Fault):
 
 class Kill(Processes):
     def prepare(self) -> None:
-        """All at once, as a power cut does it: one's end takes long enough for another's fsync."""
+        """Stop all victims first, as a power cut would. Otherwise one could fsync while another is being killed."""
         for member in self.victims:
             os.kill(member.pid, signal.SIGSTOP)
 
@@ -63,7 +63,7 @@ class Pause(Processes):
         os.kill(member.pid, signal.SIGSTOP)
 
     def bites(self) -> str:
-        def stopped() -> bool:  # the signal is delivered, the state follows
+        def stopped() -> bool:  # the process state changes shortly after the signal
             return all(_state(member) == "T" for member in self.victims)
 
         wait_for(stopped, "stopped processes", 5)
@@ -81,12 +81,12 @@ class Pause(Processes):
 
 
 def _state(member: Member) -> str:
-    """Of the process, a letter as in proc(5)."""
+    """Return the state of the member's process, as the letter that proc(5) describes."""
     return Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
 class RestartStorm(Repeated):
-    """A minority is killed and started again, over and over, often before a start is over."""
+    """The members of a minority are repeatedly killed and restarted, often in the middle of starting."""
 
     layer = "process"
     leaves_majority = True

@@ -26,8 +26,8 @@ from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
 NARROW = 64_000  # bytes a second
-TERMS_MAX = 6  # of a fault that must not make members campaign again and again; a busy machine adds some
-DESCRIPTORS_MORE = 40  # of a member, for clients that have come over from the one that died
+TERMS_MAX = 6  # new terms allowed during a fault that must not cause repeated elections; a busy machine adds some
+DESCRIPTORS_MORE = 40  # extra descriptors allowed per member, for clients that failed over to it
 TASKS_MORE = 60
 SETTLE_SECONDS = 30.0
 LIFE_SECONDS = (1.0, 2.0)
@@ -38,7 +38,7 @@ def term(members: list[Member]) -> int:
 
 
 class Together(Fault):
-    """The parts begin in this order and end in the other."""
+    """A combination of faults, which begin in the order of `parts` and end in reverse order."""
 
     parts: tuple[type[Fault], ...] = ()
 
@@ -63,7 +63,7 @@ class Together(Fault):
 
 
 class FewTerms(Partition):
-    """A partition during which, and after which, members must not campaign again and again."""
+    """A partition that must not cause repeated elections, either while it lasts or after it heals."""
 
     to_leader = 0.5
 
@@ -78,21 +78,21 @@ class FewTerms(Partition):
 
 
 class S04(FewTerms):
-    """Some pairs cannot talk, the leader of the first among them: one leads all the time, or is replaced once."""
+    """A partial partition that includes the leader. Leadership must stay stable, or change only once."""
 
     shape = staticmethod(partial)
     to_leader = 1.0
 
 
 class S07(FewTerms):
-    """Who was cut off comes back without disturbing the others."""
+    """An isolated member rejoins without disrupting the others."""
 
     shape = staticmethod(isolate)
     to_leader = 0.0
 
 
 class S21(Lagging):
-    """Who needs a snapshot has little room on its links: the others neither wait for it nor elect."""
+    """A member needs a snapshot over slow links. The others must neither wait for it nor hold an election."""
 
     needs = (*Lagging.needs, *Slow.needs)
 
@@ -106,7 +106,7 @@ class S21(Lagging):
         return what
 
     def bites(self) -> str:
-        """What is sent comes late, or not at all while the snapshot is under way."""
+        """Check that datagrams arrive late, or are dropped while the snapshot is being sent."""
         found = flights(self.system.network, list(self.narrow), COUNT, SIZE, ARRIVAL_SECONDS)
         slow = COUNT * SIZE / NARROW / 2
         quick = [
@@ -126,17 +126,19 @@ class S21(Lagging):
 
 
 class S32(Together):
-    """The leader is removed, another member dies, a third is cut off: four are left, of whom two can talk."""
+    """The leader is removed, one member is killed and one is partitioned, so only two of the remaining four
+    can talk.
+    """
 
     parts = (removed("leader", learner=True), PROCESSES["kill-one"], PARTITIONS["isolate"])
     needs = ("iptables DROP",)
 
     def bites(self) -> str:
-        return "; ".join(filter(None, [fault.bites() for fault in self.begun[1:]]))  # the first asks a quorum
+        return "; ".join(filter(None, [fault.bites() for fault in self.begun[1:]]))  # the first check needs a quorum
 
 
 class Watching(Armed):
-    """With somebody who watches from the beginning, and so has to be caught up."""
+    """Delays watch delivery at failpoints, which it reaches with a watch that must catch up from revision 1."""
 
     points: ClassVar[dict[str, str]] = {"watchBeforeSync": "50%sleep(300)", "watchBeforeNotify": "2%sleep(20)"}
 
@@ -151,7 +153,7 @@ class Watching(Armed):
 
 
 class Expiring(Armed):
-    """The leader stands still when it is about to revoke, and is no leader when it goes on."""
+    """The leader stalls just before it revokes an expired lease, and has lost its leadership when it resumes."""
 
     how_many = "leader"
     points: ClassVar[dict[str, str]] = {"leaseBeforeRevoke": "1*sleep(4000)"}
@@ -163,7 +165,7 @@ class Expiring(Armed):
 
 
 class S71(Repeated):
-    """The leader is killed over and over: those that live on have no more descriptors and tasks in the end."""
+    """The leader is killed repeatedly. The surviving members must not leak file descriptors or asyncio tasks."""
 
     layer = "process"
     ours = True
@@ -206,7 +208,7 @@ class S71(Repeated):
 
 
 def _held(member: Member) -> tuple[int, int]:
-    """Descriptors and tasks."""
+    """Return the member's number of open file descriptors and of asyncio tasks."""
     return len(os.listdir(Path(f"/proc/{member.pid}/fd"))), len(member.admin(do="tasks")["tasks"])
 
 

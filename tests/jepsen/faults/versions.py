@@ -11,14 +11,14 @@ from tests.jepsen.faults.base import Fault, System
 from tests.support.builds import build_of, commit_of, git
 from tests.support.cluster import Member
 
-OLDER = os.environ.get("JEPSEN_OLDER")  # a commit
+OLDER = os.environ.get("JEPSEN_OLDER")  # the commit of the older build, instead of USUAL
 USUAL = "HEAD~40"
-# The oldest commit to use, which has the final rules of the newest feature level. Tasks raise a cluster to that level.
+# The oldest usable commit. It has the final rules of the newest feature level, to which tasks raise a cluster.
 OLDEST = "5b64b7a57611dfd76473d7562091275d0d718b10"
 
 
 def older_commit() -> str:
-    """Its id. Raises OSError where there is none, such as in a shallow clone."""
+    """Return the commit ID of the older build. Raise OSError if that commit is missing, as in a shallow clone."""
     if OLDER:
         return commit_of(OLDER)
     usual = commit_of(USUAL)
@@ -38,7 +38,7 @@ class Rolled(Fault):
         return f"{' '.join(member.name for member in self.victims)}: {self.build.name[:7]}"
 
     def _restart(self, member: Member, code: Path | None) -> None:
-        """As an operator does it: told to stop, and the next only when this one is there again."""
+        """Restart a member on `code` as in a rolling upgrade: stop it gracefully, and wait until it is ready again."""
         member.stop()
         self.system.network.use_code(member, code)
         member.start()

@@ -22,7 +22,7 @@ FOLDER = ROOT / "build" / "jepsen"
 RESULTS = FOLDER / "mutants.json"
 DOCUMENT = ROOT / "docs/internals/fault-injection.md"
 BEGIN, END = "<!-- mutants: made by `make jepsen-mutants ARGS=--table` -->", "<!-- end of mutants -->"
-CODE = (*SERVER_CODE, "tests/jepsen", "tests/support", "tests/sim/mutants")  # what a result depends on
+CODE = (*SERVER_CODE, "tests/jepsen", "tests/support", "tests/sim/mutants")  # the code that a result depends on
 LACKING, CANNOT = 2, 3
 
 

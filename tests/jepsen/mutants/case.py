@@ -1,12 +1,12 @@
 """One mutant of the server, and the run that must detect it.
 
-A file is like one of tests/sim/mutants, and may take the edits of some of those along:
+A mutant's file has the format of tests/sim/mutants, and `also` includes the edits of mutants from there:
 
     bug = "what is wrong"
     also = ["S-18_acknowledged_before_the_fsync"]
     workload = "set"
     nemesis = ["power-cut-all"]
-    [[edit]]                             # file, old, new
+    [[edit]]  # file, old, new
 
 The members run a copy of the code with the edits; the harness and the clients do not.
 """
@@ -34,7 +34,7 @@ FOLDER = Path(__file__).parent
 SECONDS = 20.0
 MEMBERS = 3
 SEEDS = (1, 2, 3)
-SECONDS_MAX = 300.0  # to be seen, all seeds together
+SECONDS_MAX = 300.0  # the time allowed to detect a bug, over all seeds
 
 
 @dataclass(frozen=True)
@@ -51,15 +51,15 @@ class Case:
 
 @dataclass(frozen=True)
 class Found:
-    """What came of a case."""
+    """The result of running one mutant."""
 
     bug: str
     command: str
-    seed: int  # 0: not seen
-    seconds: float  # of all runs until it was seen
+    seed: int  # the seed that detected the bug, or 0 if none did
+    seconds: float  # the total time of the runs until detection
     verdict: str
     complaint: str
-    sound: str  # what the same run says of the server as it is: "pass", or its first complaint
+    sound: str  # the result of the same run without the bug: "pass", or its violations
 
 
 def read_case(path: Path) -> Case:
@@ -78,7 +78,7 @@ def read_cases() -> list[Case]:
 
 @contextmanager
 def _said_to(path: Path) -> Iterator[None]:
-    """What a run prints goes beside its report."""
+    """Redirect a run's output to verdicts.txt, next to its report."""
     said = io.StringIO()
     try:
         with contextlib.redirect_stdout(said):
@@ -89,7 +89,7 @@ def _said_to(path: Path) -> Iterator[None]:
 
 
 def _run(options: Options, path: Path) -> list[Verdict]:
-    """The verdicts that are no pass."""
+    """Do one run, and return the verdicts that did not pass."""
     run = Run(options, path)
     with _said_to(path):
         try:
@@ -100,7 +100,7 @@ def _run(options: Options, path: Path) -> list[Verdict]:
 
 
 def check(case: Case, path: Path) -> Found:
-    """Two runs, or more where chance hides the bug: the server as it is must pass, the mutant must not."""
+    """Run the unmodified server, which must pass, and then the mutant with one seed after another until it fails."""
     shutil.rmtree(path, ignore_errors=True)
     sound = _run(case.options, path / "sound")
     begun = time.monotonic()
