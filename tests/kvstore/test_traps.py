@@ -73,11 +73,11 @@ TRAPS = {
     ],
     # Wire
     "one port: h2c, HTTP/1.1 and TLS": [
-        "kvstore/rpc/test_http1.py::test_first_bytes_may_come_one_by_one_and_http2_stays",
         "e2e/test_tls.py::test_grpc_port_also_serves_http_except_with_grpcio",
+        "kvstore/rpc/test_http1.py::test_protocol_is_detected_when_the_first_bytes_arrive_one_by_one",
     ],
     "pings each five seconds are allowed": [
-        "kvstore/rpc/test_front.py::test_pings_without_calls_are_allowed_each_five_seconds"
+        "kvstore/rpc/test_front.py::test_idle_connections_may_ping_every_five_seconds"
     ],
     "max receive is max-request-bytes and 512 KiB": [f"{HERE}::test_how_large_a_request_may_be"],
     "/version has digits only": ["kvstore/gateway/test_gateway.py::test_health_version_and_debug_vars_are_served_and_other_paths_return_404"],

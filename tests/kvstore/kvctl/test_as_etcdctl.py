@@ -1,4 +1,4 @@
-"""Side by side with the real etcdctl: the same arguments, the same bytes on stdout."""
+"""Given the same arguments, kvctl prints the same bytes on stdout as the real etcdctl."""
 
 import asyncio
 import re
@@ -44,7 +44,7 @@ def filled(cluster: Cluster) -> Cluster:
 
 
 def steady(output: bytes) -> bytes:
-    """Without what differs between two calls: who answered, and the revision and time of now."""
+    """Mask the parts of an output that differ between two calls: member id, current revision and durations."""
     output = re.sub(rb'"member_id":\d+,?', b"", output)
     output = re.sub(rb'"header":\{([^}]*)"revision":\d+', rb'"header":{\1"revision":N', output)
     output = re.sub(rb'"(MemberID|Revision|Took)" : \S+', rb'"\1" : N', output)
@@ -53,7 +53,7 @@ def steady(output: bytes) -> bytes:
 
 @pytest.mark.parametrize("write_out", FORMATS)
 @pytest.mark.parametrize("arguments", READS, ids=" ".join)
-def test_reads(filled: Cluster, write_out: str, arguments: list[str]) -> None:
+def test_read_commands_print_the_same_as_etcdctl(filled: Cluster, write_out: str, arguments: list[str]) -> None:
     command = [*arguments, "-w", write_out]
     expected = etcdctl(filled, command)
     assert steady(kvctl(filled, *command).ok()) == steady(expected.ok())
@@ -68,15 +68,16 @@ def test_reads(filled: Cluster, write_out: str, arguments: list[str]) -> None:
     ],
     ids=" ".join,
 )
-def test_reads_of_one_format(filled: Cluster, arguments: list[str]) -> None:
+def test_format_specific_read_options_print_the_same_as_etcdctl(filled: Cluster, arguments: list[str]) -> None:
     assert steady(kvctl(filled, *arguments).ok()) == steady(etcdctl(filled, arguments).ok())
 
 
 @pytest.mark.parametrize("write_out", [*FORMATS, "table"])
 @pytest.mark.parametrize("subcommand", ["status", "hashkv", "health"])
-def test_endpoints(filled: Cluster, write_out: str, subcommand: str) -> None:
+def test_endpoint_commands_print_the_same_as_etcdctl(filled: Cluster, write_out: str, subcommand: str) -> None:
     def lines(outcome: bytes) -> list[bytes]:
-        # Both ask all at once; etcdctl prints health in the order of the answers. Widths follow the times.
+        # Both tools query all members at once, and etcdctl prints health in the order of the responses, so the lines
+        # are sorted. Column widths depend on the durations, so padding is collapsed.
         outcome = re.sub(rb',"(storageVersion|dbSizeQuota)":("[^"]*"|\d+)', b"", outcome)  # etcdctl 3.6 prints these
         return sorted(re.sub(rb"[ -]+", b" ", steady(outcome)).replace(b'"health"', b'"health"').splitlines())
 
@@ -107,8 +108,8 @@ WRITES = [
 
 
 @pytest.mark.parametrize("write_out", FORMATS)
-def test_writes(cluster: Cluster, write_out: str) -> None:
-    """The same writes by each tool, one after the other, from the same state: the outputs are the same."""
+def test_write_commands_print_the_same_as_etcdctl(cluster: Cluster, write_out: str) -> None:
+    """Each tool makes the same sequence of writes, starting from the same state."""
 
     def play(tool: str) -> list[bytes]:
         outputs = []
@@ -116,7 +117,7 @@ def test_writes(cluster: Cluster, write_out: str) -> None:
             command = [*arguments, "-w", write_out]
             outcome = kvctl(cluster, *command, stdin=stdin) if tool == "kvctl" else etcdctl(cluster, command, stdin)
             text = steady(outcome.ok())
-            # Revisions of the two runs are a constant apart; what is left says whether they were set at all.
+            # The revisions of the two runs differ by a constant, so only their presence is compared.
             outputs.append(re.sub(rb'(revision":|Revision" : )\d+', rb"\1N", text))
         return outputs
 
@@ -125,7 +126,7 @@ def test_writes(cluster: Cluster, write_out: str) -> None:
 
 
 @pytest.mark.parametrize("write_out", FORMATS)
-async def test_watch(cluster: Cluster, write_out: str) -> None:
+async def test_watch_prints_the_same_as_etcdctl(cluster: Cluster, write_out: str) -> None:
     async with Client(cluster.endpoints) as client:
         await client.delete("v/", prefix=True)
         revision = (await client.put("v/a", b"1")).header.revision
@@ -135,7 +136,7 @@ async def test_watch(cluster: Cluster, write_out: str) -> None:
 
     def watch(tool: str) -> bytes:
         arguments = ["watch", "v/", "--prefix", f"--rev={revision}", "--prev-kv", "-w", write_out]
-        # One member, so that both are told by the same one.
+        # Use a single endpoint, so that both tools get their events from the same member.
         command = [program(tool), f"--endpoints={cluster.endpoints[0]}", *arguments]
         with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment()) as process:
             assert process.stdout is not None
@@ -153,7 +154,7 @@ async def test_watch(cluster: Cluster, write_out: str) -> None:
     assert steady(watch("kvctl")) == steady(watch("etcdctl"))
 
 
-def test_compaction_under_both_names(cluster: Cluster) -> None:
+def test_compact_and_compaction_are_the_same_command(cluster: Cluster) -> None:
     for subcommand in ("compact", "compaction"):
         header = kvctl(cluster, "put", "x", "1", "-w", "fields").ok()
         [revision] = re.findall(rb'"Revision" : (\d+)', header)
@@ -162,8 +163,8 @@ def test_compaction_under_both_names(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("write_out", FORMATS)
-def test_leases(cluster: Cluster, write_out: str) -> None:
-    """A lease through its life, each step by both tools; a grant and its revoke once by each."""
+def test_lease_commands_print_the_same_as_etcdctl(cluster: Cluster, write_out: str) -> None:
+    """Each tool grants and revokes a lease of its own. Both tools run the other lease commands on the same lease."""
     granted = [tool(["lease", "grant", "300", "-w", write_out]) for tool in (_kvctl(cluster), _etcdctl(cluster))]
     ids = [_lease_id(output) for output in granted]
     assert steady(_nameless(granted[0], ids)) == steady(_nameless(granted[1], ids))
@@ -210,7 +211,7 @@ def _nameless(output: bytes, ids: list[int]) -> bytes:
 
 
 def _aged(output: bytes) -> bytes:
-    """Seconds pass between the two calls; a follower lists leases in no order that means something."""
+    """Mask a lease's remaining TTL, which decreases between two calls."""
     return re.sub(rb'(remaining\(|"ttl":|"TTL" : )\d+', rb"\1N", output)
 
 

@@ -1,4 +1,4 @@
-"""Users, roles and authentication by kvctl, as etcdctl: the same commands, the same bytes; and the client behind it."""
+"""Tests kvctl's user, role and auth commands against etcdctl's output, and the client's authentication."""
 
 import asyncio
 import re
@@ -54,12 +54,12 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def test_the_same_as_etcdctl(alone: Cluster) -> None:
+def test_auth_commands_print_the_same_as_etcdctl(alone: Cluster) -> None:
     def play(tool: Any) -> list[bytes]:
         outputs = [steady(tool(arguments, stdin).ok()) for arguments, stdin in BOTH]
         for arguments in TIDY:
             kvctl(alone, *arguments).ok()
-        # Revisions of users and roles go on from one run to the other.
+        # The auth revision keeps growing from one run to the next.
         return [re.sub(rb'(AuthRevision: |"authRevision":)\d+', rb"\1N", one) for one in outputs]
 
     def theirs(arguments: list[str], stdin: bytes) -> Outcome:
@@ -72,7 +72,7 @@ def test_the_same_as_etcdctl(alone: Cluster) -> None:
 
 @pytest.fixture
 def guarded(alone: Cluster) -> Iterator[Cluster]:
-    """root:rootpw; ann:secret may do everything under a/."""
+    """A cluster with authentication and the users root:rootpw and ann:secret. Ann may read and write under a/."""
     for arguments in (
         ["user", "add", "root:rootpw"],
         ["user", "add", "ann:secret"],
@@ -88,7 +88,7 @@ def guarded(alone: Cluster) -> Iterator[Cluster]:
         kvctl(alone, *arguments).ok()
 
 
-def test_tables(guarded: Cluster) -> None:
+def test_users_and_roles_can_be_printed_as_tables(guarded: Cluster) -> None:
     def rows(*arguments: str) -> list[list[str]]:
         lines = kvctl(guarded, "--user=root:rootpw", *arguments, "-w", "table").ok().decode().splitlines()
         return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines if line.startswith("|")]
@@ -101,7 +101,7 @@ def test_tables(guarded: Cluster) -> None:
     kvctl(guarded, "--user=root:rootpw", "user", "list", "-w", "fields").failed(2, "does not support -w fields")
 
 
-def test_failures_say_what_to_do(guarded: Cluster) -> None:
+def test_auth_errors_tell_the_user_what_to_do(guarded: Cluster) -> None:
     kvctl(guarded, "get", "a/1").failed(1, "user name is empty", "--user")
     kvctl(guarded, "endpoint", "status").failed(1, "user name is empty", "--user")
     kvctl(guarded, "--user=ann:wrong", "get", "a/1").failed(1, "invalid user ID or password", "--password")
@@ -115,7 +115,7 @@ def test_failures_say_what_to_do(guarded: Cluster) -> None:
     )
 
 
-def test_who_one_is_may_stand_in_the_environment(guarded: Cluster, tmp_path: Path) -> None:
+def test_credentials_can_come_from_the_environment_or_the_config_file(guarded: Cluster, tmp_path: Path) -> None:
     where = f"--endpoints={guarded.endpoints[0]}"
     for more in (
         {"KVCTL_USER": "ann:secret"},
@@ -132,8 +132,8 @@ def test_who_one_is_may_stand_in_the_environment(guarded: Cluster, tmp_path: Pat
 # -- the client --------------------------------------------------------------------------------------
 
 
-async def test_the_client_logs_in_again_when_its_token_is_not_good_any_more(guarded: Cluster) -> None:
-    """All three refusals: a token that ended, a revision that has moved on, and none at all. Also of a write."""
+async def test_client_logs_in_again_when_its_token_is_rejected(guarded: Cluster) -> None:
+    """This covers a token that was invalidated by a password change and a missing token, for reads and writes."""
     async with (
         Client(guarded.endpoints, user="ann", password="secret") as ann,
         Client(guarded.endpoints, user="root", password="rootpw") as root,
@@ -156,14 +156,14 @@ async def test_the_client_logs_in_again_when_its_token_is_not_good_any_more(guar
         await ann.put("a/1", "z")
 
 
-async def test_streams_log_in_again(guarded: Cluster) -> None:
+async def test_streams_log_in_again_after_their_token_is_invalidated(guarded: Cluster) -> None:
     async with (
         Client(guarded.endpoints, user="ann", password="secret") as ann,
         Client(guarded.endpoints, user="root", password="rootpw") as root,
     ):
         async with ann.watch("a/", prefix=True) as watch:
-            await root.auth.user_change_password("ann", "secret")  # ends her tokens; the stream goes on
-            async with ann.watch("a/2") as second:  # on the same stream: with a token that is not good
+            await root.auth.user_change_password("ann", "secret")  # invalidates ann's tokens, but the stream stays open
+            async with ann.watch("a/2") as second:  # shares the stream, whose token is invalid by now
                 await root.put("a/2", "x")
                 assert (await anext(aiter(second))).events[0].kv.value == b"x"
             assert (await anext(aiter(watch))).events[0].kv.key == b"a/2"
@@ -180,13 +180,13 @@ async def test_streams_log_in_again(guarded: Cluster) -> None:
         assert changes
 
 
-async def test_a_client_without_a_need_for_its_password(alone: Cluster) -> None:
+async def test_client_with_credentials_works_if_authentication_is_disabled(alone: Cluster) -> None:
     async with Client(alone.endpoints, user="ann", password="whatever") as client:
         await client.put("a/1", "x")
         assert not (await client.auth.status()).enabled
 
 
-async def test_nobodys_watch_is_its_own_failure(guarded: Cluster) -> None:
+async def test_unauthenticated_watch_is_cancelled_with_the_reason(guarded: Cluster) -> None:
     async with Client(guarded.endpoints) as client:
         async with client.watch("a/1") as refused:
             with pytest.raises(WatchCanceled, match="user name is empty"):

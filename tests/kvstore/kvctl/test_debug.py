@@ -1,4 +1,4 @@
-"""`kvctl debug`: a log, a state and traces as they lie on the disk, values hidden, nothing written."""
+"""`kvctl debug` prints logs, stores and traces from disk. It hides values by default and writes nothing."""
 
 import json
 from pathlib import Path
@@ -27,7 +27,7 @@ def put(key: bytes, value: bytes) -> PutRequest:
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    """A data directory without a member: six entries, the fifth overwritten once, four of them committed."""
+    """A stopped member's data directory. Its log has six entries: four are committed, and the fifth was overwritten."""
     path = tmp_path / "data"
     storage = SegmentedStorage(path / "log", segment_bytes=4096)
     storage.load()
@@ -69,7 +69,7 @@ def everything(path: Path) -> dict[str, bytes]:
     return {file.relative_to(path).as_posix(): file.read_bytes() for file in path.rglob("*") if file.is_file()}
 
 
-def test_log_with_its_requests(data: Path) -> None:
+def test_debug_log_prints_entries_and_requests_without_values(data: Path) -> None:
     before = everything(data)
     shown = "\n".join(lines(run("kvctl", "debug", "log", str(data))))
     assert everything(data) == before
@@ -82,7 +82,7 @@ def test_log_with_its_requests(data: Path) -> None:
     assert "lost" not in shown
 
 
-def test_log_as_json_in_a_range(data: Path) -> None:
+def test_debug_log_prints_a_range_of_entries_as_json(data: Path) -> None:
     head, second, third = objects(run("kvctl", "debug", "log", str(data / "log"), "--from=2", "--to=3", "-w", "json"))
     assert (head["first"], head["last"], head["problems"]) == (1, "6@3", [])
     requests = second["requests"]
@@ -99,7 +99,7 @@ def test_log_as_json_in_a_range(data: Path) -> None:
     assert "\\x00\\xff" in shown
 
 
-def test_every_record_also_what_was_overwritten(data: Path) -> None:
+def test_debug_log_records_include_overwritten_entries(data: Path) -> None:
     records = objects(run("kvctl", "debug", "log", str(data), "--records", "-w", "json"))[1:]
     assert [record["type"] for record in records] == ["reset", "state", *["entry"] * 5, "truncate", "state"] + [
         "entry"
@@ -111,7 +111,7 @@ def test_every_record_also_what_was_overwritten(data: Path) -> None:
     ]
 
 
-def test_a_torn_and_a_damaged_log_are_shown_up_to_there(data: Path) -> None:
+def test_torn_or_corrupt_log_is_printed_up_to_the_damage(data: Path) -> None:
     file = data / "log" / "0000000000000001.log"
     records = objects(run("kvctl", "debug", "log", str(data), "--records", "-w", "json"))[1:]
     last = int(str(records[-1]["offset"]))
@@ -139,7 +139,7 @@ def test_a_log_in_use_is_printed_with_a_warning(data: Path) -> None:
         storage.close()
 
 
-async def test_state(data: Path) -> None:
+async def test_debug_state_prints_a_summary_and_keys_without_writing(data: Path) -> None:
     await make_state(data)
     before = everything(data / "state")
     shown = lines(run("kvctl", "debug", "state", str(data), "--keys"))
@@ -155,7 +155,7 @@ async def test_state(data: Path) -> None:
     assert key == {"key": "config/a", "create_revision": 2, "mod_revision": 4, "version": 2, "value": "new"}
 
 
-async def test_a_state_in_use_is_refused(data: Path) -> None:
+async def test_debug_state_refuses_the_store_of_a_running_member(data: Path) -> None:
     await make_state(data)
     storage = SegmentedStorage(data / "log")
     storage.load()
@@ -168,12 +168,12 @@ async def test_a_state_in_use_is_refused(data: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["log", "state"])
-def test_what_is_none_is_told(what: str, tmp_path: Path) -> None:
+def test_debug_rejects_a_path_that_is_not_a_data_directory(what: str, tmp_path: Path) -> None:
     run("kvctl", "debug", what, str(tmp_path)).failed(1, "give a member's data directory")
     run("kvctl", "debug", what, str(tmp_path / "nowhere")).failed(1, "give a member's data directory")
 
 
-def test_traces_of_members_are_one_story(tmp_path: Path) -> None:
+def test_traces_of_several_members_are_merged_by_time(tmp_path: Path) -> None:
     times = iter([5_000_000, 9_000_000, 7_500_000])
     paths = [tmp_path / "a.jsonl", tmp_path / "b.jsonl"]
     with paths[0].open("w") as first, paths[1].open("w") as second:
@@ -194,7 +194,7 @@ def test_traces_of_members_are_one_story(tmp_path: Path) -> None:
     assert len(lines(run("kvctl", "debug", "trace", *map(str, paths), "--event=voted", "--to=3"))) == 1
 
 
-def test_a_trace_of_the_simulator(tmp_path: Path) -> None:
+def test_debug_trace_filters_a_simulator_trace(tmp_path: Path) -> None:
     from raft.testing.sim.trace import HEAD
 
     trace = tmp_path / "seven.txt"
@@ -205,7 +205,7 @@ def test_a_trace_of_the_simulator(tmp_path: Path) -> None:
     ]
     trace.write_text("\n".join(lines_))
     shown = lines(run("kvctl", "debug", "trace", str(trace), "--node", "n3"))
-    assert len(shown) == 1  # n31 is another node
+    assert len(shown) == 1  # "n3" must not match n31
     assert "#1 swap" in shown[0]
     assert len(lines(run("kvctl", "debug", "trace", str(trace), "--from=31"))) == 1
     run("kvctl", "debug", "trace", "/dev/null").failed(1, "--raft-trace")

@@ -1,4 +1,4 @@
-"""What kvctl says when no member answers, or when one refuses: the cause, and only what is true."""
+"""When no member responds or a member rejects a request, kvctl's error states the cause accurately."""
 
 import datetime
 import hashlib
@@ -24,7 +24,7 @@ from tests.support.ports import free_ports
 
 @contextmanager
 def greeting(pair: certificates.Pair) -> Iterator[str]:
-    """The URL of a server that shows a certificate, and does nothing else."""
+    """Yield the URL of a server that only performs a TLS handshake with the given certificate."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(pair.cert, pair.key)
     context.set_alpn_protocols(["h2"])
@@ -44,7 +44,7 @@ def greeting(pair: certificates.Pair) -> Iterator[str]:
         listening.shutdown(2)
 
 
-def test_an_expired_certificate_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_names_an_expired_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(certificates, "VALID", datetime.timedelta(minutes=-1))
     expired = certificates.Authority(tmp_path, "old").sign("server")
     with greeting(expired) as url:
@@ -53,20 +53,20 @@ def test_an_expired_certificate_is_named(tmp_path: Path, monkeypatch: pytest.Mon
             assert "certificate has expired" in outcome.error, subcommand
 
 
-def test_a_refused_connection_is_named() -> None:
+def test_error_names_a_refused_connection() -> None:
     [port] = free_ports(1)
     outcome = run("kvctl", f"--endpoints=127.0.0.1:{port}", "--dial-timeout=1s", "get", "k")
     outcome.failed(3, f"127.0.0.1:{port}", "Connection refused", "nothing was sent")
 
 
 @pytest.mark.parametrize("error", [table.UNHEALTHY, table.NOT_ENOUGH_STARTED, table.CORRUPT], ids=str)
-def test_the_outcome_of_a_refusal_is_known(error: KvError) -> None:
+def test_definite_rejection_is_not_reported_as_an_unknown_outcome(error: KvError) -> None:
     failure = explain(from_status(error.code, error.message, mutation=True))
     assert "unknown" not in str(failure)
     assert failure.code is ExitCode.ERROR
 
 
-def test_without_a_majority_the_missing_leader_is_named(tmp_path: Path) -> None:
+def test_error_names_the_missing_leader_when_there_is_no_quorum(tmp_path: Path) -> None:
     with Cluster("kvstore", tmp_path) as cluster:
         cluster.kill(0)
         cluster.kill(1)
@@ -74,7 +74,7 @@ def test_without_a_majority_the_missing_leader_is_named(tmp_path: Path) -> None:
         outcome.failed(3, f"{cluster.endpoints[2]} has no leader", f"{cluster.endpoints[0]}: ", "refused")
 
 
-def test_a_damaged_snapshot_file_is_refused_before_it_is_restored(tmp_path: Path) -> None:
+def test_snapshot_status_detects_a_corrupt_file(tmp_path: Path) -> None:
     file = tmp_path / "backup.db"
     database = bytearray(encode({b"key": {b"\0" * 7 + b"\2_" + b"\0" * 8: b"value"}}))
     digest = hashlib.sha256(database).digest()

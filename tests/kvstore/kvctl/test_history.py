@@ -1,4 +1,4 @@
-"""`kvctl history`: what it prints and writes, and that it never does half of a restore. kvctl runs in this process."""
+"""Tests the output of `kvctl history`, and that a restore is atomic. kvctl runs inside the test process."""
 
 import asyncio
 import csv
@@ -37,7 +37,10 @@ Kvctl = Callable[..., Awaitable[Outcome]]
 
 @pytest.fixture
 async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningMember]:
-    """c/a=1 c/b=1 (revision 2), c/a=2 (3), c/b deleted (4), c/=x and d (5); compacted at 4."""
+    """A member with this history, compacted at revision 4.
+
+    Revision 2 puts c/a=1 and c/b=1, 3 puts c/a=2, 4 deletes c/b, and 5 puts the keys "c/=x" and "d".
+    """
     async with RunningMember(tmp_path / "state") as member, Client([member.url]) as client:
         monkeypatch.setenv("KVCTL_ENDPOINTS", member.url)
         monkeypatch.setenv("HOME", str(tmp_path))
@@ -60,14 +63,14 @@ def kvctl(member: RunningMember, capfd: pytest.CaptureFixture[str]) -> Kvctl:
     return run
 
 
-async def test_the_subcommand_from_before_the_group(kvctl: Kvctl) -> None:
+async def test_history_without_a_subcommand_lists_changes(kvctl: Kvctl) -> None:
     lines = (await kvctl("history", "c/a")).out.splitlines()
     assert [line.split("\t")[3:] for line in lines] == [["PUT", "c/a", "1"], ["PUT", "c/a", "2"]]
     assert (await kvctl("history", "--from", "4", "-w", "json")).documents[0]["type"] == 1
     assert await kvctl("history", "--", "log") == Outcome(0, "", ""), "a key with the name of a subcommand"
 
 
-async def test_log_in_pages(kvctl: Kvctl) -> None:
+async def test_history_log_is_paginated_and_filtered(kvctl: Kvctl) -> None:
     everything = (await kvctl("history", "log")).out.splitlines()
     assert len(everything) == 6
     page = await kvctl("history", "log", "--reverse", "--limit", "1", "--only", "put")
@@ -78,7 +81,7 @@ async def test_log_in_pages(kvctl: Kvctl) -> None:
     assert (await kvctl("history", "log", "--from", "2020-01-01")).out == ""
 
 
-async def test_state_and_diff(kvctl: Kvctl) -> None:
+async def test_state_and_diff_show_past_revisions(kvctl: Kvctl) -> None:
     state = await kvctl("history", "state", "--at", "2")
     assert state.out == "c/a\t1\nc/b\t1\n"
     assert state.err.startswith("As of revision 2, made 1970-")
@@ -92,7 +95,9 @@ async def test_state_and_diff(kvctl: Kvctl) -> None:
     assert (refused.code, "required revision is a future revision" in refused.err) == (1, True)
 
 
-async def test_follow(kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follow_prints_past_changes_until_it_has_caught_up(
+    kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def stop(news: Any, write: Any = sys.stdout.buffer.write) -> None:
         if b"caught_up" in news:
             raise Failure("that is all")
@@ -106,7 +111,7 @@ async def test_follow(kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.M
     assert [change.revision for change in found] == [3, 4, 5]
 
 
-async def test_export(kvctl: Kvctl, tmp_path: Path) -> None:
+async def test_export_writes_csv_and_json_lines(kvctl: Kvctl, tmp_path: Path) -> None:
     assert (await kvctl("history", "export", str(tmp_path / "a.csv"), "c/", "--prefix")).out.startswith(
         "exported 5 changes"
     )
@@ -124,15 +129,15 @@ async def test_export(kvctl: Kvctl, tmp_path: Path) -> None:
         assert not (tmp_path / name).exists()
 
 
-def test_no_cell_is_a_formula() -> None:
+def test_csv_cells_are_escaped_against_formula_injection() -> None:
     assert [cell(value) for value in (b"=1+1", "@a", b"-2+3", b"+1", b"\xef\xbc\x9d1")] == [
         *("'=1+1", "'@a", "'-2+3", "'+1", "'\uff1d1")
     ]
     assert [cell(value) for value in (b"-2.5", b'{"a": 1}', b"\xff\n=", -3)] == ["-2.5", '{"a": 1}', "\\xff\\n=", -3]
 
 
-def test_parquet_is_written_in_groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a stand-in for pyarrow, which is not among the development tools."""
+def test_parquet_is_written_in_row_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test uses a stand-in for pyarrow, which is not a development dependency."""
     groups: list[Any] = []
     types = {name: lambda *_: None for name in ("int64", "binary", "string", "timestamp", "schema")}
     parquet = SimpleNamespace(write_batch=groups.append, close=lambda: groups.append("closed"))
@@ -154,7 +159,9 @@ def test_parquet_is_written_in_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (groups[0][0]["time"], groups[0][0]["value"]) == (5, b"v")
 
 
-async def test_restore(kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restore_reverts_keys_and_fails_if_they_change_concurrently(
+    kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with Client([member.url]) as client:
         lease = (await client.lease_grant(60)).id
         await client.put("c/held", "1", lease=lease)  # revision 6
@@ -185,7 +192,7 @@ async def test_restore(kvctl: Kvctl, member: RunningMember, monkeypatch: pytest.
         assert (await client.get("c/a")).value == b"1"
 
 
-async def test_a_restore_that_no_transaction_can_hold_is_refused_before_the_question(
+async def test_restore_too_large_for_one_transaction_is_rejected_before_the_prompt(
     kvctl: Kvctl, member: RunningMember
 ) -> None:
     async with Client([member.url]) as client:
@@ -196,7 +203,9 @@ async def test_a_restore_that_no_transaction_can_hold_is_refused_before_the_ques
         assert (await client.get("many/", prefix=True, count_only=True)).count == 130
 
 
-async def test_replay_and_verify(kvctl: Kvctl, member: RunningMember, tmp_path: Path) -> None:
+async def test_replay_writes_an_sqlite_file_that_agrees_with_verify(
+    kvctl: Kvctl, member: RunningMember, tmp_path: Path
+) -> None:
     file = tmp_path / "then.sqlite"
     [replayed] = (await kvctl("history", "replay", str(file), "--at", "3", "-w", "json")).documents
     assert (replayed["revision"], replayed["changes"], replayed["keys"]) == (3, 3, 2)
@@ -211,12 +220,12 @@ async def test_replay_and_verify(kvctl: Kvctl, member: RunningMember, tmp_path: 
     assert "all 1 members have the same changes" in shown
 
 
-async def test_the_former_name_of_retention_prints_what_it_did(kvctl: Kvctl) -> None:
+async def test_budget_alias_of_retention_keeps_its_output(kvctl: Kvctl) -> None:
     assert (await kvctl("history", "budget", "--size", "10GB")).out.startswith("budget: 10 GB\n")
     assert (await kvctl("history", "retention")).out.startswith("retention: 10 GB\n")
 
 
-async def test_the_limit_for_unread_messages_leaves_the_policy_alone(kvctl: Kvctl) -> None:
+async def test_setting_the_unread_size_keeps_the_retention_policy(kvctl: Kvctl) -> None:
     await kvctl("history", "retention", "--size", "10GB")
     shown = (await kvctl("history", "retention", "--unread-size", "5GB")).out
     assert "retention: 10 GB\n" in shown
@@ -224,8 +233,8 @@ async def test_the_limit_for_unread_messages_leaves_the_policy_alone(kvctl: Kvct
     assert "--unread-size must be a size" in (await kvctl("history", "retention", "--unread-size", "much")).err
 
 
-async def test_retention(kvctl: Kvctl, member: RunningMember) -> None:
-    """What it forgets is refused, and the rest can still be verified."""
+async def test_retention_policy_is_set_shown_and_enforced(kvctl: Kvctl, member: RunningMember) -> None:
+    """Reads of pruned revisions are rejected, and the remaining history can still be verified."""
     shown = (await kvctl("history", "retention")).out
     assert "retention: none, everything is kept\nhistory takes " in shown
     assert "begins at revision 1, which is before the first change\n" in shown
@@ -255,7 +264,7 @@ async def test_retention(kvctl: Kvctl, member: RunningMember) -> None:
         assert (await kvctl("history", "retention", *wrong)).code
 
 
-async def test_verify_finds_the_first_change_that_members_do_not_share(
+async def test_verify_finds_the_first_revision_in_which_members_differ(
     kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def digests(_: object, urls: tuple[str, ...], first: int, last: int) -> list[bytes]:
@@ -271,7 +280,7 @@ async def test_verify_finds_the_first_change_that_members_do_not_share(
     assert outcome.code == 1
 
 
-async def test_verify_names_what_is_damaged(kvctl: Kvctl, member: RunningMember) -> None:
+async def test_verify_names_the_corrupt_key(kvctl: Kvctl, member: RunningMember) -> None:
     store = member.server.store
     event = store.engine.get(schema.event_row(5, 1))
     assert event is not None

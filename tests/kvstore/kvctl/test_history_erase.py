@@ -1,4 +1,4 @@
-"""`kvctl history erase`: what it says before and after, and what other subcommands make of erased values."""
+"""Tests the output of `kvctl history erase`, and how other subcommands treat erased values."""
 
 import asyncio
 import sys
@@ -36,7 +36,7 @@ def kvctl(client: Client, capfd: pytest.CaptureFixture[str]) -> Kvctl:
     return run
 
 
-async def test_it_says_what_it_erases_and_keeps_before_it_asks(
+async def test_erase_shows_what_it_will_erase_and_keep_before_prompting(
     client: Client, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert (await kvctl("history", "erase", "db/password")).code == 2, "there is nobody to ask"
@@ -56,7 +56,7 @@ async def test_it_says_what_it_erases_and_keeps_before_it_asks(
     assert (await client.erasures()).erasures == ()
 
 
-async def test_erased_values_are_shown_as_such_and_never_restored(client: Client, kvctl: Kvctl) -> None:
+async def test_erased_values_are_shown_as_erased_and_never_restored(client: Client, kvctl: Kvctl) -> None:
     await client.auth.user_add("root", "secret")
     await client.auth.user_grant_role("root", "root")
     await client.auth.enable()

@@ -1,4 +1,4 @@
-"""Each record of a file is stored as it was meant, or the import is refused with the line and the cause."""
+"""An import either stores each record of a file as written, or is rejected with the line and the cause."""
 
 import json
 from pathlib import Path
@@ -35,7 +35,7 @@ def imported(file: Path, data: str | bytes, **options: Any) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_formats_as_people_save_them(name: str, tmp_path: Path) -> None:
+def test_each_format_is_read_in_common_encodings_and_line_endings(name: str, tmp_path: Path) -> None:
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"):
         for end in ("\n", "\r\n", "\r"):
             for file in (name, "unnamed"):
@@ -130,13 +130,15 @@ def test_values_stay_as_written(name: str, text: str, expected: dict[str, str], 
         ("a.csv", "a,1\nb,2\n", "no header"),
     ],
 )
-def test_refusals(name: str, data: str | bytes, cause: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_or_ambiguous_file_is_rejected_with_the_cause(
+    name: str, data: str | bytes, cause: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(Failure, match="nothing was imported") as refusal:
         imported(tmp_path / name, data)
     assert cause in capsys.readouterr().err + str(refusal.value)
 
 
-def test_options_settle_what_is_ambiguous(tmp_path: Path) -> None:
+def test_options_resolve_ambiguous_files(tmp_path: Path) -> None:
     file = tmp_path / "unnamed"
     assert imported(file, '{"key": "mode", "value": "prod"}', base64=False) == {"mode": "prod"}
     assert imported(file, "a;1,5\nb;2\n", key_column="1", value_column="2") == {"a": "1,5", "b": "2"}
@@ -146,7 +148,7 @@ def test_options_settle_what_is_ambiguous(tmp_path: Path) -> None:
     assert imported(file, LEASED, leased=Leased.SKIP, allow_empty=True) == {}
 
 
-def test_dotenv_dialects(tmp_path: Path) -> None:
+def test_node_and_python_dotenv_dialects_parse_differently(tmp_path: Path) -> None:
     file, text = tmp_path / ".env", "A=x#y\nB=`z`\nC=\"\\t\\n\" # c\nD='it\\'s\n'"
     assert imported(file, text, format=Format.ENV_NODE) == {"A": "x", "B": "z", "C": "\\t\n", "D": "it\\'s\n"}
     assert imported(file, text, format=Format.ENV_PYTHON) == {"A": "x#y", "B": "`z`", "C": "\t\n", "D": "it's\n"}
@@ -168,13 +170,15 @@ def test_dotenv_dialects(tmp_path: Path) -> None:
         ("a.jsonl", '{"key_utf8": "a", "value_utf8": "1", "ttl": 5}', "not stored"),
     ],
 )
-def test_warnings(name: str, text: str, warning: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doubtful_input_is_imported_with_a_warning(
+    name: str, text: str, warning: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     imported(tmp_path / name, text)
     printed = capsys.readouterr().err
     assert warning in printed if warning else not printed
 
 
-def test_one_document_of_several(tmp_path: Path) -> None:
+def test_document_option_selects_one_yaml_document(tmp_path: Path) -> None:
     assert imported(tmp_path / "a.yaml", "a: 1\n---\na: 2", document=2) == {"a": "2"}
     with pytest.raises(Failure, match="no document 2"):
         imported(tmp_path / "a.yaml", "a: 1", document=2)
@@ -183,7 +187,9 @@ def test_one_document_of_several(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fields", ['"key": "a", "flags": 0', '"key": "YQ==", "mod_revision": 2'])
-def test_a_dump_is_never_stored_undecoded(fields: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_etcd_or_consul_dump_is_never_imported_without_base64_decoding(
+    fields: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(Failure):
         imported(tmp_path / "a.json", f'[{{{fields}, "value": "new name"}}]')
     assert "--no-base64" not in capsys.readouterr().err
@@ -191,7 +197,7 @@ def test_a_dump_is_never_stored_undecoded(fields: str, tmp_path: Path, capsys: p
         imported(tmp_path / "a.json", f'[{{{fields}, "value": "ZGIx"}}]', base64=False)
 
 
-def test_nothing_is_written_by_a_dry_run_or_a_refusal(cluster: Cluster, tmp_path: Path) -> None:
+def test_dry_run_and_rejected_import_write_nothing(cluster: Cluster, tmp_path: Path) -> None:
     command, state = ("import", "-", "--prefix=stdin/"), str(tmp_path)
     preview = kvctl(cluster, *command, "--dry-run", "-wjson", stdin=b"A=1\n", XDG_STATE_HOME=state)
     assert json.loads(preview.ok()) == {"name": "line 1", "key": "c3RkaW4vQQ==", "value": "MQ=="}

@@ -1,4 +1,4 @@
-"""kvctl lock and elect, beside etcdctl's own in one queue. All are real processes."""
+"""Tests `kvctl lock` and `kvctl elect` in the same queue as etcdctl's commands. All of them run as real processes."""
 
 import signal
 import subprocess
@@ -17,7 +17,7 @@ from tests.support.waiting import wait_for
 
 PATIENCE = 30.0
 
-# Says when it is in and when it is out again, and which key has let it in.
+# A script that logs when it enters and leaves the critical section, and the lock key that it holds.
 CRITICAL = """
 import os, sys, time
 def note(what):
@@ -32,7 +32,7 @@ STARTED: list[subprocess.Popen[str]] = []
 
 @pytest.fixture(autouse=True)
 def nobody_is_left() -> Iterator[None]:
-    """A test that fails leaves no waiters behind."""
+    """Kill the processes that a test has started, so that a failed test leaves no waiters behind."""
     yield
     for process in STARTED:
         process.kill()
@@ -53,7 +53,7 @@ def start(cluster: Cluster, tool: str, *arguments: str) -> subprocess.Popen[str]
 
 
 def queued(cluster: Cluster, prefix: bytes) -> list[bytes]:
-    """The oldest first."""
+    """Return the keys under the prefix, oldest first."""
     with grpc.insecure_channel(cluster.endpoints[0]) as channel:
         found = KVStub(channel).Range(
             pb.RangeRequest(
@@ -73,8 +73,8 @@ def finished(process: subprocess.Popen[str], code: int = 0) -> str:
     return out
 
 
-def test_kvctl_and_etcdctl_take_turns(cluster: Cluster, tmp_path: Path) -> None:
-    """Mutual exclusion, and first come, first served, whichever tool it is."""
+def test_kvctl_and_etcdctl_share_one_lock_queue(cluster: Cluster, tmp_path: Path) -> None:
+    """The lock is exclusive and is granted in arrival order, whichever tool requests it."""
     journal, script = tmp_path / "journal", tmp_path / "critical.py"
     script.write_text(CRITICAL)
     holder = start(cluster, "etcdctl", "lock", "turns")
@@ -101,7 +101,7 @@ def test_kvctl_and_etcdctl_take_turns(cluster: Cluster, tmp_path: Path) -> None:
     assert queued(cluster, b"turns/") == []
 
 
-def test_the_commands_exit_code_is_ours(cluster: Cluster) -> None:
+def test_lock_exits_with_the_exit_code_of_its_command(cluster: Cluster) -> None:
     assert kvctl(cluster, "lock", "x", "true").code == 0
     assert kvctl(cluster, "lock", "x", "--", "sh", "-c", "exit 7").code == 7
     assert kvctl(cluster, "lock", "x", "--", "sh", "-c", "kill -TERM $$").code == 128 + signal.SIGTERM
@@ -111,7 +111,7 @@ def test_the_commands_exit_code_is_ours(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_gives_it_back(cluster: Cluster, number: signal.Signals) -> None:
+def test_signal_releases_the_lock_or_leaves_the_queue(cluster: Cluster, number: signal.Signals) -> None:
     holder = start(cluster, "kvctl", "lock", "s")
     assert holder.stdout is not None
     key = holder.stdout.readline().strip().encode()
@@ -133,8 +133,8 @@ def test_a_signal_gives_it_back(cluster: Cluster, number: signal.Signals) -> Non
     assert queued(cluster, b"s/") == queued(cluster, b"t/") == []
 
 
-def test_a_command_ends_when_the_lock_is_lost(cluster: Cluster) -> None:
-    """etcdctl lets it run on, beside the next holder's."""
+def test_command_is_stopped_when_the_lock_is_lost(cluster: Cluster) -> None:
+    """etcdctl differs: it lets the command keep running alongside the next holder's command."""
     process = start(cluster, "kvctl", "lock", "lost", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; exec sleep 1000")
     assert process.stdout is not None
     lease = process.stdout.readline().strip().rpartition("/")[2]
@@ -152,7 +152,8 @@ def test_kvctl_and_etcdctl_elect_one_leader(cluster: Cluster) -> None:
     second = start(cluster, "kvctl", "elect", "boss", "two")
     wait_for(lambda: len(queued(cluster, b"boss/")) == 2, "the second one waits")
     keys = [key.decode() for key in queued(cluster, b"boss/")]
-    for one in (observer, others):  # one that starts late would not see the first leader any more
+    # Wait for both observers, because an observer that starts late would miss the first leader.
+    for one in (observer, others):
         assert one.stdout is not None
         assert [one.stdout.readline() for _ in range(2)] == [f"{keys[0]}\n", "one\n"]
     first.send_signal(signal.SIGTERM)

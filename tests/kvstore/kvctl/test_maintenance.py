@@ -1,4 +1,4 @@
-"""Alarms, defragmenting and downgrades by kvctl: what etcdctl prints, and refusals that say what to do."""
+"""Tests kvctl's alarm, defrag and downgrade commands: their output matches etcdctl's, and errors say what to do."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from tests.kvstore.kvctl.processes import etcdctl, kvctl
 
 @pytest.fixture
 def alarm(cluster: Cluster) -> int:
-    """One NOSPACE alarm, on a member that there is not."""
+    """Raise a NOSPACE alarm for a member id that does not exist, and return that id."""
 
     async def activate() -> None:
         async with Client(cluster.endpoints) as client:
@@ -32,8 +32,8 @@ def without_header(output: bytes) -> object:
 
 
 @pytest.mark.parametrize("write_out", ["simple", "json", "fields"])
-def test_as_etcdctl_prints_it(cluster: Cluster, alarm: int, write_out: str) -> None:
-    # To one member, for the header names who answers.
+def test_alarm_list_prints_the_same_as_etcdctl(cluster: Cluster, alarm: int, write_out: str) -> None:
+    # The headers are not compared, because they name the member that responded.
     theirs = etcdctl(cluster, ["alarm", "list", "-w", write_out]).ok()
     ours = kvctl(cluster, "alarm", "list", "-w", write_out).ok()
     assert without_header(ours) == without_header(theirs)
@@ -43,7 +43,7 @@ def test_as_etcdctl_prints_it(cluster: Cluster, alarm: int, write_out: str) -> N
         assert kvctl(cluster, "alarm", "disarm").ok() == kvctl(cluster, "alarm", "list").ok() == b""
 
 
-def test_while_there_is_an_alarm(cluster: Cluster, alarm: int) -> None:
+def test_nospace_alarm_blocks_writes_and_is_reported_until_disarmed(cluster: Cluster, alarm: int) -> None:
     kvctl(cluster, "put", "k", "v").failed(1, "space exceeded", "kvctl compact", "kvctl alarm disarm")
     assert kvctl(cluster, "endpoint", "health").code == 1
     if cluster.kind == "kvstore":
@@ -56,7 +56,7 @@ def test_while_there_is_an_alarm(cluster: Cluster, alarm: int) -> None:
     kvctl(cluster, "put", "k", "v").ok()
 
 
-def test_defrag(cluster: Cluster) -> None:
+def test_defrag_reports_the_result_for_each_member(cluster: Cluster) -> None:
     lines = kvctl(cluster, "defrag", "--cluster").ok().decode().splitlines()
     assert sorted(lines) == sorted(f"Finished defragmenting etcd member[http://{one}]" for one in cluster.endpoints)
     assert kvctl(cluster, "defrag", "-w", "json").ok() == b"{}\n"
@@ -64,7 +64,7 @@ def test_defrag(cluster: Cluster) -> None:
     down.failed(1, "1 of 1 members were not defragmented", "127.0.0.1:1")
 
 
-def test_downgrade(cluster: Cluster) -> None:
+def test_downgrade_can_be_validated_enabled_and_cancelled(cluster: Cluster) -> None:
     if cluster.kind != "kvstore":
         pytest.skip("not applicable: etcd 3.5.1 never answers a downgrade that it enables")
     assert kvctl(cluster, "downgrade", "validate", "3.6").ok() == b"Downgrade validate success, cluster version 3.7\n"
@@ -74,14 +74,14 @@ def test_downgrade(cluster: Cluster) -> None:
     kvctl(cluster, "downgrade", "validate", "x").failed(1, "wrong downgrade target version format", "such as 3.5")
     assert kvctl(cluster, "downgrade", "cancel").ok() == b"Downgrade cancel success, cluster version 3.7\n"
     assert json.loads(kvctl(cluster, "downgrade", "enable", "3.6", "-w", "json").ok())["version"] == "3.7"
-    # It is a job until it is over or cancelled, also after the cluster's version has gone down.
+    # A downgrade is in progress until it completes or is cancelled, even after the cluster version has been lowered.
     kvctl(cluster, "downgrade", "enable", "3.5").failed(1)
     (status,) = json.loads(kvctl(cluster, "endpoint", "status", "-w", "json").ok())[:1]
     assert status["Status"]["downgradeInfo"] == {"enabled": True, "targetVersion": "3.6.0"}
     assert kvctl(cluster, "downgrade", "cancel").ok().startswith(b"Downgrade cancel success, cluster version 3.")
 
 
-def test_the_client(cluster: Cluster) -> None:
+def test_client_supports_the_maintenance_calls(cluster: Cluster) -> None:
     async def use() -> None:
         async with Client(cluster.endpoints) as client:
             unknown = Alarm(member_id=99, type="CORRUPT")

@@ -1,4 +1,4 @@
-"""Members come and go by kvctl as by etcdctl: the same output, and refusals that say what to do."""
+"""Tests kvctl's membership commands: their output matches etcdctl's, and errors say what to do."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ HEALTHY_SECONDS = 30.0
 
 
 def run(tool: str, cluster: Cluster, *arguments: str) -> Outcome:
-    """Again while the cluster is too young for it."""
+    """Run a command, and retry while a newly started cluster rejects it as unhealthy."""
     deadline = time.monotonic() + HEALTHY_SECONDS
     while True:
         outcome = kvctl(cluster, *arguments) if tool == "kvctl" else etcdctl(cluster, list(arguments))
@@ -30,13 +30,13 @@ def run(tool: str, cluster: Cluster, *arguments: str) -> Outcome:
 
 
 def members(cluster: Cluster) -> dict[str, int]:
-    """Ids by name; the one that has not started is "" ."""
+    """Return the member ids by name. A member that has not started has an empty name."""
     found = json.loads(kvctl(cluster, "member", "list", "-w", "json").ok())["members"]
     return {member.get("name", ""): member["ID"] for member in found}
 
 
 def steady(output: bytes, new: int) -> object:
-    """Without what differs between two runs."""
+    """Normalize the parts of an output that differ between two runs, such as the id of the new member."""
     text = output.replace(b"%16x" % new, b"NEW").replace(b"%d" % new, b"0")
     if text.startswith(b"{"):
         answer = json.loads(text)
@@ -52,7 +52,7 @@ def steady(output: bytes, new: int) -> object:
 
 
 @pytest.mark.parametrize("write_out", ["simple", "json"])
-def test_as_etcdctl_prints_it(cluster: Cluster, write_out: str) -> None:
+def test_member_commands_print_the_same_as_etcdctl(cluster: Cluster, write_out: str) -> None:
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
 
     def play(tool: str) -> list[object]:
@@ -70,11 +70,11 @@ def test_as_etcdctl_prints_it(cluster: Cluster, write_out: str) -> None:
         return [steady(output, new) for output in outputs]
 
     ours = play("kvctl")
-    time.sleep(1.1 - time.time() % 1)  # ids of added members follow from the second
+    time.sleep(1.1 - time.time() % 1)  # a new member's id is derived from the current second
     assert ours == play("etcdctl")
 
 
-def test_refusals_say_what_to_do(cluster: Cluster) -> None:
+def test_membership_errors_tell_the_user_what_to_do(cluster: Cluster) -> None:
     known = members(cluster)
     voter = f"{known['m1']:x}"
     kvctl(cluster, "member", "promote", voter).failed(1, "can only promote a learner member")
@@ -88,11 +88,11 @@ def test_refusals_say_what_to_do(cluster: Cluster) -> None:
     assert members(cluster) == known
 
 
-def test_a_change_of_the_leader_does_not_end_a_removal() -> None:
+def test_member_removal_is_retried_after_a_leader_change() -> None:
     left = MemberList.__new__(MemberList)
 
     class Changing(Client):
-        """Its first answers."""
+        """A client whose first removals raise the given errors."""
 
         def __init__(self, *answers: Exception) -> None:
             self.answers = list(answers)
@@ -113,7 +113,7 @@ def test_a_change_of_the_leader_does_not_end_a_removal() -> None:
             asyncio.run(removed(Changing(refused), 1))
 
 
-def test_peers_tells_who_reaches_whom(cluster: Cluster) -> None:
+def test_peers_lists_each_member_with_its_role_and_links(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no such call")
     found = json.loads(kvctl(cluster, "peers", "-w", "json").ok())["peers"]
@@ -125,7 +125,7 @@ def test_peers_tells_who_reaches_whom(cluster: Cluster) -> None:
     assert len(kvctl(cluster, "peers").ok().splitlines()) == 3
 
 
-def test_a_number_of_voters_is_wanted(cluster: Cluster) -> None:
+def test_member_voters_shows_and_sets_the_target_number_of_voters(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no such call")
     assert kvctl(cluster, "member", "voters").ok() == b"wanted: any, now: 3\n"
@@ -136,7 +136,7 @@ def test_a_number_of_voters_is_wanted(cluster: Cluster) -> None:
     kvctl(cluster, "member", "voters", "4000").failed(1, "at most 100 voters")
 
 
-def test_peers_goes_on_and_prints_what_changes(cluster: Cluster) -> None:
+def test_peers_watch_reports_a_member_that_becomes_unreachable(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no such call")
     command = [program("kvctl"), f"--endpoints={','.join(cluster.endpoints)}", "peers", "--watch", "-w", "json"]
@@ -156,7 +156,7 @@ def test_peers_goes_on_and_prints_what_changes(cluster: Cluster) -> None:
     cluster.wait_ready()
 
 
-def test_time_shows_all_clocks_and_leaves_a_right_time_alone(cluster: Cluster) -> None:
+def test_time_lists_all_clocks_and_does_not_correct_an_accurate_time(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no such call")
     assert {clock["name"] for clock in json.loads(kvctl(cluster, "time", "-w", "json").ok())["clocks"]} == {

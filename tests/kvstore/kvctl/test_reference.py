@@ -6,7 +6,7 @@ from kvstore.kvctl.main import ALIASES, GROUPS, SUBCOMMANDS
 from tools import record_kvctl
 
 
-def test_the_page_is_current() -> None:
+def test_kvctl_reference_page_is_up_to_date() -> None:
     assert record_kvctl.PAGE.read_text() == record_kvctl.page(), "run `python -m tools.record_kvctl`"
 
 

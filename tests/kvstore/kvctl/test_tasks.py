@@ -1,4 +1,4 @@
-"""`kvctl task` beside a program whose tasks it submits, shows and stops."""
+"""Tests `kvctl task` with a Python app whose tasks it submits, shows and cancels."""
 
 import asyncio
 import json
@@ -15,9 +15,9 @@ from kvstore.tasks import App, Worker, current
 from tests.kvstore.kvctl.processes import Outcome, environment, program, run
 from tests.kvstore.services.member import RunningMember
 
-STEERING = "[red]3/4\x1b[2J"  # what a terminal or a library for terminals would obey
+STEERING = "[red]3/4\x1b[2J"  # markup and an escape sequence, which must be printed literally
 app = App()
-may_end: list[asyncio.Event] = []  # of the test that runs: an event belongs to its loop
+may_end: list[asyncio.Event] = []  # one event per test, because an event is bound to its loop
 
 
 @app.task(queue="images")
@@ -55,11 +55,11 @@ async def member(tmp_path: Path) -> AsyncIterator[None]:
 
 
 async def task(*arguments: str) -> Outcome:
-    """In a thread, for the member is in this process."""
+    """Run `kvctl task` from a thread, because the member runs on this event loop."""
     return await asyncio.to_thread(run, "kvctl", f"--endpoints={app.endpoints}", "task", *arguments)
 
 
-async def test_what_is_submitted_runs_as_if_the_program_had() -> None:
+async def test_task_submitted_by_kvctl_runs_like_one_submitted_by_the_app() -> None:
     typed = (await task("submit", "thumbnail", '["ab"]', '{"size": 2}', "--queue=images")).ok().decode().strip()
     called = await app.submit(thumbnail, "ab", size=2)
     assert (await app.handle(typed).info()).payload == (await called.info()).payload
@@ -85,7 +85,7 @@ async def test_schedules_are_made_shown_and_deleted() -> None:
     (await task("schedule", "nightly", "--delete")).failed(1, "there is no such schedule")
 
 
-async def test_options_arrive() -> None:
+async def test_submit_options_are_applied_to_the_task() -> None:
     times = ("--delay=1h30m", "--backoff=2s", "--run-timeout=500ms", "--keep=24h")
     once = ("submit", "report", "--queue=q", "--priority=7", "--unique-key=july", "--retries=9", "--id=one", *times)
     for is_duplicate in (False, True):
@@ -98,7 +98,7 @@ async def test_options_arrive() -> None:
     assert (await task("queue")).ok() == b"q: 0 waiting, 1 delayed, 0 running, 0 dead, 0 workers\n"
 
 
-async def test_list_show_cancel_and_retry() -> None:
+async def test_tasks_can_be_listed_shown_cancelled_and_retried() -> None:
     for name in ("a", "b"):
         (await task("submit", "bad", f'["{name}"]', f"--id={name}", "--queue=images", "--retries=0")).ok()
     assert (await task("cancel", "a")).ok() == b"cancelled\n"
@@ -122,7 +122,7 @@ async def test_list_show_cancel_and_retry() -> None:
     (await task("show", "c")).failed(1, "no such task")
 
 
-async def test_limits_that_are_not_given_stay() -> None:
+async def test_queue_limits_are_kept_unless_a_flag_changes_them() -> None:
     (await task("queue", "images", "--concurrency=4", "--rate=2.5")).ok()
     limits = "at most 4 at once, at most 2.5 a second"
     assert (await task("queue", "images", "--pause")).ok().decode().strip().endswith(f"{limits}, paused")
@@ -133,7 +133,7 @@ async def test_limits_that_are_not_given_stay() -> None:
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-async def test_watch_until_the_end(is_terminal: bool) -> None:
+async def test_watch_shows_progress_until_the_task_completes(is_terminal: bool) -> None:
     ours, theirs = os.openpty()
     async with working():
         handle = await app.submit(slow)
@@ -158,7 +158,7 @@ async def test_watch_until_the_end(is_terminal: bool) -> None:
     assert ("━".encode() in seen) is is_terminal
 
 
-async def test_watch_tells_of_failures() -> None:
+async def test_watch_exits_with_1_if_a_task_fails() -> None:
     async with working():
         handle = await app.submit(bad, "x")
         outcome = await task("watch", handle.id, "-w", "json")
@@ -170,7 +170,7 @@ async def test_watch_tells_of_failures() -> None:
     ("text", "wanted"),
     [("40%", (40, 100)), ("page 3 of 12", (3, 12)), ("1.5/2", (1.5, 2)), ("0/0", (0, None)), ("half", (0, None))],
 )
-def test_how_far_a_text_says_it_is(text: str, wanted: tuple[float, float | None]) -> None:
+def test_progress_text_is_parsed_into_completed_and_total(text: str, wanted: tuple[float, float | None]) -> None:
     assert share(text) == wanted
 
 
@@ -191,7 +191,7 @@ def test_how_far_a_text_says_it_is(text: str, wanted: tuple[float, float | None]
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-async def test_wrong_usage_is_2(arguments: list[str], text: str) -> None:
+async def test_usage_error_exits_with_2(arguments: list[str], text: str) -> None:
     (await task(*arguments)).failed(2, text)
 
 
@@ -203,7 +203,7 @@ async def test_a_schedule_is_paused_and_resumed_by_its_name() -> None:
         assert (found.queue, found.paused, found.next_ms > 0) == ("images", flag == "--paused", flag == "--resume")
 
 
-async def test_dead_letters_submit_their_handlers_and_are_dismissed() -> None:
+async def test_dead_lettered_task_submits_its_failure_handler_and_can_be_dismissed() -> None:
     (await task("submit", "bad", '["no"]', "--queue=images", "--retries=0", "--on-failure=slow", "--deadline=1h")).ok()
     may_end[-1].set()
     await Worker(app, until_empty=True).run()

@@ -1,4 +1,4 @@
-"""Times as people write them, in zones with and without a change of the clock."""
+"""Tests how kvctl parses times as people write them, in zones with and without daylight saving time."""
 
 import time
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def now() -> datetime:
-    """A Sunday; in Auckland it is Monday."""
+    """A fixed current time: Sunday in Berlin, and already Monday in Auckland."""
     return datetime(2026, 12, 20, 13, 30, tzinfo=UTC).astimezone()
 
 
@@ -51,31 +51,31 @@ def now() -> datetime:
         ("2026-12-18 18:00 -0230", "2026-12-18 18:00:00 UTC-02:30"),
     ],
 )
-def test_times(text: str, expected: str) -> None:
+def test_relative_and_absolute_times_are_parsed(text: str, expected: str) -> None:
     found = parse_point(text, now())
     assert isinstance(found, datetime)
     assert shown(found) == expected
 
 
-def test_revisions() -> None:
+def test_plain_number_is_parsed_as_a_revision() -> None:
     assert parse_point(" 1234 ", now()) == 1234
 
 
 @pytest.mark.parametrize(
     "text", ["", "soon", "25:00", "2026-13-01", "-5", "ago", "2x ago", "9" * 30 + "d ago", "monday x"]
 )
-def test_nonsense(text: str) -> None:
+def test_invalid_time_is_rejected(text: str) -> None:
     with pytest.raises(Failure, match="is not a revision or a time; use"):
         parse_point(text, now())
 
 
 @pytest.mark.parametrize("text", ["today 18:00", "2026-12-21", "23:59"])
-def test_the_future(text: str) -> None:
+def test_future_time_is_rejected(text: str) -> None:
     with pytest.raises(Failure, match=r"is in the future: 2026-12-2\d \d\d:\d\d:\d\d CET"):
         parse_point(text, now())
 
 
-def test_times_of_the_cluster() -> None:
+def test_cluster_timestamps_are_shown_in_the_local_zone() -> None:
     assert shown_ns(1_797_616_800_123_456_789) == "2026-12-18 19:00:00 CET"
     assert shown_ns(0) == "at an unknown time"
 
@@ -106,7 +106,7 @@ def test_times_of_the_cluster() -> None:
         ("1797616800123456000", "2026-12-18 18:00:00.123456"),
     ],
 )
-def test_spellings(text: str, utc: str) -> None:
+def test_alternative_date_and_time_notations_are_parsed(text: str, utc: str) -> None:
     assert parse_point(text, now()) == datetime.fromisoformat(utc + "Z")
 
 
@@ -126,21 +126,22 @@ def test_spellings(text: str, utc: str) -> None:
         ("2026-01-05 18:30.5", "is not a revision or a time"),
     ],
 )
-def test_unclear_times_are_refused(text: str, cause: str) -> None:
+def test_ambiguous_times_are_rejected_with_the_reason(text: str, cause: str) -> None:
     with pytest.raises(Failure, match=cause):
         parse_point(text, now())
 
 
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "Asia/Kolkata", "Asia/Kathmandu", "America/Sao_Paulo", "CST-8"])
-@pytest.mark.parametrize("seconds", [1_797_616_800, 1_792_888_200, 1_792_891_800])  # the last two are 02:30 in Berlin
-def test_printed_times_are_accepted(zone: str, seconds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+# The last two timestamps are both 02:30 in Berlin, before and after the clocks go back.
+@pytest.mark.parametrize("seconds", [1_797_616_800, 1_792_888_200, 1_792_891_800])
+def test_times_printed_by_kvctl_can_be_parsed_back(zone: str, seconds: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", zone)
     time.tzset()
     for text in (shown_ns(seconds * 10**9), iso_time(seconds * 10**9), str(seconds * 10**9)):
         assert parse_point(text, now()) == datetime.fromtimestamp(seconds, UTC)
 
 
-def test_large_revisions() -> None:
+def test_large_numbers_can_be_given_as_revisions() -> None:
     assert parse_point("1000000042", now()) == 1_000_000_042
     assert parse_point("rev1797616800", now()) == 1_797_616_800
 

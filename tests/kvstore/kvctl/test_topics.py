@@ -19,11 +19,11 @@ async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
 
 
 async def kvctl(member: RunningMember, *arguments: str) -> Outcome:
-    """In a thread, for the member is in this process."""
+    """Run kvctl from a thread, because the member runs on this event loop."""
     return await asyncio.to_thread(run, "kvctl", f"--endpoints={member.url}", *arguments)
 
 
-async def test_what_cannot_be_read_is_seen_and_read_again(member: RunningMember) -> None:
+async def test_dead_letters_can_be_listed_and_redelivered(member: RunningMember) -> None:
     steering = "a \x1b[2Jcat"
     published = await kvctl(member, "topic", "publish", "orders/ann", steering, "--header=type=text", "--id=7")
     assert (await kvctl(member, "topic", "publish", "orders", "again", "--id=7")).ok() == published.ok()
@@ -34,7 +34,8 @@ async def test_what_cannot_be_read_is_seen_and_read_again(member: RunningMember)
             await messages.failed(await anext(aiter(messages)), "no such address", final=True)
         parked = (await kvctl(member, "subscription", "dead-letters", "mail")).out
         assert b"ann\ta \\x1b[2Jcat\ttype=text\tno such address" in parked
-        assert (await kvctl(member, "subscription", "parked", "mail")).out == parked  # the former name
+        # `parked` is an alias of `dead-letters`.
+        assert (await kvctl(member, "subscription", "parked", "mail")).out == parked
         assert (await kvctl(member, "subscription", "dead-letters", "mial")).code == 1
         listed = json.loads((await kvctl(member, "subscription", "list", "-w", "json")).out)
         assert (listed["topic"], listed["parked"]) == ("ord*", 1)

@@ -1,4 +1,4 @@
-"""Import and export: round trips, what is left out, and going on after a kill."""
+"""Tests import and export: round trips, skipped files, and resuming after a kill."""
 
 import base64
 import json
@@ -35,7 +35,7 @@ def source(tmp_path: Path) -> Path:
     return root
 
 
-def test_a_folder_comes_back_byte_for_byte(cluster: Cluster, source: Path, tmp_path: Path) -> None:
+def test_folder_survives_import_and_export_byte_for_byte(cluster: Cluster, source: Path, tmp_path: Path) -> None:
     acked, state = tmp_path / "acked", {"XDG_STATE_HOME": str(tmp_path / "state")}
     outcome = kvctl(cluster, "import", str(source), "--prefix=f/", f"--acked={acked}", **state)
     assert outcome.ok().startswith(b"acknowledged 42 (")
@@ -53,7 +53,7 @@ def test_a_folder_comes_back_byte_for_byte(cluster: Cluster, source: Path, tmp_p
     assert tree(tmp_path / "out2") == tree(source)
 
 
-def test_what_cannot_be_imported_is_listed(cluster: Cluster, tmp_path: Path) -> None:
+def test_files_that_cannot_be_imported_are_listed(cluster: Cluster, tmp_path: Path) -> None:
     root = tmp_path / "src"
     (root / "folder").mkdir(parents=True)
     (root / "fits").write_bytes(b"x" * (LIMIT - 200))
@@ -68,7 +68,7 @@ def test_what_cannot_be_imported_is_listed(cluster: Cluster, tmp_path: Path) -> 
     assert sorted(told["left_out"]) == ["larger", "link", "linked folder", "pipe"]
     assert "skipped: larger: 1572864 bytes are over the request limit" in outcome.error
     assert kvctl(cluster, "get", "o/", "--prefix", "--keys-only").ok() == b"o/fits\n\n"
-    # With the limit lifted here it is the server that says no.
+    # With kvctl's own limit raised, the server rejects the large file instead.
     outcome = kvctl(
         cluster, "import", str(root), "--prefix=o/", "--max-request-bytes=9999999", XDG_STATE_HOME=str(tmp_path)
     )
@@ -76,7 +76,7 @@ def test_what_cannot_be_imported_is_listed(cluster: Cluster, tmp_path: Path) -> 
     assert "larger: 1572864 bytes are over the server's request limit" in outcome.error
 
 
-def test_lines_made_by_hand(cluster: Cluster, tmp_path: Path) -> None:
+def test_import_stores_valid_json_lines_and_reports_invalid_ones(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "in.jsonl"
     file.write_text(
         '{"key_utf8": "a", "value_utf8": "\u20ac"}\n\n{"key": "Yg==", "value": "/w=="}\nnonsense\n{"value": ""}\n'
@@ -88,7 +88,7 @@ def test_lines_made_by_hand(cluster: Cluster, tmp_path: Path) -> None:
     assert kvctl(cluster, "get", "l/", "--prefix").ok() == "l/a\n€\nl/b\n".encode() + b"\xff\n"
 
 
-def test_keys_that_leave_the_folder_are_refused(cluster: Cluster, tmp_path: Path) -> None:
+def test_export_skips_keys_that_would_escape_the_folder(cluster: Cluster, tmp_path: Path) -> None:
     out = tmp_path / "out"
     (out / "sub").mkdir(parents=True)
     (out / "leads out").symlink_to(tmp_path)
@@ -104,11 +104,11 @@ def test_keys_that_leave_the_folder_are_refused(cluster: Cluster, tmp_path: Path
 
 
 @pytest.mark.parametrize("name", [b"", b"/a", b"..", b"a/../b", b"a//b", b"a/", b"./a", b"a\0b"])
-def test_refused_names(name: bytes) -> None:
+def test_unsafe_file_names_are_rejected(name: bytes) -> None:
     assert refusal(name)
 
 
-def test_bad_lines() -> None:
+def test_malformed_json_lines_are_rejected() -> None:
     for line in (b"[]", b"{", b'{"value":"eA=="}', b'{"key":"***"}', b'{"key":5}'):
         with pytest.raises(ValueError, match=r"."):
             decode_line(line)
@@ -151,13 +151,13 @@ def many(tmp_path: Path) -> Path:
     return root
 
 
-def test_goes_on_after_kill_9_of_itself(cluster: Cluster, many: Path, tmp_path: Path) -> None:
+def test_import_resumes_after_being_killed(cluster: Cluster, many: Path, tmp_path: Path) -> None:
     process = import_process(cluster, many, "k/", tmp_path)
     wait_for_lines(tmp_path / "acked", 50, process)
     process.send_signal(signal.SIGKILL)
     process.communicate()
     before = [json.loads(line) for line in (tmp_path / "acked").read_bytes().splitlines()]
-    # A line torn by the kill must do no harm; nor may a deleted key or a changed file be taken for done.
+    # A journal line torn by the kill must be harmless. A deleted key and a changed file must be imported again.
     [journal] = (tmp_path / "state").rglob("*.jsonl")
     with journal.open("ab") as file:
         file.write(b'{"name": "tor')
@@ -179,7 +179,7 @@ def test_goes_on_after_kill_9_of_itself(cluster: Cluster, many: Path, tmp_path: 
     assert len(kept) >= len(before) - 2
 
 
-def test_goes_on_by_itself_while_a_member_dies(cluster: Cluster, many: Path, tmp_path: Path) -> None:
+def test_import_continues_when_a_member_dies(cluster: Cluster, many: Path, tmp_path: Path) -> None:
     process = import_process(cluster, many, "m/", tmp_path, "--no-resume")
     wait_for_lines(tmp_path / "acked", 50, process)
     cluster.kill(0)

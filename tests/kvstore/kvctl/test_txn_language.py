@@ -1,4 +1,4 @@
-"""The language of `kvctl txn`: compares and operations as etcdctl takes them."""
+"""`kvctl txn` parses compares and operations in etcdctl's syntax."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.txn_language import compare, operation, parse, unquote, words
 
 
-def test_three_parts_each_ended_by_a_blank_line_or_the_end() -> None:
+def test_blank_lines_separate_compares_success_and_failure_operations() -> None:
     text = 'value("a") = "1"\n\nput a 2\nget a\n\ndel a --prefix --prev-kv'
     when, then, otherwise = parse(text.splitlines())
     assert when == [txn.value("a").equals("1")]
@@ -26,14 +26,14 @@ def test_three_parts_each_ended_by_a_blank_line_or_the_end() -> None:
         ('lease("k") = "1f"', txn.lease("k").equals(31)),
     ],
 )
-def test_compares(line: str, expected: object) -> None:
+def test_each_kind_of_compare_is_parsed(line: str, expected: object) -> None:
     assert compare(line) == expected
 
 
 @pytest.mark.parametrize(
     "line", ["garbage", 'value("a") > 3', 'mod("a") > "x"', 'nope("a") = "1"', 'value("a") >= "1"']
 )
-def test_malformed_compares(line: str) -> None:
+def test_malformed_compare_is_rejected(line: str) -> None:
     with pytest.raises(Failure, match="malformed comparison"):
         compare(line)
 
@@ -41,12 +41,12 @@ def test_malformed_compares(line: str) -> None:
 @pytest.mark.parametrize(
     "line", ["foo k", "get", "get k --bogus", "get k --limit x", 'put k "open', "get k --sort-by z"]
 )
-def test_malformed_operations(line: str) -> None:
+def test_malformed_operation_is_rejected(line: str) -> None:
     with pytest.raises(Failure, match="invalid txn request"):
         operation(line)
 
 
-def test_words_and_escapes() -> None:
+def test_quoted_words_and_escape_sequences_are_parsed() -> None:
     assert words('put "a\\tb" \'c "d"\' plain') == ["put", "a\tb", 'c "d"', "plain"]
     assert unquote(r'"\x41\u20ac\U0001F600\101\\\""') == 'A€😀A\\"'.encode()
     with pytest.raises(Failure, match="not an escape"):

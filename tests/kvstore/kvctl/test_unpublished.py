@@ -1,4 +1,4 @@
-"""`--cluster` does not pass over a member that has no client URL yet."""
+"""`--cluster` reports a member that has no client URL yet, rather than silently ignoring it."""
 
 import asyncio
 import json
@@ -12,7 +12,7 @@ from tests.support.cluster import clean_environment
 from tests.support.ports import free_ports
 
 
-async def test_a_member_that_has_never_started_is_unhealthy_and_named(tmp_path: Path) -> None:
+async def test_member_that_never_started_is_reported_as_unhealthy(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader, url = await live.leader(), f"http://127.0.0.1:{free_ports(1)[0]}"
         added = await leader.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[url], isLearner=True))

@@ -1,4 +1,4 @@
-"""What is kvctl's own: exit codes, errors, options before and behind the subcommand, completion, history."""
+"""Tests behaviour specific to kvctl: exit codes, errors, the position of options, shell completion and history."""
 
 import json
 import subprocess
@@ -13,7 +13,7 @@ from tests.kvstore.kvctl.processes import environment, kvctl, program, run
 from tests.support.ports import free_ports
 
 
-def test_values_come_back_as_they_were_put(cluster: Cluster) -> None:
+def test_get_returns_the_exact_bytes_that_were_put(cluster: Cluster) -> None:
     value = bytes(range(256)) * 10
     for arguments in (["put", "o/v"], ["put", "o/v", "-"]):
         assert kvctl(cluster, *arguments, stdin=value).ok() == b"OK\n"
@@ -26,7 +26,7 @@ def test_values_come_back_as_they_were_put(cluster: Cluster) -> None:
     assert kvctl(cluster, "get", "o/a", "--range-end=o/e", "--keys-only").ok() == b"o/dash\n\n"
 
 
-def test_a_delete_in_chunks_is_many_changes(cluster: Cluster) -> None:
+def test_chunked_delete_uses_one_revision_per_chunk(cluster: Cluster) -> None:
     for number in range(5):
         assert kvctl(cluster, "put", f"chunk/{number}", "").ok() == b"OK\n"
     before = json.loads(kvctl(cluster, "get", "x", "-w", "json").ok())["header"]["revision"]
@@ -35,7 +35,7 @@ def test_a_delete_in_chunks_is_many_changes(cluster: Cluster) -> None:
     assert done["header"]["revision"] == before + 3
 
 
-def test_global_options_stand_before_or_behind_the_subcommand(cluster: Cluster) -> None:
+def test_global_options_work_before_or_after_the_subcommand(cluster: Cluster) -> None:
     endpoints = ",".join(cluster.endpoints)
     assert run("kvctl", "put", "g", "1", "--endpoints", endpoints).ok() == b"OK\n"
     before = run("kvctl", "--endpoints", endpoints, "-w", "json", "get", "g").ok()
@@ -69,11 +69,11 @@ def test_global_options_stand_before_or_behind_the_subcommand(cluster: Cluster) 
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_wrong_usage_is_2(arguments: list[str], text: str) -> None:
+def test_usage_error_exits_with_2(arguments: list[str], text: str) -> None:
     run("kvctl", *arguments).failed(2, text)
 
 
-def test_no_member_is_3_and_nothing_was_sent() -> None:
+def test_unreachable_cluster_exits_with_3() -> None:
     [port] = free_ports(1)
     for arguments in (["get", "k"], ["put", "k", "v"], ["watch", "k"], ["txn"], ["endpoint", "status"]):
         outcome = run(
@@ -83,7 +83,7 @@ def test_no_member_is_3_and_nothing_was_sent() -> None:
         assert "Traceback" not in outcome.error
 
 
-def test_errors_of_the_server_are_1(cluster: Cluster) -> None:
+def test_server_error_exits_with_1(cluster: Cluster) -> None:
     kvctl(cluster, "get", "").failed(1, "key is not provided")
     kvctl(cluster, "get", "k", "--rev=100000").failed(1, "future revision")
     kvctl(cluster, "txn", stdin=b"garbage\n\n\n").failed(1, "malformed comparison: garbage")
@@ -92,7 +92,7 @@ def test_errors_of_the_server_are_1(cluster: Cluster) -> None:
 
 
 @pytest.mark.load_sensitive
-def test_an_unhealthy_endpoint_is_told_beside_the_healthy(cluster: Cluster) -> None:
+def test_unhealthy_endpoint_is_reported_along_with_healthy_ones(cluster: Cluster) -> None:
     [port] = free_ports(1)
     both = f"--endpoints={cluster.endpoints[0]},127.0.0.1:{port}"
     outcome = run("kvctl", both, "--dial-timeout=200ms", "endpoint", "health", "-w", "json")
@@ -103,14 +103,14 @@ def test_an_unhealthy_endpoint_is_told_beside_the_healthy(cluster: Cluster) -> N
     assert outcome.out.startswith(cluster.endpoints[0].encode())
 
 
-def test_endpoints_of_the_whole_cluster(cluster: Cluster) -> None:
+def test_cluster_flag_queries_all_members(cluster: Cluster) -> None:
     one = f"--endpoints={cluster.endpoints[0]}"
     for subcommand in ("status", "hashkv", "health"):
         lines = run("kvctl", one, "endpoint", subcommand, "--cluster").ok().decode().splitlines()
         assert {line.split(",")[0].split(" ")[0] for line in lines} == {f"http://{url}" for url in cluster.endpoints}
 
 
-def test_history(cluster: Cluster) -> None:
+def test_history_prints_changes_in_each_output_format(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         kvctl(cluster, "history").failed(1, "does not support it")
         return
@@ -133,7 +133,7 @@ def test_history(cluster: Cluster) -> None:
     )
 
 
-def test_a_reader_that_leaves_ends_kvctl_quietly(cluster: Cluster) -> None:
+def test_kvctl_exits_quietly_when_its_output_pipe_closes(cluster: Cluster) -> None:
     for number in range(3):
         kvctl(cluster, "put", f"p/{number}", stdin=b"x" * 500_000).ok()
     command = f"{program('kvctl')} --endpoints={cluster.endpoints[0]} get p/ --prefix | head -c 10"
@@ -142,7 +142,7 @@ def test_a_reader_that_leaves_ends_kvctl_quietly(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion(tmp_path: object, shell: str) -> None:
+def test_completion_script_is_shown_and_installed(tmp_path: object, shell: str) -> None:
     script = run("kvctl", "completion", "show", shell).ok().decode()
     assert "_KVCTL_COMPLETE" in script
     installed = run("kvctl", "completion", "install", shell, HOME=str(tmp_path)).ok().decode()
@@ -152,7 +152,7 @@ def test_completion(tmp_path: object, shell: str) -> None:
         assert file.read().strip() == script.strip()
 
 
-def test_completion_knows_subcommands_and_options() -> None:
+def test_completion_suggests_subcommands_and_options() -> None:
     def words(line: str) -> list[str]:
         more = {"_KVCTL_COMPLETE": "complete_bash", "COMP_WORDS": line, "COMP_CWORD": str(len(line.split(" ")) - 1)}
         return run("kvctl", **more).out.decode().split()
@@ -184,7 +184,7 @@ def test_help_has_examples_and_exit_codes() -> None:
         assert f"kvctl {subcommand}" in text.replace("Usage: kvctl", "") or subcommand == "version"
 
 
-def test_every_subcommand_of_the_table_can_be_built() -> None:
+def test_every_registered_subcommand_can_be_built_and_has_help() -> None:
     root = build()
     built = {name: root.get_command(None, name) for name in root.list_commands(None)}
     for group in ("history", "check", *GROUPS):
@@ -195,14 +195,14 @@ def test_every_subcommand_of_the_table_can_be_built() -> None:
     assert {path for path, command in built.items() if command.hidden} == set(ALIASES)
 
 
-def test_it_starts_as_a_module_too() -> None:
-    """As `kvstore local` calls it where the script is not installed."""
+def test_kvctl_can_be_run_as_a_module() -> None:
+    """`kvstore local` runs kvctl this way if the script is not installed."""
     command = [sys.executable, "-m", "kvstore.kvctl.main", "version"]
     done = subprocess.run(command, capture_output=True, env=environment(), check=True)
     assert done.stdout == run("kvctl", "version").ok()
 
 
-def test_a_command_loads_its_own_subcommand_and_no_grpc() -> None:
+def test_command_imports_only_its_own_module_and_no_slow_libraries() -> None:
     code = (
         "import os, sys; from kvstore.kvctl.main import main\n"
         "slow = ('kvstore.kvctl.commands.', 'grpc', 'google.protobuf', 'tenacity', 'yaml', 'rich')\n"
@@ -214,7 +214,7 @@ def test_a_command_loads_its_own_subcommand_and_no_grpc() -> None:
     assert output.splitlines()[-1] == b"['kvstore.kvctl.commands.version']"
 
 
-def test_no_subcommand_loads_grpc_before_it_runs() -> None:
+def test_importing_the_subcommands_does_not_import_grpc() -> None:
     slow = ("grpc", "google.protobuf", "tenacity", "yaml")
     code = (
         "import importlib, sys; from kvstore.kvctl.main import MODULES\n"
@@ -224,7 +224,7 @@ def test_no_subcommand_loads_grpc_before_it_runs() -> None:
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout == b"[]\n"
 
 
-def test_interrupting_a_watch_is_130(cluster: Cluster) -> None:
+def test_interrupted_watch_exits_with_130(cluster: Cluster) -> None:
     with subprocess.Popen(
         [program("kvctl"), f"--endpoints={cluster.endpoints[0]}", "watch", "i", "--rev=0"],
         stdout=subprocess.PIPE,

@@ -38,7 +38,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture(autouse=True)
 def plain_tracebacks() -> Iterator[None]:
-    """Handlers fail here on purpose, and structlog takes a second to print a traceback its own way."""
+    """Use plain tracebacks: handlers fail here on purpose, and structlog takes a second to format each traceback."""
     before = structlog.get_config()
     renderer = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
     structlog.configure(processors=[*before["processors"][:-1], renderer])
@@ -61,7 +61,7 @@ async def ends(pair: Pair, certificates: Certificates) -> AsyncIterator[Ends]:
 
 @pytest.fixture
 async def raw(certificates: Certificates) -> AsyncIterator[Callable[..., Awaitable[Front]]]:
-    """Makes nghttp2 servers for hand-made peers (raw.py). Each must still answer calls when the test is over."""
+    """Yield a factory of native servers for the raw peers of raw.py. Each server must still respond after the test."""
     pair = Pair(NATIVE, GRPCIO, tls=False)
     made: list[Front] = []
     ends = Ends(pair, certificates)

@@ -1,7 +1,8 @@
-"""Both ends of a pair: servers and channels of its implementations, closed after the test.
+"""Creates servers and channels for a pair of RPC implementations, and closes them after the test.
 
-The tiny service /t.T has a method for each arity, with the arity's name. `await ends.connect(unary_unary=echo)` serves
-`echo` as one of them and returns a channel to it; `method(channel, "unary_unary")` returns what calls it.
+The test service /t.T has one method for each arity, named after that arity. `await ends.connect(unary_unary=echo)`
+serves `echo` as the unary method and returns a channel to the server. `method(channel, "unary_unary")` returns the
+callable for that method.
 """
 
 import asyncio
@@ -31,9 +32,9 @@ Behaviour = Callable[..., Any]
 
 EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 ARITIES = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
-SECONDS = 20.0  # the longest wait for something that takes no time on an idle machine
+SECONDS = 20.0  # the timeout for anything that is instant on an idle machine
 
-# Quick to come back, one connection for each channel.
+# Reconnect quickly, and give each channel its own connection.
 CLIENT_ARGUMENTS: Arguments = [
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 200),
@@ -45,7 +46,7 @@ CLIENT_ARGUMENTS: Arguments = [
 
 @dataclass(frozen=True)
 class Status:
-    """How a call ended."""
+    """The final status and the metadata of a call."""
 
     code: grpc.StatusCode
     details: str | None
@@ -57,7 +58,7 @@ class Ends:
     def __init__(self, pair: Pair, certificates: Certificates) -> None:
         self.pair = pair
         self._certificates = certificates
-        self.port = 0  # of the newest server
+        self.port = 0  # the port of the most recently started server
         self._servers: list[Any] = []
         self._channels: list[Any] = []
 
@@ -78,7 +79,7 @@ class Ends:
         return ChannelTls(ca_file=self._certificates.ca) if self.pair.tls else None
 
     def server(self, arguments: Arguments | None = None, **behaviours: Behaviour) -> Any:
-        """Not started."""
+        """Create a server with the given handlers, without starting it."""
         arguments = [("grpc.so_reuseport", 0), *(arguments or [])]
         server = make_peer_server(arguments, self.pair.server, self.server_tls())
         handlers = {arity: handler(arity, behaviour) for arity, behaviour in behaviours.items()}
@@ -108,7 +109,7 @@ class Ends:
         return self.channel()
 
     def rpc_server(self, **options: Any) -> RpcServer:
-        """An RpcServer, not started."""
+        """Create an RpcServer without starting it."""
         server = make_server(ServerOptions(tls=self.server_tls(), **options), self.pair.server)
         self._servers.append(server)
         return server
@@ -147,12 +148,12 @@ def pairs_of(metadata: Any) -> list[tuple[str, str | bytes]]:
 
 
 def own(metadata: Any) -> list[tuple[str, str | bytes]]:
-    """Without the implementations' own metadata, such as user-agent."""
+    """Return the metadata that the test has set, without the implementations' own entries such as user-agent."""
     return [(key, value) for key, value in metadata or () if key.startswith("x-")]
 
 
 async def error_of(call: Any) -> Status:
-    """The status that an awaited call or read raises."""
+    """Await a call or a read that must fail, and return its status."""
     try:
         await call
     except grpc.aio.AioRpcError as error:
@@ -163,7 +164,7 @@ async def error_of(call: Any) -> Status:
 
 
 async def status_of(call: Any) -> Status:
-    """The status that a call object's own methods return."""
+    """Return the status as reported by the methods of the call object."""
     return Status(
         await call.code(),
         await call.details(),
@@ -173,7 +174,7 @@ async def status_of(call: Any) -> Status:
 
 
 async def soon(awaitable: Any) -> Any:
-    """Await something that must come by itself."""
+    """Await something that should complete promptly, and fail after SECONDS."""
     return await asyncio.wait_for(awaitable, SECONDS)
 
 

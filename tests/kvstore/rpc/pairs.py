@@ -23,7 +23,7 @@ LOOPS: Mapping[str, Callable[[], asyncio.AbstractEventLoop]] = {
 
 @dataclass(frozen=True)
 class Pair:
-    """Two ends and what is between them."""
+    """A server implementation, a client implementation, and whether they use TLS."""
 
     server: str
     client: str
@@ -38,5 +38,5 @@ PAIRS = [Pair(server, client, tls) for server, client, tls in product(FRONTS, FR
 
 
 def is_default(pair: Pair, loop: str, also_tls: bool) -> bool:
-    """Whether `make test` runs it: our own clients and others, with our own server."""
+    """Return whether `make test` runs this combination: either client against the native server."""
     return pair.server == NATIVE and loop == "uvloop" and (also_tls or not pair.tls)

@@ -1,4 +1,4 @@
-"""Impolite peers: hand-made frames on a socket, and libnghttp2's client used directly."""
+"""Low-level peers that can break the protocol: raw frames on a socket, and libnghttp2's client used directly."""
 
 import asyncio
 import struct
@@ -42,7 +42,7 @@ def frame(kind: int, flags: int = 0, stream_id: int = 0, payload: bytes = b"", l
 
 
 def block(headers: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """In HPACK, each header as a literal without indexing."""
+    """Encode headers in HPACK, each as a literal without indexing."""
     return b"".join([b"\x00" + _string(name) + _string(value) for name, value in headers])
 
 
@@ -69,12 +69,12 @@ def data(stream_id: int, body: bytes, flags: int = END_STREAM) -> bytes:
 
 
 def call(stream_id: int, body: bytes = b"hello") -> bytes:
-    """A whole unary call."""
+    """Return the frames of a complete unary call."""
     return headers(stream_id) + data(stream_id, message(body))
 
 
 class Socket:
-    """Frames by hand."""
+    """A TCP connection on which a test writes and reads raw HTTP/2 frames."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -101,7 +101,7 @@ class Socket:
         self._writer.write_eof()
 
     async def read(self) -> Frame | None:
-        """The next frame; None when the connection has ended."""
+        """Return the next frame, or None if the connection has closed."""
         try:
             async with asyncio.timeout(SECONDS):
                 head = await self._reader.readexactly(9)
@@ -117,10 +117,10 @@ class Socket:
         raise AssertionError("the connection ended")
 
     async def verdict(self) -> tuple[str, int]:
-        """How the server takes it: ("goaway", code), ("reset", code), ("closed", 0), or ("fine", 0).
+        """Return the server's reaction to the frames sent so far.
 
-        "fine" means that two PINGs were answered, one after the other. One would not be enough, since its answer may
-        overtake the server's verdict.
+        The result is ("goaway", code), ("reset", code), ("closed", 0) or ("fine", 0). "fine" means that the server
+        acknowledged two PINGs in a row. One PING would not be enough, since its acknowledgement may overtake an error.
         """
         answers = 0
         self.send(frame(PING, 0, 0, b"verdict!"))
@@ -138,7 +138,7 @@ class Socket:
 
 
 class Client:
-    """libnghttp2's client. Every frame that it gets is kept as an event, and nothing is answered by itself."""
+    """libnghttp2's client. It records every received frame as an event, and leaves all reactions to the test."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, config: ngh2.Configuration) -> None:
         self._reader = reader
@@ -174,7 +174,7 @@ class Client:
         await self._writer.drain()
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Read until the condition is true or the connection ends."""
+        """Read until the condition is true or the connection closes."""
         async with asyncio.timeout(SECONDS):
             while not condition():
                 self.flush()

@@ -1,4 +1,4 @@
-"""An HTTP/2 server that does whatever a test tells it to, right or wrong."""
+"""An HTTP/2 server that follows a test's script, even if that breaks the protocol."""
 
 import asyncio
 import ssl
@@ -21,7 +21,7 @@ def unary_response(connection, stream_id, head, body, end):
 
 
 class Peer(asyncio.Protocol):
-    """One connection that a client made."""
+    """The server's side of one client connection."""
 
     def __init__(self, server: "ScriptedServer") -> None:
         self.server = server

@@ -1,4 +1,4 @@
-"""An RpcServer with a hot method of each kind and three generated services."""
+"""A test RpcServer with a batched unary handler, a stream handler and three generated services."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -12,11 +12,11 @@ from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.rpc.server.base import Call, Stream
 from tests.kvstore.rpc.ends import Ends
 
-LIMIT = 100_000 + 512 * 1024  # of one message, with the options below
+LIMIT = 100_000 + 512 * 1024  # the maximum message size with the server options below
 
 
 class EchoStream:
-    """Answers each message with itself. Some messages do more."""
+    """Echoes each message, except for a few special messages that trigger errors or a flood."""
 
     def __init__(self, front: "Front", stream: Stream) -> None:
         self.stream = stream
@@ -93,7 +93,7 @@ class Front:
     def __init__(self, ends: Ends, **options: Any) -> None:
         self.batches: list[list[bytes]] = []
         self.held: list[Call] = []
-        self.answers: dict[bytes, bytes] = {}  # by request; any other request is answered with itself
+        self.answers: dict[bytes, bytes] = {}  # canned responses by request; any other request is echoed
         self.opened: list[EchoStream] = []
         self.server = ends.rpc_server(**{"max_request_bytes": 100_000, **options})
         self.server.add_calls("/t.T/Echo", self.echo)

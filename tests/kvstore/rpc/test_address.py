@@ -1,4 +1,4 @@
-"""At which of a host's addresses a server listens."""
+"""Tests on which of a hostname's addresses a server listens."""
 
 import asyncio
 import socket
@@ -10,12 +10,13 @@ from kvstore.rpc import make_server
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from kvstore.rpc.server.sockets import IDLE_SECONDS, PROBE_SECONDS, PROBES, can_listen, listen
 
-HERE, ALSO_HERE, ELSEWHERE = "127.0.0.1", "127.0.0.2", "2001:db8::1"  # the last is nobody's: RFC 3849
+# The last is reserved for documentation (RFC 3849)
+HERE, ALSO_HERE, ELSEWHERE = "127.0.0.1", "127.0.0.2", "2001:db8::1"
 
 
 @pytest.fixture
 def localhost(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """`localhost(HERE, ELSEWHERE)`: what the name stands for from then on."""
+    """Return a function that sets the addresses that hostnames resolve to, as in `localhost(HERE, ELSEWHERE)`."""
 
     def set_(*addresses: str) -> None:
         def getaddrinfo(host: str, port: int, **_: Any) -> list[Any]:
@@ -31,7 +32,7 @@ def localhost(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.mark.parametrize("addresses", [(ELSEWHERE, HERE), (HERE, ELSEWHERE), (HERE, ALSO_HERE)])
-def test_what_this_machine_has_of_a_hosts_addresses(localhost: Any, addresses: tuple[str, ...]) -> None:
+def test_listen_binds_only_the_local_addresses_of_a_hostname(localhost: Any, addresses: tuple[str, ...]) -> None:
     localhost(*addresses)
     sockets = listen("localhost:0")
     names = [found.getsockname() for found in sockets]
@@ -41,13 +42,13 @@ def test_what_this_machine_has_of_a_hosts_addresses(localhost: Any, addresses: t
     assert len({name[1] for name in names}) == 1, "all on one port"
 
 
-async def test_none_of_them_is_this_machines(localhost: Any) -> None:
+async def test_listen_fails_if_no_address_is_local(localhost: Any) -> None:
     localhost(ELSEWHERE)
     with pytest.raises(OSError, match="cannot listen on localhost:0: "):
         await can_listen("localhost:0")
 
 
-async def test_one_of_them_is_taken(localhost: Any) -> None:
+async def test_listen_fails_if_any_address_is_in_use(localhost: Any) -> None:
     """A port that two processes share would be worse than an error."""
     localhost(ALSO_HERE, HERE, ELSEWHERE)
     with socket.create_server((HERE, 0)) as taken:
@@ -55,11 +56,11 @@ async def test_one_of_them_is_taken(localhost: Any) -> None:
         with pytest.raises(OSError, match=f"cannot listen on localhost:{port}: Address already in use"):
             await can_listen(f"localhost:{port}")
         with socket.create_server((ALSO_HERE, port)):
-            pass  # left free again
+            pass  # the failed attempt has released the other address
 
 
 @pytest.mark.parametrize("kind", ["gRPC", "HTTP/1.1"])
-async def test_listeners_do_so(localhost: Any, kind: str) -> None:
+async def test_grpc_and_http1_listeners_skip_addresses_that_are_not_local(localhost: Any, kind: str) -> None:
     localhost(ELSEWHERE, HERE)
     listener: Any = Http1Listener(Http1Handover(None)) if kind == "HTTP/1.1" else make_server(front="native")
     [url] = await listener.start(["http://localhost:0"])
@@ -71,8 +72,8 @@ async def test_listeners_do_so(localhost: Any, kind: str) -> None:
         listener.close()
 
 
-def test_the_kernel_gives_up_an_absent_peer() -> None:
-    """Accepted connections have these options from their listener. tests/jepsen/test_vanished.py shows their effect."""
+def test_accepted_connections_have_tcp_keepalive_enabled() -> None:
+    """The connections inherit these options from their listener. tests/jepsen/test_vanished.py tests their effect."""
     [listening] = listen(f"{HERE}:0")
     with listening, socket.create_connection(listening.getsockname()), listening.accept()[0] as accepted:
         assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

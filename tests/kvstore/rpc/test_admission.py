@@ -1,4 +1,4 @@
-"""Which clients with a valid certificate are let in, by each kind of listener, also while the files change."""
+"""Tests which clients with a valid certificate each kind of listener admits, also while the TLS files change."""
 
 import asyncio
 import ssl
@@ -58,7 +58,10 @@ async def app(scope: Any, receive: Any, send: Any) -> None:
     ]
 )
 async def listener(request: pytest.FixtureRequest) -> AsyncIterator[Opened]:
-    """`port, ask = await listener(tls)`; ask(port, own, pair) returns whether `pair` was let in."""
+    """Yield a listener factory: `port, ask = await listener(tls)`.
+
+    `await ask(port, own, pair)` returns whether a client with the certificate `pair` is admitted.
+    """
     closing: list[Any] = []
 
     async def opened(tls: ServerTls) -> tuple[int, Any]:
@@ -123,22 +126,22 @@ async def ask_http(port: int, own: Certificates, pair: Pair) -> bool:
     return line.startswith(b"HTTP/1.1 200")
 
 
-async def test_s74_only_the_allowed_names(listener: Opened, own: Certificates) -> None:
-    """With a client's certificate from the same authority nobody can speak Raft."""
+async def test_only_certificates_with_an_allowed_name_are_admitted(listener: Opened, own: Certificates) -> None:
+    """This keeps a client certificate from the same CA from being used to speak Raft."""
     port, ask = await listener(tls_of(own, allowed=Allowed(names=("member-1", "member-2"))))
     assert await ask(port, own, own.authority.sign("member-2"))
     assert not await ask(port, own, own.client)
     assert not await ask(port, own, own.other)
 
 
-async def test_only_the_allowed_hosts(listener: Opened, own: Certificates) -> None:
+async def test_only_certificates_for_an_allowed_host_are_admitted(listener: Opened, own: Certificates) -> None:
     port, ask = await listener(tls_of(own, allowed=Allowed(hosts=("peer.example",))))
     assert not await ask(port, own, own.client)
     port, ask = await listener(tls_of(own, allowed=Allowed(hosts=("peer.example", "localhost"))))
     assert await ask(port, own, own.client)
 
 
-async def test_s76_a_revoked_certificate_is_refused_without_a_restart(
+async def test_revoked_certificate_is_rejected_without_a_restart(
     listener: Opened, own: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.rpc.server.listener.RELOAD_SECONDS", 0.02)
@@ -152,7 +155,7 @@ async def test_s76_a_revoked_certificate_is_refused_without_a_restart(
         while await ask(port, own, own.client):
             await asyncio.sleep(0.01)
     assert await ask(port, own, other)
-    # A list that cannot be read changes nothing.
+    # If the revocation list becomes unreadable, the previous list stays in force.
     crl.write_text("nonsense")
     for _ in range(5):
         assert not await ask(port, own, own.client)
@@ -162,7 +165,7 @@ async def test_s76_a_revoked_certificate_is_refused_without_a_restart(
             await asyncio.sleep(0.01)
 
 
-async def test_a_slow_lookup_holds_up_its_own_connection_only(
+async def test_slow_reverse_dns_lookup_delays_only_its_own_connection(
     own: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known = threading.Event()
@@ -196,7 +199,7 @@ async def test_a_slow_lookup_holds_up_its_own_connection_only(
     await server.stop(0)
 
 
-async def test_a_lookup_without_end_ends_with_the_handshakes_time(
+async def test_hanging_reverse_dns_lookup_is_bounded_by_the_handshake_timeout(
     own: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known = threading.Event()
@@ -213,7 +216,7 @@ async def test_a_lookup_without_end_ends_with_the_handshakes_time(
     await server.stop(0)
 
 
-def test_a_list_of_revoked_certificates(own: Certificates, tmp_path: Path) -> None:
+def test_read_revoked_returns_serial_numbers_and_rejects_invalid_files(own: Certificates, tmp_path: Path) -> None:
     crl = own.revoke(own.client, own.server)
     assert read_revoked(crl) == {own.client.serial, own.server.serial}
     wrong = tmp_path / "wrong"
@@ -235,15 +238,17 @@ def test_a_list_of_revoked_certificates(own: Certificates, tmp_path: Path) -> No
         ("10.0.0.1", [("DNS", "10.0.0.1")], False),
         ("::1", [("IP Address", "0:0:0:0:0:0:0:1")], True),
         ("a.example", [], False),
-        ("10.0.0.1", [("IP Address", "<invalid>")], False),  # as Python tells a broken one
+        ("10.0.0.1", [("IP Address", "<invalid>")], False),  # Python's text for a malformed address
     ],
 )
-def test_host_names(host: str, names: list[tuple[str, str]], admitted: bool) -> None:
+def test_allowed_hosts_are_matched_against_subject_alt_names(
+    host: str, names: list[tuple[str, str]], admitted: bool
+) -> None:
     certificate = {"subject": ((("commonName", host),),), "subjectAltName": tuple(names)}
     assert (Allowed(hosts=(host,)).refusal(certificate) == "") is admitted
 
 
-def test_nothing_is_asked_and_nothing_is_shown() -> None:
+def test_missing_certificate_is_rejected_only_if_names_are_restricted() -> None:
     assert Allowed().refusal({}) == ""
     assert Allowed(names=("a",)).refusal({}) == "no certificate was presented"
 
@@ -258,7 +263,7 @@ def test_nothing_is_asked_and_nothing_is_shown() -> None:
         (TlsVersions(ciphers=("ECDHE-RSA-AES256-GCM-SHA384",)), ssl.TLSVersion.TLSv1_2, False),
     ],
 )
-async def test_versions_and_suites(
+async def test_tls_version_and_cipher_restrictions_are_enforced(
     listener: Opened, own: Certificates, versions: TlsVersions, offered: ssl.TLSVersion, admitted: bool
 ) -> None:
     port, _ = await listener(tls_of(own, versions=versions))
@@ -275,7 +280,7 @@ async def test_versions_and_suites(
     writer.close()
 
 
-async def test_who_is_dialled_must_be_allowed_too(own: Certificates) -> None:
+async def test_client_rejects_a_server_whose_name_is_not_allowed(own: Certificates) -> None:
     rpc = make_server(ServerOptions(tls=tls_of(own)), "native")
     health.register(rpc)
     [url] = await rpc.start(["https://127.0.0.1:0"])
@@ -293,7 +298,7 @@ async def test_who_is_dialled_must_be_allowed_too(own: Certificates) -> None:
     await rpc.stop(0)
 
 
-async def test_grpcio_reads_renewed_certificates_too(own: Certificates) -> None:
+async def test_grpcio_server_reloads_renewed_certificates(own: Certificates) -> None:
     def echo(calls: list[Call]) -> None:
         for call in calls:
             call.reply(call.request)

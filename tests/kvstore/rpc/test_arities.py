@@ -1,4 +1,4 @@
-"""All four arities, in both styles of grpc.aio: iterators, and reading and writing by hand."""
+"""Tests all four gRPC arities in both styles of grpc.aio: iterators, and explicit read() and write() calls."""
 
 import asyncio
 import itertools
@@ -31,7 +31,7 @@ async def each_twice(requests: AsyncIterator[bytes], context: Any) -> AsyncItera
 
 
 @pytest.mark.also_tls
-async def test_unary_unary(ends: Ends) -> None:
+async def test_unary_call_returns_its_response_and_status(ends: Ends) -> None:
     channel = await ends.connect(unary_unary=echo)
     call = method(channel, "unary_unary")(b"hello")
     assert await call == b"hello"
@@ -45,7 +45,7 @@ async def test_unary_unary(ends: Ends) -> None:
 
 
 @pytest.mark.also_tls
-async def test_unary_stream(ends: Ends) -> None:
+async def test_server_stream_can_be_iterated(ends: Ends) -> None:
     channel = await ends.connect(unary_stream=numbers)
     call = method(channel, "unary_stream")(b"500")
     assert [message async for message in call] == [b"%d" % number for number in range(500)]
@@ -53,7 +53,7 @@ async def test_unary_stream(ends: Ends) -> None:
     assert [message async for message in method(channel, "unary_stream")(b"0")] == []
 
 
-async def test_unary_stream_read(ends: Ends) -> None:
+async def test_server_stream_can_be_read_until_eof(ends: Ends) -> None:
     channel = await ends.connect(unary_stream=numbers)
     call = method(channel, "unary_stream")(b"2")
     assert [await call.read(), await call.read()] == [b"0", b"1"]
@@ -63,7 +63,7 @@ async def test_unary_stream_read(ends: Ends) -> None:
 
 
 @pytest.mark.also_tls
-async def test_stream_unary(ends: Ends) -> None:
+async def test_client_stream_accepts_async_and_plain_iterators(ends: Ends) -> None:
     channel = await ends.connect(stream_unary=joined)
 
     async def requests() -> AsyncIterator[bytes]:
@@ -75,7 +75,7 @@ async def test_stream_unary(ends: Ends) -> None:
     assert await method(channel, "stream_unary")(iter([])) == b""
 
 
-async def test_stream_unary_write(ends: Ends) -> None:
+async def test_client_stream_accepts_explicit_writes(ends: Ends) -> None:
     channel = await ends.connect(stream_unary=joined)
     call = method(channel, "stream_unary")()
     await call.write(b"a")
@@ -88,7 +88,7 @@ async def test_stream_unary_write(ends: Ends) -> None:
 
 
 @pytest.mark.also_tls
-async def test_stream_stream(ends: Ends) -> None:
+async def test_bidirectional_stream_delivers_all_messages_in_order(ends: Ends) -> None:
     channel = await ends.connect(stream_stream=each_twice)
     messages = [b"%d" % number for number in range(300)]
     call = method(channel, "stream_stream")(iter(messages))
@@ -96,8 +96,8 @@ async def test_stream_stream(ends: Ends) -> None:
     assert (await status_of(call)).code is grpc.StatusCode.OK
 
 
-async def test_stream_stream_one_at_a_time(ends: Ends) -> None:
-    """An answer does not wait for the next request, nor for the end."""
+async def test_bidirectional_stream_responds_to_each_request_immediately(ends: Ends) -> None:
+    """A response waits neither for the next request nor for the end of the requests."""
     channel = await ends.connect(stream_stream=each_twice)
     call = method(channel, "stream_stream")()
     for number in range(20):
@@ -110,8 +110,8 @@ async def test_stream_stream_one_at_a_time(ends: Ends) -> None:
     assert await call.code() is grpc.StatusCode.OK
 
 
-async def test_the_servers_reading_and_writing(ends: Ends) -> None:
-    """context.read and context.write, in handlers that are plain coroutines."""
+async def test_handler_can_use_context_read_and_write(ends: Ends) -> None:
+    """These handlers are plain coroutines, not async generators."""
 
     async def sums(_: Any, context: Any) -> None:
         total = 0
@@ -138,8 +138,8 @@ async def test_the_servers_reading_and_writing(ends: Ends) -> None:
     assert [message async for message in method(channel, "unary_stream")(b"3")] == [b"3", b"2", b"1"]
 
 
-async def test_a_handler_may_end_before_its_requests_do(ends: Ends) -> None:
-    """The status and all messages before it arrive, although the client has not finished sending."""
+async def test_handler_can_return_before_the_client_finishes_sending(ends: Ends) -> None:
+    """The client still receives all messages and the status."""
 
     async def first(requests: AsyncIterator[bytes], context: Any) -> bytes:
         return await anext(requests)
@@ -162,7 +162,7 @@ async def test_a_handler_may_end_before_its_requests_do(ends: Ends) -> None:
     assert (status.code, own(status.trailing)) == (grpc.StatusCode.OK, [("x-last", "1")])
 
 
-async def test_styles_are_not_mixed(ends: Ends) -> None:
+async def test_mixing_the_iterator_and_read_write_apis_raises(ends: Ends) -> None:
     channel = await ends.connect(stream_stream=each_twice)
     text = "The iterator and read/write APIs may not be mixed on a single RPC."
     reading = method(channel, "stream_stream")()
@@ -208,7 +208,7 @@ async def test_a_request_iterator_that_raises_cancels_the_call(ends: Ends) -> No
 
 
 @pytest.mark.parametrize("size", SIZES)
-async def test_messages_of_each_size(ends: Ends, size: int) -> None:
+async def test_messages_of_boundary_sizes_round_trip(ends: Ends, size: int) -> None:
     channel = await ends.connect(unary_unary=echo, stream_stream=each_twice)
     message = bytes(itertools.islice(itertools.cycle(range(251)), size))
     assert await method(channel, "unary_unary")(message) == message
@@ -218,8 +218,8 @@ async def test_messages_of_each_size(ends: Ends, size: int) -> None:
 
 
 @pytest.mark.also_tls
-async def test_a_large_message(ends: Ends) -> None:
-    """4 MiB, gRPC's own limit, both ways; one byte more is refused by either end, and the connection goes on."""
+async def test_message_size_limit_is_enforced_in_both_directions(ends: Ends) -> None:
+    """The default limit is 4 MiB. Either end rejects one byte more, and the connection stays usable."""
     limit = 4 * 1024 * 1024
 
     async def of_size(request: bytes, context: Any) -> bytes:
@@ -244,7 +244,7 @@ async def test_a_large_message(ends: Ends) -> None:
     assert await method(sizing, "unary_unary")(b"1") == b"x"
 
 
-async def test_serialisers_are_used(ends: Ends) -> None:
+async def test_custom_serializers_are_used(ends: Ends) -> None:
     async def double(request: int, context: Any) -> int:
         return 2 * request
 
@@ -258,7 +258,7 @@ async def test_serialisers_are_used(ends: Ends) -> None:
     assert await ask(21) == 42
 
 
-async def test_many_calls_at_once(ends: Ends) -> None:
+async def test_concurrent_calls_each_get_their_own_response(ends: Ends) -> None:
     channel = await ends.connect(unary_unary=echo, stream_stream=each_twice)
     messages = [b"%d" % number for number in range(300)]
     assert await asyncio.gather(*[method(channel, "unary_unary")(message) for message in messages]) == messages
@@ -279,7 +279,7 @@ async def test_calls_of_one_connection_do_not_wait_for_each_other(ends: Ends) ->
     stuck.cancel()
 
 
-async def test_wait_for_connection(ends: Ends) -> None:
+async def test_wait_for_connection_returns_for_unary_and_streaming_calls(ends: Ends) -> None:
     channel = await ends.connect(unary_unary=echo, stream_stream=each_twice)
     call = method(channel, "stream_stream")()
     await soon(call.wait_for_connection())
@@ -289,7 +289,7 @@ async def test_wait_for_connection(ends: Ends) -> None:
     assert await unary == b"a"
 
 
-async def test_done_callbacks(ends: Ends) -> None:
+async def test_done_callback_runs_whether_added_before_or_after_completion(ends: Ends) -> None:
     channel = await ends.connect(unary_unary=echo)
     done: list[Any] = []
     call = method(channel, "unary_unary")(b"a")

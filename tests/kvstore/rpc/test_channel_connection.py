@@ -1,4 +1,4 @@
-"""The nghttp2 channel's connection: attempts, back-off, windows, and how it notices that the server is gone."""
+"""Tests the nghttp2 channel's connection: dialling, backoff, flow control and the detection of a lost server."""
 
 import asyncio
 import socket
@@ -39,7 +39,7 @@ def session_of(channel: Channel) -> ClientSession:
     return session
 
 
-async def test_a_refused_connection_says_so_and_then_calls_fail_fast() -> None:
+async def test_calls_fail_fast_after_a_refused_connection() -> None:
     async with Channel(f"127.0.0.1:{free_port()}", PATIENT) as channel:
         assert channel.get_state() is State.IDLE
         for _ in range(3):
@@ -53,7 +53,7 @@ async def test_a_refused_connection_says_so_and_then_calls_fail_fast() -> None:
         assert (await failure(waiting)).code() is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-async def test_attempts_go_on_until_the_server_is_there() -> None:
+async def test_channel_keeps_reconnecting_until_the_server_is_up() -> None:
     port = free_port()
     async with Channel(f"127.0.0.1:{port}", FAST) as channel:
         patient = channel.unary_unary("/x")(b"", wait_for_ready=True)
@@ -67,8 +67,8 @@ async def test_attempts_go_on_until_the_server_is_there() -> None:
             assert channel._connector._failures == 0
 
 
-async def test_an_attempt_given_up_as_it_connects_leaves_no_session(monkeypatch: pytest.MonkeyPatch) -> None:
-    """uvloop closes the transport of a cancelled create_connection and never tells the protocol."""
+async def test_dial_cancelled_while_connecting_leaves_no_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    """uvloop closes the transport of a cancelled create_connection without notifying the protocol."""
     made: list[ClientSession] = []
 
     def connection_made(session: ClientSession, transport: asyncio.BaseTransport) -> None:
@@ -89,7 +89,7 @@ async def test_an_attempt_given_up_as_it_connects_leaves_no_session(monkeypatch:
         assert made[0].is_closed
 
 
-async def test_back_off_grows() -> None:
+async def test_reconnect_backoff_grows_up_to_its_maximum() -> None:
     options = ChannelOptions(reconnect_backoff_ms_min=1_000, reconnect_backoff_ms_max=3_000)
     async with Channel("127.0.0.1:1", options) as channel:
         connector = channel._connector
@@ -98,14 +98,14 @@ async def test_back_off_grows() -> None:
             began = connector._loop.time()
             connector._failed(began, OSError("no"), None)
             assert connector._retry is not None
-            delays.append(round(connector._retry.when() - began, 3))  # uvloop's timers count milliseconds
+            delays.append(round(connector._retry.when() - began, 3))  # uvloop's timers have millisecond resolution
             connector._retry.cancel()
         assert 0.8 <= delays[0] <= 1.2
         assert 1.28 <= delays[1] <= 1.92
         assert all(2.4 <= delay <= 3.6 for delay in delays[3:])
 
 
-async def test_a_server_that_does_not_speak_is_given_up() -> None:
+async def test_connecting_to_a_silent_server_times_out() -> None:
     never = asyncio.Event()
 
     async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -122,7 +122,7 @@ async def test_a_server_that_does_not_speak_is_given_up() -> None:
     server.close()
 
 
-async def test_states_are_announced_and_a_closed_channel_takes_nothing() -> None:
+async def test_close_notifies_state_watchers_cancels_calls_and_rejects_new_ones() -> None:
     async with scripted(silent) as server:
         channel = Channel(server.target, FAST)
         await channel.channel_ready()
@@ -140,7 +140,7 @@ async def test_states_are_announced_and_a_closed_channel_takes_nothing() -> None
         await server.peers[0].lost.wait()
 
 
-async def test_close_waits_for_calls_as_long_as_it_was_told() -> None:
+async def test_close_waits_for_open_calls_during_the_grace_period() -> None:
     async with scripted(silent) as server:
         channel = Channel(server.target, FAST)
         call = channel.unary_unary("/x")(b"")
@@ -154,7 +154,7 @@ async def test_close_waits_for_calls_as_long_as_it_was_told() -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_silence_is_noticed_while_there_are_calls() -> None:
+async def test_keepalive_detects_a_silent_server_during_a_call() -> None:
     options = ChannelOptions(keepalive_time_ms=20, keepalive_timeout_ms=20)
     async with scripted(silent) as server, Channel(server.target, options) as channel:
         call = channel.unary_unary("/x")(b"")
@@ -166,7 +166,7 @@ async def test_silence_is_noticed_while_there_are_calls() -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_an_answered_ping_keeps_the_connection_and_nobody_pings_for_nothing() -> None:
+async def test_keepalive_pings_only_during_calls_and_keeps_a_responsive_connection() -> None:
     options = ChannelOptions(keepalive_time_ms=20, keepalive_timeout_ms=20)
     async with scripted(echo) as server, Channel(server.target, options) as channel:
         await channel.unary_unary("/x")(b"")
@@ -184,7 +184,7 @@ async def test_an_answered_ping_keeps_the_connection_and_nobody_pings_for_nothin
 # Flow control
 
 
-async def test_a_server_that_is_pinged_too_often_is_pinged_half_as_often() -> None:
+async def test_too_many_pings_error_doubles_the_keepalive_interval() -> None:
     async with scripted(echo) as server, Channel(server.target, ChannelOptions(keepalive_time_ms=60_000)) as channel:
         for connections, seconds in ((1, 60), (2, 120), (3, 240)):
             assert await channel.unary_unary("/x")(b"") == b"/x"
@@ -196,7 +196,7 @@ async def test_a_server_that_is_pinged_too_often_is_pinged_half_as_often() -> No
             await peer.lost.wait()
 
 
-async def test_unread_messages_hold_the_sender_back_and_reading_lets_it_go_on() -> None:
+async def test_unread_messages_apply_backpressure_until_they_are_read() -> None:
     count = 64
 
     def script(peer: Peer, stream_id: int, path: str) -> None:
@@ -237,8 +237,8 @@ async def test_a_message_larger_than_the_window_arrives(is_behind_another: bool)
         assert session_of(channel).outstanding == 0
 
 
-async def test_bytes_of_cancelled_streams_are_given_back() -> None:
-    """Data of many windows' size arrives for streams that are cancelled before, during and after its arrival."""
+async def test_cancelled_streams_release_their_flow_control_credit() -> None:
+    """Many times the window's size arrives on streams that are cancelled before, during and after its arrival."""
 
     def script(peer: Peer, stream_id: int, path: str) -> None:
         if path == "/echo":
@@ -265,7 +265,7 @@ async def test_bytes_of_cancelled_streams_are_given_back() -> None:
 
 
 async def test_a_connection_whose_window_has_shrunk_is_replaced() -> None:
-    """When a stream is reset, the binding forgets the bytes of its half received frame."""
+    """When a stream is reset, the ngh2 binding never returns the bytes of a partly received frame to the window."""
     pieces: list[bytes] = []
 
     def script(peer: Peer, stream_id: int, path: str) -> None:
@@ -287,7 +287,7 @@ async def test_a_connection_whose_window_has_shrunk_is_replaced() -> None:
                 break
             stream = channel.unary_stream("/x")(b"")
             before = first.connection.local_window_size
-            while first.connection.local_window_size > before - 14_000:  # until the piece is there
+            while first.connection.local_window_size > before - 14_000:  # wait until the partial frame has arrived
                 await asyncio.sleep(0)
             stream.cancel()
             peer = server.peers[0]
@@ -302,11 +302,11 @@ async def test_a_connection_whose_window_has_shrunk_is_replaced() -> None:
         assert session_of(channel).connection.local_window_size > SMALL_WINDOWS.connection_window_bytes // 2
 
 
-async def test_writers_wait_for_the_peer_and_leave_when_the_call_ends() -> None:
+async def test_blocked_writer_is_released_when_its_call_is_cancelled() -> None:
     async with scripted(silent, window=1000) as server, Channel(server.target, FAST) as channel:
         call = channel.stream_stream("/x")()
         await call.wait_for_connection()
-        # Without automatic window updates, the scripted server has stopped reading.
+        # The scripted server stops reading, so it sends no window updates.
         server.peers[0].transport.pause_reading()
         written = 0
 
@@ -329,7 +329,7 @@ async def test_writers_wait_for_the_peer_and_leave_when_the_call_ends() -> None:
 
 
 @pytest.mark.parametrize("protocols", [["h2"], ["http/1.1"], []])
-async def test_tls_must_agree_on_http2(tmp_path: Path, protocols: list[str]) -> None:
+async def test_tls_connection_requires_alpn_to_select_http2(tmp_path: Path, protocols: list[str]) -> None:
     certificates = Certificates(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates.server.cert, certificates.server.key)
@@ -344,7 +344,7 @@ async def test_tls_must_agree_on_http2(tmp_path: Path, protocols: list[str]) -> 
         assert "ALPN" in error.details()
 
 
-async def test_a_server_that_cannot_be_believed_is_refused(tmp_path: Path) -> None:
+async def test_server_with_an_untrusted_certificate_is_rejected(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates.server.cert, certificates.server.key)

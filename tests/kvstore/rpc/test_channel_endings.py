@@ -1,4 +1,4 @@
-"""How calls on the nghttp2 channel end when the server or the connection does something unusual."""
+"""Tests the outcome of calls on the nghttp2 channel when the server or the connection misbehaves."""
 
 import asyncio
 import gc
@@ -71,7 +71,7 @@ def body_without_status(connection: Connection, stream_id: int) -> None:
         (reset_with(12), S.PERMISSION_DENIED, "error code 12"),
     ],
 )
-async def test_an_ending_becomes_a_status(ending: Ending, code: grpc.StatusCode, text: str) -> None:
+async def test_each_abnormal_response_maps_to_a_grpc_status(ending: Ending, code: grpc.StatusCode, text: str) -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         if path == "/echo":
             echo(peer, stream_id, path)
@@ -86,13 +86,14 @@ async def test_an_ending_becomes_a_status(ending: Ending, code: grpc.StatusCode,
         with suppress(grpc.aio.AioRpcError):
             while await stream.read() is not grpc.aio.EOF:
                 pass
-        is_good_stream = "message" in text and "within" not in text  # of no messages, or of two
+        # A stream may validly have no message or two messages, unlike a unary call.
+        is_good_stream = "message" in text and "within" not in text
         assert await stream.code() is (S.OK if is_good_stream else code)
         assert await channel.unary_unary("/echo")(b"") == b"/echo", "the connection is as good as before"
         assert len(server.peers) == 1
 
 
-async def test_a_response_that_cannot_be_parsed_is_internal() -> None:
+async def test_unparsable_response_fails_with_internal() -> None:
     def parse(_: bytes) -> object:
         raise ValueError("bad")
 
@@ -104,7 +105,7 @@ async def test_a_response_that_cannot_be_parsed_is_internal() -> None:
         assert await stream.code() is S.INTERNAL
 
 
-async def test_a_lost_connection_ends_its_calls_and_the_next_call_makes_another() -> None:
+async def test_lost_connection_fails_its_calls_and_the_next_call_reconnects() -> None:
     async with scripted(silent) as server, Channel(server.target, FAST) as channel:
         call = channel.unary_unary("/x")(b"")
         stream = channel.stream_stream("/x")()
@@ -118,7 +119,7 @@ async def test_a_lost_connection_ends_its_calls_and_the_next_call_makes_another(
         assert await channel.unary_unary("/y")(b"") == b"/y"
 
 
-async def test_after_goaway_open_calls_finish_and_others_go_elsewhere() -> None:
+async def test_after_goaway_open_calls_finish_and_new_calls_use_a_new_connection() -> None:
     held: list[tuple[Peer, int]] = []
 
     def script(peer: Peer, stream_id: int, path: str) -> None:
@@ -142,7 +143,7 @@ async def test_after_goaway_open_calls_finish_and_others_go_elsewhere() -> None:
         assert not server.peers[1].lost.is_set()
 
 
-async def test_calls_that_goaway_leaves_unprocessed_are_sent_again_unless_something_would_be_lost() -> None:
+async def test_calls_unprocessed_at_goaway_are_retried_unless_they_have_streamed_data() -> None:
     async with scripted(silent) as server, Channel(server.target, FAST) as channel:
         unary = channel.unary_unary("/u")(b"")
         idle = channel.stream_stream("/idle")()
@@ -158,7 +159,7 @@ async def test_calls_that_goaway_leaves_unprocessed_are_sent_again_unless_someth
         assert len(server.peers) == 2
 
 
-async def test_the_end_of_an_unprocessed_call_may_cancel_another_one() -> None:
+async def test_done_callback_of_an_unprocessed_call_can_cancel_another_call() -> None:
     loop_errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: loop_errors.append(context))
     async with scripted(silent) as server, Channel(server.target, FAST) as channel:
@@ -174,7 +175,7 @@ async def test_the_end_of_an_unprocessed_call_may_cancel_another_one() -> None:
     assert not loop_errors
 
 
-async def test_a_refused_call_is_sent_again_once() -> None:
+async def test_refused_stream_is_retried_once() -> None:
     refusals = []
 
     def script(peer: Peer, stream_id: int, path: str) -> None:
@@ -190,7 +191,7 @@ async def test_a_refused_call_is_sent_again_once() -> None:
         assert refusals == ["/once"] * 2 + ["/never"] * 2
 
 
-async def test_calls_wait_for_the_peers_limit_of_streams() -> None:
+async def test_calls_queue_at_the_servers_concurrent_stream_limit() -> None:
     held: list[int] = []
     async with (
         scripted(lambda peer, stream_id, path: held.append(stream_id), streams_max=2) as server,
@@ -208,7 +209,7 @@ async def test_calls_wait_for_the_peers_limit_of_streams() -> None:
         assert len(held) == 5
 
 
-async def test_a_dropped_stream_is_cancelled() -> None:
+async def test_garbage_collected_stream_is_cancelled() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         peer.connection.send_response(stream_id, HEAD)
         nghttp2.data(peer.connection, stream_id, framing.frame(b"x"))
@@ -241,7 +242,7 @@ async def test_early_status_stops_the_writer() -> None:
             await call.write(b"x")
 
 
-async def test_large_metadata_ends_its_call_only() -> None:
+async def test_oversized_metadata_fails_only_its_own_call() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         big = (b"big", b"x" * 60_000)
         if path == "/head":

@@ -1,4 +1,4 @@
-"""Connections that are made on demand, lost, and made again; servers that stop while calls are under way."""
+"""Tests connecting on demand, reconnecting, and stopping a server while calls are in flight."""
 
 import asyncio
 import socket
@@ -24,7 +24,7 @@ def free_port() -> int:
 
 
 class Gate:
-    """A unary handler that waits until it may answer."""
+    """A unary handler that responds only after `go` is set."""
 
     def __init__(self) -> None:
         self.began = asyncio.Event()
@@ -41,8 +41,8 @@ class Gate:
         return request
 
 
-async def test_nobody_listens(ends: Ends) -> None:
-    """UNAVAILABLE with the words by which our client knows that nothing was sent (kvstore/client/endpoints.py)."""
+async def test_call_fails_with_unavailable_if_no_server_listens(ends: Ends) -> None:
+    """The client relies on the text of this error to know that nothing was sent."""
     channel = ends.channel(port=free_port())
     status = await error_of(method(channel, "unary_unary")(b""))
     assert status.code is Code.UNAVAILABLE
@@ -52,8 +52,8 @@ async def test_nobody_listens(ends: Ends) -> None:
     assert (await error_of(stream.read())).code is Code.UNAVAILABLE
 
 
-async def test_the_states_of_a_channel(ends: Ends) -> None:
-    """Waits as Endpoint.connect does."""
+async def test_channel_state_goes_from_idle_to_ready_to_shutdown(ends: Ends) -> None:
+    """The test waits for state changes the same way as Endpoint.connect."""
     server = await ends.serve(unary_unary=echo)
     channel = ends.channel()
     assert channel.get_state() is State.IDLE
@@ -68,14 +68,14 @@ async def test_the_states_of_a_channel(ends: Ends) -> None:
     assert channel.get_state() is State.SHUTDOWN
 
 
-async def test_the_state_when_nobody_listens(ends: Ends) -> None:
+async def test_channel_state_is_transient_failure_if_no_server_listens(ends: Ends) -> None:
     channel = ends.channel(port=free_port())
     assert channel.get_state() is State.IDLE
     assert await _connected(channel) is State.TRANSIENT_FAILURE
 
 
 async def _connected(channel: Any) -> grpc.ChannelConnectivity:
-    """The first state that is READY or a failure."""
+    """Connect, and return the first state that is READY or TRANSIENT_FAILURE."""
     state: grpc.ChannelConnectivity = channel.get_state(try_to_connect=True)
     async with asyncio.timeout(SECONDS):
         while state not in (State.READY, State.TRANSIENT_FAILURE):
@@ -84,7 +84,7 @@ async def _connected(channel: Any) -> grpc.ChannelConnectivity:
     return state
 
 
-async def test_channel_ready(ends: Ends) -> None:
+async def test_channel_ready_waits_until_the_channel_is_connected(ends: Ends) -> None:
     await ends.serve(unary_unary=echo)
     channel = ends.channel()
     await soon(channel.channel_ready())
@@ -92,8 +92,7 @@ async def test_channel_ready(ends: Ends) -> None:
 
 
 @pytest.mark.also_tls
-async def test_wait_for_ready(ends: Ends) -> None:
-    """The call waits for a server instead of failing, but not beyond its deadline."""
+async def test_wait_for_ready_waits_for_a_server_until_the_deadline(ends: Ends) -> None:
     port = free_port()
     channel = ends.channel(port=port)
     status = await error_of(method(channel, "unary_unary")(b"", wait_for_ready=True, timeout=0.3))
@@ -106,7 +105,7 @@ async def test_wait_for_ready(ends: Ends) -> None:
 
 
 @pytest.mark.also_tls
-async def test_a_server_that_comes_back_is_found(ends: Ends) -> None:
+async def test_channel_reconnects_to_a_restarted_server(ends: Ends) -> None:
     server = await ends.serve(unary_unary=echo)
     port = ends.port
     channel = ends.channel()
@@ -118,7 +117,7 @@ async def test_a_server_that_comes_back_is_found(ends: Ends) -> None:
     try:
         answer = await soon(again(b"after", wait_for_ready=True))
     except grpc.aio.AioRpcError as error:
-        # grpcio's client may start one call on the closing connection and lose it. Ours must not.
+        # grpcio's client may start one call on the closing connection and lose that call. The native client must not.
         if ends.pair.client != GRPCIO or error.code() is not grpc.StatusCode.UNAVAILABLE:
             raise
         answer = await soon(again(b"after", wait_for_ready=True))
@@ -126,14 +125,14 @@ async def test_a_server_that_comes_back_is_found(ends: Ends) -> None:
 
 
 @pytest.mark.also_tls
-async def test_a_stop_with_grace_lets_calls_end(ends: Ends) -> None:
+async def test_graceful_stop_lets_open_calls_finish(ends: Ends) -> None:
     gate = Gate()
     server = await ends.serve(unary_unary=gate.serve)
     channel = ends.channel()
     call = method(channel, "unary_unary")(b"a")
     await soon(gate.began.wait())
     stopping = asyncio.ensure_future(server.stop(1000))
-    # New connections are refused as soon as it stops; until then a new call may still have been taken.
+    # The server refuses new connections once it begins to stop. Until then, it may still accept a new call.
     async with asyncio.timeout(SECONDS):
         while True:
             status = await error_of(method(ends.channel(), "unary_unary")(b"", timeout=SECONDS / 10))
@@ -146,7 +145,7 @@ async def test_a_stop_with_grace_lets_calls_end(ends: Ends) -> None:
     assert (await error_of(method(channel, "unary_unary")(b""))).code is Code.UNAVAILABLE
 
 
-async def test_a_stop_without_grace_ends_calls(ends: Ends) -> None:
+async def test_stop_without_grace_cancels_open_calls(ends: Ends) -> None:
     gate = Gate()
     server = await ends.serve(unary_unary=gate.serve)
     channel = ends.channel()
@@ -157,7 +156,7 @@ async def test_a_stop_without_grace_ends_calls(ends: Ends) -> None:
     await soon(gate.cancelled.wait())
 
 
-async def test_grace_ends(ends: Ends) -> None:
+async def test_open_calls_are_cancelled_when_the_grace_period_expires(ends: Ends) -> None:
     gate = Gate()
     server = await ends.serve(unary_unary=gate.serve)
     channel = ends.channel()
@@ -170,7 +169,7 @@ async def test_grace_ends(ends: Ends) -> None:
     await soon(server.stop(None))
 
 
-async def test_wait_for_termination(ends: Ends) -> None:
+async def test_wait_for_termination_returns_on_stop_or_timeout(ends: Ends) -> None:
     server = await ends.serve(unary_unary=echo)
     assert await server.wait_for_termination(0.01), "it still runs when the time is over"
     waiting = asyncio.ensure_future(server.wait_for_termination())
@@ -179,7 +178,7 @@ async def test_wait_for_termination(ends: Ends) -> None:
 
 
 @pytest.mark.also_tls
-async def test_a_channel_is_closed_with_open_calls(ends: Ends) -> None:
+async def test_closing_a_channel_cancels_its_open_calls(ends: Ends) -> None:
     gate = Gate()
     await ends.serve(unary_unary=gate.serve, stream_stream=_chat)
     channel = ends.channel()
@@ -202,7 +201,7 @@ async def _chat(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[b
         yield request
 
 
-async def test_a_channel_is_closed_with_grace(ends: Ends) -> None:
+async def test_graceful_channel_close_lets_open_calls_finish(ends: Ends) -> None:
     gate = Gate()
     await ends.serve(unary_unary=gate.serve)
     channel = ends.channel()
@@ -214,14 +213,14 @@ async def test_a_channel_is_closed_with_grace(ends: Ends) -> None:
     await soon(closing)
 
 
-async def test_a_channel_is_a_context(ends: Ends) -> None:
+async def test_channel_closes_when_used_as_a_context_manager(ends: Ends) -> None:
     await ends.serve(unary_unary=echo)
     async with ends.channel() as channel:
         assert await method(channel, "unary_unary")(b"a") == b"a"
     assert channel.get_state() is State.SHUTDOWN
 
 
-async def test_streams_end_when_the_server_goes(ends: Ends) -> None:
+async def test_open_streams_fail_when_the_server_stops(ends: Ends) -> None:
     server = await ends.serve(stream_stream=_chat)
     channel = ends.channel()
     calls = [method(channel, "stream_stream")() for _ in range(10)]
@@ -235,8 +234,8 @@ async def test_streams_end_when_the_server_goes(ends: Ends) -> None:
             await call.write(b"b")
 
 
-async def test_a_stream_may_end_during_grace(ends: Ends) -> None:
-    """GOAWAY says which calls the server has accepted. Those go on, in both directions."""
+async def test_stream_keeps_working_during_the_grace_period(ends: Ends) -> None:
+    """GOAWAY says which calls the server has accepted, and those calls continue in both directions."""
     server = await ends.serve(stream_stream=_chat)
     channel = ends.channel()
     call = method(channel, "stream_stream")()
@@ -253,8 +252,8 @@ async def test_a_stream_may_end_during_grace(ends: Ends) -> None:
     await soon(stopping)
 
 
-async def test_keepalive_pings_are_answered(ends: Ends) -> None:
-    """With pings as fast as gRPC's client allows, and a call open, neither end takes the other for dead."""
+async def test_keepalive_pings_do_not_disturb_a_long_call(ends: Ends) -> None:
+    """With pings at the highest rate that gRPC's client allows, neither end closes the connection."""
     arguments = [
         ("grpc.keepalive_time_ms", 1000),
         ("grpc.keepalive_timeout_ms", 1000),
@@ -280,12 +279,12 @@ async def _awaited(call: Any) -> Any:
     return await call
 
 
-async def test_a_server_that_vanishes_is_noticed_by_pings(ends: Ends) -> None:
-    """A socket that swallows everything, as a host that lost its network does."""
+async def test_keepalive_detects_a_server_that_stops_responding(ends: Ends) -> None:
+    """The server accepts all data and never responds, like a host that has lost its network."""
     release = asyncio.Event()
 
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # An empty SETTINGS frame, which is the least that a server must say.
+        # An empty SETTINGS frame, the minimum that a server must send.
         writer.write(b"\x00\x00\x00\x04\x00\x00\x00\x00\x00")
         await release.wait()
         writer.close()
@@ -304,8 +303,8 @@ async def test_a_server_that_vanishes_is_noticed_by_pings(ends: Ends) -> None:
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate], ids=str)
-async def test_compressed_requests(ends: Ends, compression: grpc.Compression) -> None:
-    """Clients may compress. Whether an answer is compressed is the server's choice."""
+async def test_compressed_requests_are_accepted(ends: Ends, compression: grpc.Compression) -> None:
+    """Clients may compress their requests. The server decides whether to compress its responses."""
     channel = await ends.connect(unary_unary=echo, stream_stream=_chat)
     message = b"compressible " * 10_000
     call = method(channel, "unary_unary")(message, compression=compression)

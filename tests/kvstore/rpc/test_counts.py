@@ -1,4 +1,4 @@
-"""What each RPC server has served, by method and code, also for callers inside this process."""
+"""Each RPC server counts its calls by method and status code, including calls from inside the process."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -95,7 +95,7 @@ async def until(served: Served, path: str, wanted: object) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_unary_calls(served: Any) -> None:
+async def test_unary_calls_are_counted_by_status(served: Any) -> None:
     put = served.channel.unary_unary(PUT)
     for _ in range(5):
         await put(b"x")
@@ -104,7 +104,7 @@ async def test_unary_calls(served: Any) -> None:
     assert served.counts(PUT) == ("unary", 6, 6, 5, {"OK": 5, "NOT_FOUND": 1})
     held = put(b"hold")
     await asyncio.wait_for(_until_held(served), SECONDS)
-    # A call under way has not ended.
+    # A call in flight counts as started, but has no status yet.
     assert served.counts(PUT) == ("unary", 7, 7, 5, {"OK": 5, "NOT_FOUND": 1})
     held.cancel()
     await until(served, PUT, ("unary", 7, 7, 5, {"OK": 5, "NOT_FOUND": 1, "CANCELLED": 1}))
@@ -117,7 +117,7 @@ async def _until_held(served: Served) -> None:
         await asyncio.sleep(0.01)
 
 
-async def test_streams(served: Any) -> None:
+async def test_streams_and_their_messages_are_counted(served: Any) -> None:
     watch = served.channel.stream_stream(WATCH)()
     await watch.write(b"a")
     assert [await watch.read(), await watch.read()] == [b"a", b"a"]
@@ -134,7 +134,7 @@ async def test_streams(served: Any) -> None:
     await until(served, WATCH, ("bidi_stream", 2, 2, 4, ends))
 
 
-async def test_generated_code(served: Any) -> None:
+async def test_calls_to_generated_servicers_are_counted(served: Any) -> None:
     stub = rpc_pb2_grpc.ClusterStub(served.channel)
     await stub.MemberList(pb.MemberListRequest())
     with pytest.raises(grpc.aio.AioRpcError):
@@ -148,8 +148,8 @@ async def test_generated_code(served: Any) -> None:
     await until(served, SNAPSHOT, ("server_stream", 1, 1, 3, {"OK": 1}))
 
 
-async def test_versions_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They come with each call. Whatever is no version, or one version too many, counts as unknown."""
+async def test_calls_are_counted_by_client_api_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each call carries its client's version. Invalid versions, and versions beyond the limit, count as unknown."""
     monkeypatch.setattr("kvstore.rpc.server.session.VERSIONS_MAX", 5)
     served = Served("native")
     [url] = await served.server.start(["http://127.0.0.1:0"])
@@ -190,8 +190,8 @@ async def test_versions_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("front", FRONTS)
-async def test_how_long_unary_calls_take(front: str) -> None:
-    """Only on request, and once for each call, also for those that fail or come from inside this process."""
+async def test_unary_call_durations_are_measured_only_if_enabled(front: str) -> None:
+    """Each call is measured once, including calls that fail and calls from inside the process."""
     assert Served(front).server.counts.seconds == {}
     served = Served(front, measure_calls=True)
     [url] = await served.server.start(["http://127.0.0.1:0"])

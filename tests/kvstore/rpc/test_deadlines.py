@@ -1,4 +1,4 @@
-"""Deadlines and cancellations: who notices, what the other end hears, and that nothing is left behind."""
+"""Deadlines and cancellations stop a call at both ends, and leak nothing."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -16,12 +16,12 @@ SHORT = 0.15  # seconds; long enough for a call to arrive
 
 
 def is_deadline(status: Status) -> bool:
-    """grpc-core uses other words when the stream was not open yet, and the server's own words may arrive first."""
+    """Match the text loosely: grpc-core words it differently before the stream opens, and so may the server."""
     return status.code is Code.DEADLINE_EXCEEDED and "deadline exceeded" in (status.details or "").lower()
 
 
 class Witness:
-    """Handlers of each arity that wait for ever, and count how they ended."""
+    """Handlers of each arity that wait forever, and count their starts and cancellations."""
 
     def __init__(self) -> None:
         self.began = 0
@@ -44,7 +44,7 @@ class Witness:
             async for _ in requests:
                 pass
         finally:
-            self.cancelled += 1  # in grpc.aio the requests may simply end
+            self.cancelled += 1  # with grpc.aio, a cancellation may just end the request iterator
         return b""
 
     async def _wait(self, context: Any) -> None:
@@ -69,8 +69,7 @@ class Witness:
 
 @pytest.mark.also_tls
 @pytest.mark.load_sensitive
-async def test_a_deadline_passes(ends: Ends) -> None:
-    """Both ends stop: the client gets DEADLINE_EXCEEDED, and the handler is cancelled."""
+async def test_expired_deadline_fails_the_call_and_cancels_its_handler(ends: Ends) -> None:
     witness = Witness()
     channel = await ends.connect(**witness.behaviours())
     status = await error_of(method(channel, "unary_unary")(b"", timeout=SHORT))
@@ -90,7 +89,7 @@ async def test_a_deadline_passes(ends: Ends) -> None:
     await until(lambda: witness.cancelled == 3)
 
 
-async def test_a_deadline_in_the_past(ends: Ends) -> None:
+async def test_call_with_a_past_deadline_fails(ends: Ends) -> None:
     witness = Witness()
     channel = await ends.connect(**witness.behaviours())
     for timeout in (0, -1):
@@ -99,7 +98,7 @@ async def test_a_deadline_in_the_past(ends: Ends) -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_the_server_sees_the_deadline(ends: Ends) -> None:
+async def test_handler_sees_the_remaining_time_of_its_call(ends: Ends) -> None:
     seen: list[float | None] = []
 
     async def look(request: bytes, context: Any) -> bytes:
@@ -117,19 +116,19 @@ async def test_the_server_sees_the_deadline(ends: Ends) -> None:
         if timeout is None:
             assert remaining is None
         else:
-            # On the wire it is rounded up, to 8 digits, or 3 by grpc-core.
+            # The timeout is rounded up on the wire: to 8 digits by the native client, and to 3 digits by grpc-core.
             assert remaining is not None
             assert timeout - 5 < remaining <= timeout * 1.02 + 0.1
 
 
-async def test_a_handler_that_ends_in_time_is_not_disturbed(ends: Ends) -> None:
+async def test_calls_that_finish_before_their_deadlines_succeed(ends: Ends) -> None:
     channel = await ends.connect(unary_unary=echo)
     calls = [method(channel, "unary_unary")(b"%d" % number, timeout=30 + number) for number in range(50)]
     assert await asyncio.gather(*calls) == [b"%d" % number for number in range(50)]
 
 
 @pytest.mark.also_tls
-async def test_a_client_cancels(ends: Ends) -> None:
+async def test_client_cancellation_cancels_the_handler(ends: Ends) -> None:
     witness = Witness()
     channel = await ends.connect(**witness.behaviours())
     call = method(channel, "unary_unary")(b"")
@@ -147,7 +146,7 @@ async def test_a_client_cancels(ends: Ends) -> None:
     await until(lambda: witness.callbacks == [witness.contexts[0]])
 
 
-async def test_each_arity_is_cancelled(ends: Ends) -> None:
+async def test_call_of_each_arity_can_be_cancelled(ends: Ends) -> None:
     witness = Witness()
     channel = await ends.connect(**witness.behaviours())
     for count, (arity, arguments) in enumerate(
@@ -170,8 +169,8 @@ async def test_each_arity_is_cancelled(ends: Ends) -> None:
         await until(lambda count=count: witness.cancelled == count)
 
 
-async def test_cancelling_who_waits_cancels_the_call(ends: Ends) -> None:
-    """asyncio.wait_for and TaskGroups cancel the waiting task. The server must hear of that."""
+async def test_cancelling_the_awaiting_task_cancels_the_call(ends: Ends) -> None:
+    """asyncio.wait_for and TaskGroup cancel the waiting task, and that cancellation must reach the server."""
     witness = Witness()
     channel = await ends.connect(**witness.behaviours())
     waiting = asyncio.ensure_future(_awaited(method(channel, "unary_unary")(b"")))
@@ -192,8 +191,7 @@ async def _awaited(call: Any) -> Any:
     return await call
 
 
-async def test_cancelled_at_once(ends: Ends) -> None:
-    """Before a byte of it was sent."""
+async def test_call_cancelled_before_sending_leaves_the_channel_usable(ends: Ends) -> None:
     channel = await ends.connect(unary_unary=echo)
     for _ in range(20):
         call = method(channel, "unary_unary")(b"a")
@@ -203,8 +201,7 @@ async def test_cancelled_at_once(ends: Ends) -> None:
     assert await method(channel, "unary_unary")(b"next") == b"next"
 
 
-async def test_a_handler_may_clean_up(ends: Ends) -> None:
-    """A cancelled handler runs its finally, with awaits in it."""
+async def test_cancelled_handler_can_await_in_its_finally_block(ends: Ends) -> None:
     cleaned = asyncio.Event()
     began = asyncio.Event()
 
@@ -224,7 +221,7 @@ async def test_a_handler_may_clean_up(ends: Ends) -> None:
     await soon(cleaned.wait())
 
 
-async def test_a_generator_is_closed_when_its_client_goes(ends: Ends) -> None:
+async def test_handler_generator_is_closed_when_its_client_cancels(ends: Ends) -> None:
     closed = asyncio.Event()
 
     async def endless(request: bytes, context: Any) -> AsyncIterator[bytes]:
@@ -243,8 +240,8 @@ async def test_a_generator_is_closed_when_its_client_goes(ends: Ends) -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_a_deadline_while_writing(ends: Ends) -> None:
-    """The deadline also ends a call whose client does not read."""
+async def test_deadline_stops_a_handler_that_is_blocked_on_writing(ends: Ends) -> None:
+    """The handler is blocked because its client does not read."""
     cancelled = asyncio.Event()
 
     async def flood(request: bytes, context: Any) -> AsyncIterator[bytes]:
@@ -263,8 +260,7 @@ async def test_a_deadline_while_writing(ends: Ends) -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_no_task_is_left(ends: Ends) -> None:
-    """After cancellations, deadlines and errors, the loop has as many tasks as before."""
+async def test_cancelled_and_expired_calls_leak_no_asyncio_tasks(ends: Ends) -> None:
     witness = Witness()
     channel = await ends.connect(**witness.behaviours())
     await error_of(method(channel, "unary_unary")(b"", timeout=SHORT))

@@ -1,6 +1,6 @@
-"""Faults and surprises of libnghttp2's binding, each with a test that our code works around it.
+"""Tests that our code works around the bugs and surprises of ngh2, the binding of libnghttp2.
 
-06, a header list that is too large, concerns every front: its test is in test_metadata.py.
+An oversized header list concerns both RPC implementations, so test_metadata.py tests it too.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ WINDOW_SIZE = 4  # SETTINGS_INITIAL_WINDOW_SIZE
 
 @pytest.fixture
 async def own_ends(certificates: Certificates) -> Any:
-    """The native implementation on both sides."""
+    """Yield `Ends` with the native implementation as both server and client."""
     pair = Pair(NATIVE, NATIVE, tls=False)
     ends = Ends(pair, certificates)
     yield ends
@@ -51,7 +51,7 @@ async def own_ends(certificates: Certificates) -> Any:
 
 
 @pytest.mark.xfail(strict=True, reason="ngh2 0.3.0 forgets a half received frame when its stream is reset")
-def test_finding_01_the_bug_itself() -> None:
+def test_ngh2_returns_a_reset_streams_bytes_to_the_connection_window() -> None:
     """With manual flow control, bytes of a reset stream's frame must come back to the connection's window."""
     client = ngh2.Connection(ngh2.Role.CLIENT, ngh2.Configuration(auto_window_update=False))
     client.initiate_connection({})
@@ -83,8 +83,8 @@ def test_finding_01_the_bug_itself() -> None:
     assert client.local_window_size == 65535
 
 
-async def test_finding_01_the_window_heals(own_ends: Ends) -> None:
-    """Calls that are cancelled while they receive must not use up the connection's window."""
+async def test_cancelled_streams_do_not_exhaust_the_connection_window(own_ends: Ends) -> None:
+    """The calls are cancelled while they are receiving data."""
 
     async def flood(request: bytes, context: Any) -> Any:
         while True:
@@ -102,8 +102,8 @@ async def test_finding_01_the_window_heals(own_ends: Ends) -> None:
         assert len(await soon(method(channel, "unary_unary")(b"4000000"))) == 4_000_000
 
 
-async def test_finding_02_bytes_of_cancelled_calls_are_given_back(own_ends: Ends) -> None:
-    """Bytes that arrive between cancel() and the close of the stream, and those of calls that nobody reads."""
+async def test_cancelled_unary_calls_release_their_flow_control_credit(own_ends: Ends) -> None:
+    """This covers bytes that arrive between cancel() and the close of the stream, and responses that are never read."""
 
     async def answer(request: bytes, context: Any) -> bytes:
         return b"x" * 65536
@@ -119,8 +119,8 @@ async def test_finding_02_bytes_of_cancelled_calls_are_given_back(own_ends: Ends
         assert [len(found) for found in done if isinstance(found, bytes)] == [65536] * 5
 
 
-async def test_finding_03_events_of_streams_that_are_gone(raw: Raw, capfd: pytest.CaptureFixture[str]) -> None:
-    """One read brings calls, their resets and the end of the connection."""
+async def test_events_of_already_closed_streams_raise_no_errors(raw: Raw, capfd: pytest.CaptureFixture[str]) -> None:
+    """A single socket read delivers the calls, their resets and the end of the connection."""
     front = await raw()
     cancel = CANCEL.to_bytes(4, "big")
     for end in (b"", frame(GOAWAY, 0, 0, bytes(8)), frame(PING, 0, 1, bytes(8)), b"\xff" * 9):
@@ -143,8 +143,10 @@ async def test_finding_03_events_of_streams_that_are_gone(raw: Raw, capfd: pytes
     assert said.count("Traceback") == said.count("RuntimeError: bug"), "only the handler's own"
 
 
-async def test_finding_04_a_reset_does_not_overtake_the_status(raw: Raw) -> None:
-    """The server ends streams whose client has not: messages, trailers, and only then the reset."""
+async def test_reset_does_not_overtake_the_status(raw: Raw) -> None:
+    """If the server finishes a stream before its client does, it sends the messages, the trailers, and then
+    the reset.
+    """
     front = await raw()
     async with await Client.open(front.port) as client:
         for _ in range(20):
@@ -156,21 +158,21 @@ async def test_finding_04_a_reset_does_not_overtake_the_status(raw: Raw) -> None
 
 
 @pytest.mark.parametrize("pairs", [CHAT, SNAPSHOT], ids=["a stream of ours", "generated code"])
-async def test_finding_05_the_end_of_a_stream_waits_for_its_reader(raw: Raw, pairs: list[tuple[bytes, bytes]]) -> None:
-    """However long the client does something else, as at etcd."""
+async def test_finished_stream_waits_for_a_slow_reader(raw: Raw, pairs: list[tuple[bytes, bytes]]) -> None:
+    """As in etcd, the stream waits however long the client takes to read."""
     front = await raw()
     config = ngh2.Configuration(auto_window_update=False)
     async with await Client.open(front.port, {WINDOW_SIZE: 60}, config) as client:
         client.connection.set_local_window_size(1_000_000)
         stream_id = client.ask(b"error" if pairs is CHAT else b"", pairs)
         await client.until(lambda: len(client.body(stream_id)) == 60)
-        if pairs is SNAPSHOT:  # but for the end of the last of its five messages
+        if pairs is SNAPSHOT:  # read everything except the end of the fifth and last message
             client.connection.set_local_window_size(210_000, stream_id=stream_id)
             await client.until(lambda: len(client.body(stream_id)) == 210_000)
         shared = front.server._shared  # type: ignore[attr-defined]
         [stream] = [stream for session in shared.sessions for stream in session.streams.values()]
         await until(lambda: stream.is_ended if pairs is SNAPSHOT else stream._is_ended)
-        for waiting in list(shared.deadlines._buckets.values()):  # an hour passes
+        for waiting in list(shared.deadlines._buckets.values()):  # expire all timers, as if an hour had passed
             for call_ in list(waiting):
                 call_.expire()
         client.connection.set_local_window_size(1_000_000, stream_id=stream_id)
@@ -178,7 +180,7 @@ async def test_finding_05_the_end_of_a_stream_waits_for_its_reader(raw: Raw, pai
         assert client.head(stream_id)[b"grpc-status"] == b"11"
 
 
-async def test_finding_05_a_status_without_messages_needs_no_window(raw: Raw) -> None:
+async def test_status_without_messages_is_sent_despite_a_zero_window(raw: Raw) -> None:
     front = await raw()
     async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
         for body, pairs, status in ((b"fail", REQUEST, b"11"), (b"refuse", CHAT, b"11"), (b"odd", REQUEST, b"14")):
@@ -192,8 +194,8 @@ async def test_finding_05_a_status_without_messages_needs_no_window(raw: Raw) ->
         assert client.body(blocked) == message(b"hello")
 
 
-async def test_finding_06_a_header_list_that_is_too_large(raw: Raw) -> None:
-    """320 KB of metadata end one call with RESOURCE_EXHAUSTED. The others on its connection go on."""
+async def test_oversized_header_list_fails_only_its_own_call(raw: Raw) -> None:
+    """A call with 320 KB of metadata fails with RESOURCE_EXHAUSTED. The other calls on its connection continue."""
     front = await raw()
     config = ngh2.Configuration(max_send_header_block_length=1 << 20)
     async with await Client.open(front.port, config=config) as client:
@@ -206,8 +208,8 @@ async def test_finding_06_a_header_list_that_is_too_large(raw: Raw) -> None:
         assert not client.is_closed
 
 
-async def test_finding_07_many_cancellations_are_ordinary(raw: Raw) -> None:
-    """3000 in a burst. The library's own limit would end the connection at the 1001st."""
+async def test_burst_of_cancellations_does_not_close_the_connection(raw: Raw) -> None:
+    """The client cancels 3000 calls. libnghttp2's own limit would close the connection at the 1001st."""
     front = await raw()
     async with await Client.open(front.port) as client:
         for _ in range(3000):
@@ -219,7 +221,7 @@ async def test_finding_07_many_cancellations_are_ordinary(raw: Raw) -> None:
         assert not client.of(ngh2.GoAwayReceived)
 
 
-async def test_finding_08_a_flood_of_pings_is_ended(raw: Raw) -> None:
+async def test_ping_flood_closes_the_connection(raw: Raw) -> None:
     front = await raw()
     async with await Socket.open(front.port) as peer:
         peer.send(*[frame(PING, 0, 0, number.to_bytes(8, "big")) for number in range(200)])
@@ -229,13 +231,13 @@ async def test_finding_08_a_flood_of_pings_is_ended(raw: Raw) -> None:
         while await peer.read() is not None:
             continue
     async with await Socket.open(front.port) as peer:
-        peer.send(frame(PING, 0, 0, bytes(8)) * 5000)  # more answers than libnghttp2 queues
+        peer.send(frame(PING, 0, 0, bytes(8)) * 5000)  # more acknowledgements than libnghttp2 queues
         while await peer.read() is not None:
             continue
 
 
-async def test_finding_08_a_ping_with_each_call_is_no_flood(raw: Raw) -> None:
-    """Clients measure the bandwidth that way."""
+async def test_ping_with_each_call_is_not_treated_as_a_flood(raw: Raw) -> None:
+    """Clients send such pings to estimate the bandwidth."""
     front = await raw()
     async with await Socket.open(front.port) as peer:
         for number in range(50):
@@ -245,8 +247,8 @@ async def test_finding_08_a_ping_with_each_call_is_no_flood(raw: Raw) -> None:
             await peer.until(lambda found, stream_id=stream_id: found.stream_id == stream_id and found.flags & 1 == 1)
 
 
-async def test_finding_08_a_ping_with_each_piece_of_an_answer_is_no_flood(raw: Raw) -> None:
-    """grpc-go sends one whenever data arrives and no other is on its way; the answer was queued long before."""
+async def test_ping_with_each_data_frame_is_not_treated_as_a_flood(raw: Raw) -> None:
+    """grpc-go pings whenever data arrives and no ping is outstanding, even long after the response was queued."""
     front = await raw(max_request_bytes=4 << 20)
     async with await Socket.open(front.port) as peer:
         size, body = 3 << 20, 0
@@ -270,7 +272,7 @@ async def test_finding_08_a_ping_with_each_piece_of_an_answer_is_no_flood(raw: R
         assert body == size + 5
 
 
-async def test_finding_08_a_flood_of_empty_data_is_ended(raw: Raw) -> None:
+async def test_flood_of_empty_data_frames_closes_the_connection(raw: Raw) -> None:
     front = await raw()
     async with await Socket.open(front.port) as peer:
         peer.send(headers(1, CHAT))
@@ -279,7 +281,7 @@ async def test_finding_08_a_flood_of_empty_data_is_ended(raw: Raw) -> None:
         assert (await peer.verdict())[0] in {"goaway", "closed"}
 
 
-async def test_finding_09_a_message_larger_than_the_window(raw: Raw) -> None:
+async def test_message_larger_than_the_window_is_delivered(raw: Raw) -> None:
     front = await raw(max_request_bytes=8 << 20, stream_window_bytes=65536, connection_window_bytes=65536)
     assert len(await front.ask(b"x" * (8 << 20))) == 8 << 20
     stream = front.chat()
@@ -288,8 +290,8 @@ async def test_finding_09_a_message_larger_than_the_window(raw: Raw) -> None:
     stream.cancel()
 
 
-async def test_finding_10_a_stream_that_nobody_reads_is_ended(raw: Raw) -> None:
-    """A stuck watcher costs `stream_queue_bytes_max` at most, and the others on its connection go on."""
+async def test_unread_stream_is_reset_at_its_queue_limit(raw: Raw) -> None:
+    """A stuck watcher costs at most `stream_queue_bytes_max`, and the other calls on its connection continue."""
     front = await raw(stream_queue_bytes_max=1 << 20)
     async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
         stuck = client.ask(b"flood", CHAT, end=False)
@@ -300,8 +302,8 @@ async def test_finding_10_a_stream_that_nobody_reads_is_ended(raw: Raw) -> None:
         await client.until(lambda: client.has_ended(refused))
 
 
-async def test_finding_10_a_connection_that_reads_nothing_is_bounded(raw: Raw) -> None:
-    """The client asks for 1500 answers of 64 KiB and reads none. At twice the bound the connection ends."""
+async def test_unread_connection_is_closed_at_twice_its_queue_limit(raw: Raw) -> None:
+    """The client requests 1500 responses of 64 KiB each and reads none of them."""
     front = await raw(connection_queue_bytes_max=2 << 20)
     async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
         for _ in range(1500):
@@ -312,7 +314,7 @@ async def test_finding_10_a_connection_that_reads_nothing_is_bounded(raw: Raw) -
     assert answered * 65000 < 48 << 20, "half of what was asked for"
 
 
-async def test_finding_10_no_new_calls_on_a_connection_that_reads_nothing(raw: Raw) -> None:
+async def test_connection_with_a_full_queue_rejects_new_calls(raw: Raw) -> None:
     front = await raw(connection_queue_bytes_max=1 << 20)
     async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
         for _ in range(20):
@@ -326,8 +328,8 @@ async def test_finding_10_no_new_calls_on_a_connection_that_reads_nothing(raw: R
     raise AssertionError("all were taken")
 
 
-async def test_finding_11_a_clients_metadata_that_is_too_large(own_ends: Ends) -> None:
-    """It ends that call and says why, whichever side finds it too large."""
+async def test_oversized_request_metadata_fails_only_its_own_call(own_ends: Ends) -> None:
+    """The call fails with a status, whether the client or the server detects the size."""
 
     async def echo(request: bytes, context: Any) -> bytes:
         return request
@@ -340,8 +342,8 @@ async def test_finding_11_a_clients_metadata_that_is_too_large(own_ends: Ends) -
         assert await method(channel, "unary_unary")(b"next") == b"next"
 
 
-async def test_finding_12_what_one_read_brings_is_one_list(raw: Raw) -> None:
-    """All are answered in one turn of the loop, so their answers lie one behind the other."""
+async def test_calls_from_one_socket_read_are_handled_as_one_batch(raw: Raw) -> None:
+    """All calls are handled in one turn of the event loop, so their responses are sent back to back."""
     front = await raw()
     async with await Socket.open(front.port) as peer:
         await peer.until(lambda found: found.flags & ACK == ACK)
@@ -351,8 +353,8 @@ async def test_finding_12_what_one_read_brings_is_one_list(raw: Raw) -> None:
     assert front.batches == [[b"%d" % number for number in range(100)]]
 
 
-async def test_finding_13_two_thousand_streams_at_once(raw: Raw) -> None:
-    """Bidirectional streams, opened all at once on one connection. None is refused."""
+async def test_connection_accepts_two_thousand_concurrent_streams(raw: Raw) -> None:
+    """The streams are bidirectional and are opened all at once."""
     front = await raw()
     async with await Client.open(front.port, config=ngh2.Configuration(peer_max_concurrent_streams=1 << 30)) as client:
         ids = [client.ask(b"%d" % number, CHAT, end=False) for number in range(2000)]
@@ -363,18 +365,18 @@ async def test_finding_13_two_thousand_streams_at_once(raw: Raw) -> None:
     await until(lambda: all(handler.is_closed.is_set() for handler in front.opened))
 
 
-async def test_finding_14_a_reset_stream_is_closed_once(raw: Raw) -> None:
+async def test_handler_of_a_reset_stream_is_closed_exactly_once(raw: Raw) -> None:
     front = await raw()
     async with await Client.open(front.port) as client:
         stream_id = client.ask(b"x", CHAT, end=False)
         await client.until(lambda: client.body(stream_id))
         client.connection.reset_stream(stream_id, CANCEL)
         client.flush()
-        await soon(front.opened[0].is_closed.wait())  # closed() asserts that it comes once
+        await soon(front.opened[0].is_closed.wait())  # closed() asserts that it is called only once
         assert front.opened[0].half_closed_count == 0
 
 
-async def test_an_unknown_encoding_is_unimplemented(raw: Raw) -> None:
+async def test_unknown_encoding_fails_with_unimplemented(raw: Raw) -> None:
     front = await raw()
     async with await Client.open(front.port) as client:
         stream_id = client.ask(b"x", [*REQUEST, (b"grpc-encoding", b"snappy")])
@@ -396,7 +398,7 @@ async def test_an_unknown_encoding_is_unimplemented(raw: Raw) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-async def test_a_body_that_is_no_call(raw: Raw, body: bytes, what: str) -> None:
+async def test_malformed_request_body_never_reaches_the_handler(raw: Raw, body: bytes, what: str) -> None:
     front = await raw()
     async with await Client.open(front.port) as client:
         stream_id = client.connection.send_request(REQUEST)
@@ -415,7 +417,9 @@ async def test_a_body_that_is_no_call(raw: Raw, body: bytes, what: str) -> None:
     ],
     ids=str,
 )
-async def test_a_request_that_is_not_grpc(raw: Raw, name: bytes, value: bytes | None, status: bytes) -> None:
+async def test_non_grpc_request_gets_an_http_error_status(
+    raw: Raw, name: bytes, value: bytes | None, status: bytes
+) -> None:
     front = await raw()
     pairs = [(key, value if key == name else found) for key, found in REQUEST if key != name or value is not None]
     async with await Client.open(front.port) as client:
@@ -424,8 +428,8 @@ async def test_a_request_that_is_not_grpc(raw: Raw, name: bytes, value: bytes | 
         assert client.head(stream_id)[b":status"] == status
 
 
-async def test_a_version_of_a_client_that_is_no_text(raw: Raw) -> None:
-    """Older etcds crash on it."""
+async def test_client_api_version_with_invalid_utf8_is_rejected(raw: Raw) -> None:
+    """Older releases of etcd crash on such a header."""
     front = await raw()
     async with await Client.open(front.port) as client:
         for version, status in ((b"\xff\xfe", b"3"), ("\u00e9".encode(), b"0"), (b"3.5.1", b"0")):

@@ -16,8 +16,8 @@ from kvstore.rpc.server.grpcio import CallCollector, Unread, server_arguments
 from kvstore.rpc.server.native import NativeServer
 
 
-async def test_calls_of_one_tick_come_as_one_list() -> None:
-    """grpc.aio brings only a few calls in one turn of the loop, and those stay together."""
+async def test_calls_of_one_loop_turn_are_handled_as_one_batch() -> None:
+    """grpc.aio delivers only a few calls in each turn of the event loop, and those calls must stay together."""
     batches = []
 
     def echo(calls: list[Call]) -> None:
@@ -32,7 +32,7 @@ async def test_calls_of_one_tick_come_as_one_list() -> None:
     assert batches == [200]
 
 
-async def test_a_taken_port_is_an_error_with_its_address() -> None:
+async def test_error_for_a_port_in_use_names_the_address() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -52,12 +52,12 @@ async def test_two_servers_do_not_share_a_port() -> None:
 @pytest.mark.parametrize(
     "url", ["https://127.0.0.1:1", "http://127.0.0.1", "http://:2379", "ftp://h:1", "http://h:1/p"]
 )
-async def test_a_wrong_url_is_refused(url: str) -> None:
+async def test_invalid_listen_url_is_rejected(url: str) -> None:
     with pytest.raises(ValueError, match="http://"):
         await make_server().start([url])
 
 
-def test_pings_without_calls_are_allowed_each_five_seconds() -> None:
+def test_idle_connections_may_ping_every_five_seconds() -> None:
     """By default gRPC answers such pings with GOAWAY too_many_pings, and aetcd sends one every 6 s."""
     arguments = dict(server_arguments(ServerOptions()))
     assert arguments["grpc.http2.min_ping_interval_without_data_ms"] == 5000
@@ -65,7 +65,7 @@ def test_pings_without_calls_are_allowed_each_five_seconds() -> None:
 
 
 @pytest.mark.parametrize("name", ["native", "nghttp2"])
-async def test_the_native_implementation_has_two_names(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nghttp2_is_an_alias_of_the_native_implementation(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "_chosen", [])
     monkeypatch.setenv("KVSTORE_RPC", name)
     assert rpc.default_front() == "native"

@@ -1,6 +1,7 @@
-"""Random frames, on sockets and straight into the protocol. Whatever comes, the server goes on serving.
+"""Feeds random frames to the server, over sockets and directly into its protocol. The server must keep serving.
 
-Each seed makes a whole session, and a failure names its seed. `make test` runs a few, `make test-all` thousands.
+Each seed generates a whole session, and a failure names its seed. `make test` runs a few sessions, and `make test-all`
+runs thousands.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ SESSIONS = [pytest.param(150, id="150"), pytest.param(4000, id="4000", marks=pyt
 
 
 def session(rng: random.Random) -> bytes:
-    """All that one client sends."""
+    """Generate all the bytes that one client sends."""
     hello = PREFACE + frame(SETTINGS)
     kind = rng.randrange(6)
     if kind == 0:
@@ -63,7 +64,9 @@ def frames(rng: random.Random) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("count", SESSIONS)
-async def test_on_sockets(raw: Raw, count: int, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_server_survives_random_sessions_over_sockets(
+    raw: Raw, count: int, capfd: pytest.CaptureFixture[str]
+) -> None:
     front = await raw()
     tasks = len(asyncio.all_tasks())
     for seed in range(count):
@@ -88,7 +91,7 @@ async def test_on_sockets(raw: Raw, count: int, capfd: pytest.CaptureFixture[str
 
 
 class Transport:
-    """A socket that takes everything."""
+    """A fake transport that accepts and discards all writes."""
 
     def __init__(self) -> None:
         self.protocol: Any = None
@@ -111,7 +114,7 @@ class Transport:
         self.protocol = protocol
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """There is no buffer."""
+        """Do nothing, because this transport has no buffer."""
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return ("127.0.0.1", 1) if name == "peername" else default
@@ -120,8 +123,8 @@ class Transport:
 @pytest.mark.parametrize(
     "count", [pytest.param(600, id="600"), pytest.param(30_000, id="30000", marks=pytest.mark.long)]
 )
-async def test_in_process(count: int) -> None:
-    """Without sockets, and cut in pieces anywhere."""
+async def test_random_sessions_fed_directly_leak_no_state(count: int) -> None:
+    """The sessions bypass sockets, and are split into pieces at random positions."""
     from kvstore.rpc.server.acceptor import Acceptor
     from kvstore.rpc.server.native import NativeServer
 
@@ -156,7 +159,7 @@ async def test_in_process(count: int) -> None:
 
 
 class Broken(Transport):
-    """Like uvloop's transport after a failed write: closed at once, while connection_lost is called later."""
+    """Imitates uvloop's transport after a failed write, which closes at once but calls connection_lost later."""
 
     def write(self, data: bytes) -> None:
         if self.is_closed:

@@ -1,4 +1,4 @@
-"""Calls leave nothing to the garbage collector, whose rare runs stop a member for tens of milliseconds."""
+"""Calls leave no work for the garbage collector, whose rare runs pause a member for tens of milliseconds."""
 
 import gc
 
@@ -6,7 +6,7 @@ from kvstore.client import Client
 from kvstore.embedded import Member
 
 
-async def test_calls_of_both_kinds_leave_no_circles():
+async def test_calls_create_no_reference_cycles():
     with Member() as member:
         async with Client(member.address) as client:
             await client.status()

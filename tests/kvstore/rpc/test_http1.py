@@ -1,4 +1,4 @@
-"""HTTP/1.1 on gRPC's port and on a port of its own, on both event loops, with and without TLS."""
+"""Tests HTTP/1.1 on the gRPC port and on a separate port, on both event loops, with and without TLS."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from tests.support.certificates import Certificates
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 GET = b"GET /x HTTP/1.1\r\nhost: a\r\n\r\n"
-WAIT_SECONDS = 20.0  # a test that takes longer hangs
+WAIT_SECONDS = 20.0  # a test that takes longer is considered hung
 NARROW = Http1Limits(connections_max=1, still_seconds=0.1)
 BIG = 8 * 1024 * 1024
 
@@ -36,7 +36,10 @@ def run(request: pytest.FixtureRequest) -> Callable[[Awaitable[None]], None]:
 
 
 class App:
-    """/x: 200 with the request's body. /wait: the same, once `release` is set. /big: more than a socket holds."""
+    """An ASGI app for these tests.
+
+    /x echoes the request body, /wait does so once `release` is set, and /big returns more than a socket can buffer.
+    """
 
     def __init__(self) -> None:
         self.release = asyncio.Event()
@@ -65,7 +68,7 @@ class App:
 
 
 class Sniffer(asyncio.Protocol):
-    """Looks at the first bytes and decides, as an RPC server does. It answers HTTP/2 with "h2"."""
+    """Picks the protocol from the first bytes, as an RPC server does. It responds to HTTP/2 with "h2"."""
 
     def __init__(self, handover: Http1Handover) -> None:
         self._handover = handover
@@ -83,7 +86,7 @@ class Sniffer(asyncio.Protocol):
 
 
 class BufferedSniffer(asyncio.BufferedProtocol):
-    """The same for a server that reads into a buffer of its own."""
+    """A variant of Sniffer for a server that reads into its own buffer."""
 
     def __init__(self, handover: Http1Handover) -> None:
         self._handover = handover
@@ -146,7 +149,7 @@ async def connect(
 
 
 async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, request: bytes) -> tuple[int, bytes]:
-    """Status and body."""
+    """Send a request, and return the status and body of the response."""
     writer.write(request)
     head = await reader.readuntil(b"\r\n\r\n")
     headers = dict(line.lower().split(b": ", 1) for line in head.split(b"\r\n")[1:-2])
@@ -159,8 +162,8 @@ async def gone(reader: asyncio.StreamReader) -> None:
         await reader.read()
 
 
-def test_a_small_answer_is_sent_whole(run: Callable[[Awaitable[None]], None]) -> None:
-    """Some clients give up as soon as they have the headers, and read only what came with them."""
+def test_small_response_is_sent_in_one_write(run: Callable[[Awaitable[None]], None]) -> None:
+    """Some clients stop reading once they have the headers, and see only the part of the body that came with them."""
     written: list[bytes] = []
 
     class Transport:
@@ -193,7 +196,7 @@ def test_a_small_answer_is_sent_whole(run: Callable[[Awaitable[None]], None]) ->
 
 @pytest.mark.parametrize("sniffer", [Sniffer, BufferedSniffer])
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_a_connection_is_handed_over_with_what_was_read(
+def test_connection_is_handed_over_with_the_bytes_already_read(
     run: Callable[[Awaitable[None]], None], certificates: Certificates, tls: bool, sniffer: Any
 ) -> None:
     async def test() -> None:
@@ -201,7 +204,7 @@ def test_a_connection_is_handed_over_with_what_was_read(
             reader, writer = await opened.connect()
             body = b"b" * 300_000
             post = b"POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n" % len(body) + body
-            for request, expected in ((GET, b""), (post, body), (GET, b"")):  # and the connection is kept
+            for request, expected in ((GET, b""), (post, body), (GET, b"")):  # all on the same connection
                 assert await ask(reader, writer, request) == (200, expected)
             assert opened.handover.connections == 1
             writer.close()
@@ -209,7 +212,7 @@ def test_a_connection_is_handed_over_with_what_was_read(
     run(test())
 
 
-def test_first_bytes_may_come_one_by_one_and_http2_stays(run: Callable[[Awaitable[None]], None]) -> None:
+def test_protocol_is_detected_when_the_first_bytes_arrive_one_by_one(run: Callable[[Awaitable[None]], None]) -> None:
     async def test() -> None:
         async with port() as opened:
             reader, writer = await opened.connect()
@@ -228,7 +231,7 @@ def test_first_bytes_may_come_one_by_one_and_http2_stays(run: Callable[[Awaitabl
     run(test())
 
 
-def test_what_is_no_http_is_answered_400_and_closed_without_a_log_line(
+def test_malformed_request_gets_400_and_is_not_logged(
     run: Callable[[Awaitable[None]], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:
@@ -247,7 +250,7 @@ def test_what_is_no_http_is_answered_400_and_closed_without_a_log_line(
     assert caplog.text == ""
 
 
-def test_a_head_over_the_limit_is_refused(run: Callable[[Awaitable[None]], None]) -> None:
+def test_oversized_request_head_is_rejected(run: Callable[[Awaitable[None]], None]) -> None:
     async def test() -> None:
         async with port(limits=Http1Limits(head_bytes_max=4096)) as opened:
             reader, writer = await opened.connect()
@@ -258,7 +261,7 @@ def test_a_head_over_the_limit_is_refused(run: Callable[[Awaitable[None]], None]
     run(test())
 
 
-def test_one_connection_too_many_is_answered_503(run: Callable[[Awaitable[None]], None]) -> None:
+def test_connection_beyond_the_limit_gets_503(run: Callable[[Awaitable[None]], None]) -> None:
     async def test() -> None:
         async with port(limits=Http1Limits(connections_max=2)) as opened:
             kept = [await opened.connect() for _ in range(2)]
@@ -280,7 +283,7 @@ def test_one_connection_too_many_is_answered_503(run: Callable[[Awaitable[None]]
 
 
 async def takes_a_place(opened: Port) -> None:
-    """Connects again while the answer is 503, until a connection that stands still has made place."""
+    """Reconnect until the server has evicted a stalled connection and stops responding with 503."""
     answer = b""
     while not answer.startswith(b"HTTP/1.1 200 "):
         reader, writer = await opened.connect()
@@ -293,7 +296,9 @@ async def takes_a_place(opened: Port) -> None:
 @pytest.mark.parametrize(
     "part", [b"GET /x HT", b"POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nab"], ids=["head", "body"]
 )
-def test_a_request_that_does_not_arrive_makes_place(run: Callable[[Awaitable[None]], None], part: bytes) -> None:
+def test_connection_with_an_incomplete_request_is_evicted_for_a_new_one(
+    run: Callable[[Awaitable[None]], None], part: bytes
+) -> None:
     async def test() -> None:
         async with port(limits=NARROW) as opened:
             reader, writer = await opened.connect()
@@ -306,7 +311,7 @@ def test_a_request_that_does_not_arrive_makes_place(run: Callable[[Awaitable[Non
     run(test())
 
 
-def test_an_idle_connection_is_kept_and_a_slow_answer_too(run: Callable[[Awaitable[None]], None]) -> None:
+def test_idle_connection_and_slow_handler_are_not_evicted(run: Callable[[Awaitable[None]], None]) -> None:
     async def test() -> None:
         async with port(limits=replace(NARROW, connections_max=3)) as opened:
             idle_reader, idle_writer = await opened.connect()
@@ -328,13 +333,13 @@ def test_an_idle_connection_is_kept_and_a_slow_answer_too(run: Callable[[Awaitab
 
 @pytest.mark.parametrize("is_needed", [False, True], ids=["no other", "another connection"])
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_an_answer_is_read_when_its_reader_likes(
+def test_slow_reader_is_evicted_only_if_its_slot_is_needed(
     run: Callable[[Awaitable[None]], None], certificates: Certificates, tls: bool, is_needed: bool
 ) -> None:
-    """A pager may stop reading for as long as somebody looks at a page, unless its place is needed."""
+    """A client that pipes into a pager may stop reading for as long as its user looks at one page."""
 
     def send(number: int) -> socket.socket:
-        """With a plain socket, because asyncio's streams read ahead."""
+        """Send the request on a plain socket, because asyncio's streams read ahead."""
         sender = socket.create_connection(("127.0.0.1", number))
         if tls:
             context = client_context(certificates.ca)
@@ -361,7 +366,7 @@ def test_an_answer_is_read_when_its_reader_likes(
     run(test())
 
 
-def test_stop_lets_a_request_end_and_closes_the_idle(run: Callable[[Awaitable[None]], None]) -> None:
+def test_stop_lets_a_request_finish_and_closes_idle_connections(run: Callable[[Awaitable[None]], None]) -> None:
     async def test() -> None:
         async with port() as opened:
             idle_reader, idle_writer = await opened.connect()
@@ -384,7 +389,7 @@ def test_stop_lets_a_request_end_and_closes_the_idle(run: Callable[[Awaitable[No
     run(test())
 
 
-def test_stop_cuts_at_the_end_of_the_grace(run: Callable[[Awaitable[None]], None]) -> None:
+def test_stop_cancels_requests_when_the_grace_period_expires(run: Callable[[Awaitable[None]], None]) -> None:
     async def test() -> None:
         async with port() as opened:
             reader, writer = await opened.connect()
@@ -398,7 +403,7 @@ def test_stop_cuts_at_the_end_of_the_grace(run: Callable[[Awaitable[None]], None
     run(test())
 
 
-def test_a_port_of_its_own_over_tls_shows_a_renewed_certificate(
+def test_separate_https_port_serves_a_renewed_certificate(
     run: Callable[[Awaitable[None]], None], tmp_path: Path
 ) -> None:
     certificates = Certificates(tmp_path)
@@ -409,7 +414,7 @@ def test_a_port_of_its_own_over_tls_shows_a_renewed_certificate(
     )
 
     async def serial(number: int) -> int:
-        """The serial number that a client sees. The client also offers HTTP/2, which it does not get here."""
+        """Return the serial number of the server's certificate. The client offers HTTP/2 too, but must get HTTP/1.1."""
         reader, writer = await connect(number, certificates, ("h2", "http/1.1"))
         assert (await ask(reader, writer, GET))[0] == 200
         shown = writer.get_extra_info("ssl_object")
@@ -438,7 +443,7 @@ def test_a_port_of_its_own_over_tls_shows_a_renewed_certificate(
     run(test())
 
 
-def test_a_port_without_a_certificate_or_that_is_taken(
+def test_listener_fails_without_a_certificate_or_if_the_port_is_in_use(
     run: Callable[[Awaitable[None]], None], certificates: Certificates
 ) -> None:
     tls = ServerTls(cert_file=certificates.server.cert, key_file=certificates.server.key)

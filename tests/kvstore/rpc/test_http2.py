@@ -1,4 +1,4 @@
-"""Our end of HTTP/2 without sockets, judged by libnghttp2's client and by the package hpack."""
+"""Tests the server's HTTP/2 implementation without sockets, against libnghttp2's client and the hpack package."""
 
 import random
 import struct
@@ -55,7 +55,7 @@ class Server:
 
 
 @pytest.mark.parametrize("seeds", [40, pytest.param(2000, marks=pytest.mark.long)])
-def test_all_comes_back_while_windows_change_and_calls_are_cancelled(seeds):
+def test_responses_arrive_intact_while_windows_change_and_calls_are_cancelled(seeds):
     for seed in range(seeds):
         rng = random.Random(seed)
         server = Server(hello=False, stream_window_bytes=65_535, connection_window_bytes=100_000)
@@ -97,7 +97,7 @@ def test_all_comes_back_while_windows_change_and_calls_are_cancelled(seeds):
         assert (server.outbox.queued_bytes, server.outbox.windows) == (0, {}), seed
 
 
-def test_a_small_answer_does_not_wait_for_a_large_one():
+def test_small_response_does_not_wait_for_a_large_one():
     server = Server()
     server.feed(raw.call(1) + raw.call(3))
     server.outbox.answer(1, bytes(10 << 20))
@@ -105,7 +105,7 @@ def test_a_small_answer_does_not_wait_for_a_large_one():
     assert b"small" in server.connection.take()
 
 
-def test_headers_are_read_as_hpack_reads_them_even_when_damaged():
+def test_header_decoding_agrees_with_hpack_even_for_corrupt_blocks():
     refused = 0
     for seed in range(300):
         rng = random.Random(seed)
@@ -130,7 +130,7 @@ def test_headers_are_read_as_hpack_reads_them_even_when_damaged():
     assert refused > 20
 
 
-def test_the_same_bytes_mean_another_token_after_the_table_has_changed():
+def test_indexed_header_is_decoded_afresh_after_the_dynamic_table_changes():
     heads, encoder = Heads(), hpack.Encoder()
     for token in (b"alice", b"bob"):
         heads.read(encoder.encode([(b"token", token)]))
@@ -139,7 +139,7 @@ def test_the_same_bytes_mean_another_token_after_the_table_has_changed():
 
 @pytest.mark.parametrize("huffman", [False, True])
 @pytest.mark.parametrize("kind", [hpack.NeverIndexedHeaderTuple, hpack.HeaderTuple])
-def test_idempotency_keys_do_not_defeat_the_cache(kind, huffman):
+def test_idempotency_keys_do_not_defeat_the_header_cache(kind, huffman):
     heads, encoder = Heads(), hpack.Encoder()
     keys = [b"first", b"second", b"@0123456789ab.third", b"x" * 128, b"", b"idempotency-key", b"last"]
     found = [heads.read(encoder.encode([*REQUEST, kind(b"idempotency-key", key)], huffman)) for key in keys]
@@ -147,10 +147,10 @@ def test_idempotency_keys_do_not_defeat_the_cache(kind, huffman):
     assert all(head.fields is found[0].fields for head in found)
     assert heads.read(encoder.encode(list(REQUEST), huffman)).key == b""
     if kind is hpack.NeverIndexedHeaderTuple:
-        assert len(heads._by_block) == 2  # without a key, and with the empty one
+        assert len(heads._by_block) == 2  # one entry for no key, and one for the empty key
 
 
-def test_our_clients_keys_need_no_huffman_decoding():
+def test_client_idempotency_keys_are_sent_without_huffman_coding():
     client = ngh2.Connection(ngh2.Role.CLIENT)
     client.initiate_connection({})
     for key in [KeySource().new_key().encode() for _ in range(50)]:
@@ -158,7 +158,7 @@ def test_our_clients_keys_need_no_huffman_decoding():
         assert key in client.data_to_send()
 
 
-def test_a_connection_remembers_little():
+def test_header_cache_of_a_connection_uses_bounded_memory():
     heads = Heads()
     tracemalloc.start()
     for number in range(3000):
@@ -170,14 +170,14 @@ def test_a_connection_remembers_little():
 
 
 @pytest.mark.parametrize("authority", [b"http://127.0.0.1:2379", b"#initially=[127.0.0.1:2379]", b"unix:///x", b""])
-def test_any_authority_of_etcds_clients_will_do(authority):
+def test_authority_values_sent_by_etcd_clients_are_accepted(authority):
     server = Server()
     server.feed(headers(1, [*REQUEST[:3], (b":authority", authority)]))
     assert list(server.heads) == [1]
 
 
 @pytest.mark.parametrize("value", [b"a\r\nb: c", b"a\n", b"a\0", b" a", b"a\t"])
-def test_a_value_that_http1_would_read_otherwise_is_refused(value):
+def test_header_value_with_line_breaks_nul_or_outer_whitespace_is_rejected(value):
     server = Server()
     server.feed(headers(1, [*REQUEST, (b"x", value)]))
     assert not server.heads
@@ -204,13 +204,13 @@ FLOODS = {
 
 
 @pytest.mark.parametrize("name", FLOODS)
-def test_a_flood_ends_the_connection(name):
+def test_flood_closes_the_connection(name):
     with pytest.raises(Violation) as raised:
         Server().feed(FLOODS[name]())
     assert raised.value.reason is Reason.ENHANCE_YOUR_CALM
 
 
-def test_resets_are_forgiven_in_time():
+def test_resets_at_a_sustainable_rate_do_not_close_the_connection():
     server = Server()
     for stream_id in range(1, 4 * int(WASTE_MAX), 2):
         server.now += 1 / WASTE_PER_SECOND
@@ -218,7 +218,7 @@ def test_resets_are_forgiven_in_time():
     assert len(server.connection.closed) == 2 * WASTE_MAX
 
 
-def test_refusals_that_are_not_read_end_the_connection():
+def test_connection_is_closed_if_its_error_responses_are_not_read():
     server = Server()
 
     def ask():

@@ -1,7 +1,6 @@
-"""Frames that RFC 9113 forbids, as in h2spec.
+"""Tests frames that RFC 9113 forbids, as h2spec does.
 
-Breaking a rule about connections ends the connection, and breaking one about streams ends the stream. The server goes
-on serving.
+A connection error closes the connection, and a stream error resets the stream. In both cases the server keeps serving.
 """
 
 import asyncio
@@ -66,7 +65,7 @@ def with_more(*more: tuple[bytes, bytes]) -> list[tuple[bytes, bytes]]:
 WHOLE = END_STREAM | END_HEADERS
 SPLIT = block(REQUEST)
 
-# name: (frames after a good preface, what of the server's is right)
+# name: (the frames sent after a valid preface, the acceptable GOAWAY codes)
 OF_THE_CONNECTION: dict[str, tuple[bytes, set[int]]] = {
     "DATA on stream 0": (data(0, b"x"), {PROTOCOL}),
     "HEADERS on stream 0": (headers(0), {PROTOCOL}),
@@ -90,7 +89,7 @@ OF_THE_CONNECTION: dict[str, tuple[bytes, set[int]]] = {
     ),
     "PRIORITY on stream 0": (frame(PRIORITY, 0, 0, b"\0\0\0\x01\x10"), {PROTOCOL}),
     "HEADERS on a stream below the last": (headers(5, flags=WHOLE) + headers(3), {PROTOCOL}),
-    # By the letter these are errors of a stream, but a server may be stricter (section 5.4.2).
+    # Strictly these are stream errors, but a server may treat them as connection errors (section 5.4.2).
     "PRIORITY of a stream on itself": (headers(1, CHAT) + frame(PRIORITY, 0, 1, b"\0\0\0\x01\x10"), {PROTOCOL}),
     "HEADERS that depend on their stream": (
         frame(HEADERS, END_HEADERS | PRIORITY_FLAG, 1, b"\x80\0\0\x01\x10" + SPLIT),
@@ -133,7 +132,7 @@ OF_THE_CONNECTION: dict[str, tuple[bytes, set[int]]] = {
     "an index that HPACK does not have": (frame(HEADERS, WHOLE, 1, b"\xfe"), {COMPRESSION}),
 }
 
-# name: (frames, what the stream may end with)
+# name: (the frames sent, the acceptable RST_STREAM codes)
 OF_A_STREAM: dict[str, tuple[bytes, set[int]]] = {
     "WINDOW_UPDATE over 2**31-1 on a stream": (
         headers(1, CHAT) + frame(WINDOW, 0, 1, b"\x7f\xff\xff\xff") * 2,
@@ -156,7 +155,7 @@ OF_A_STREAM: dict[str, tuple[bytes, set[int]]] = {
     ),
 }
 
-# name: frames that change nothing
+# name: frames that must cause no error
 IGNORED: dict[str, bytes] = {
     "a frame of an unknown kind": frame(0x16, 0xFF, 0, b"whatever"),
     "a frame of an unknown kind on a stream": headers(1, CHAT) + frame(0x16, 0xFF, 1, b"whatever"),
@@ -176,21 +175,21 @@ IGNORED: dict[str, bytes] = {
 
 
 @pytest.mark.parametrize("name", OF_THE_CONNECTION)
-async def test_it_ends_the_connection(front: Front, name: str) -> None:
+async def test_connection_error_closes_the_connection_with_goaway(front: Front, name: str) -> None:
     frames, codes = OF_THE_CONNECTION[name]
     async with await Socket.open(front.port) as peer:
         peer.send(frames)
         kind, code = await peer.verdict()
-        while kind == "reset":  # a stream on the way
+        while kind == "reset":  # a stream may be reset before the GOAWAY
             kind, code = await peer.verdict()
         assert kind == "goaway"
         assert code in codes
         while await peer.read() is not None:
-            continue  # and the connection is closed behind it
+            continue  # the server closes the connection after the GOAWAY
 
 
 @pytest.mark.parametrize("name", OF_A_STREAM)
-async def test_it_ends_the_stream(front: Front, name: str) -> None:
+async def test_stream_error_resets_only_the_stream(front: Front, name: str) -> None:
     frames, codes = OF_A_STREAM[name]
     async with await Socket.open(front.port) as peer:
         peer.send(frames)
@@ -201,7 +200,7 @@ async def test_it_ends_the_stream(front: Front, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", IGNORED)
-async def test_it_is_ignored(front: Front, name: str) -> None:
+async def test_unusual_but_legal_frames_cause_no_error(front: Front, name: str) -> None:
     async with await Socket.open(front.port) as peer:
         peer.send(IGNORED[name])
         assert await peer.verdict() == ("fine", 0)
@@ -209,7 +208,7 @@ async def test_it_is_ignored(front: Front, name: str) -> None:
 
 
 async def answers(peer: Socket, stream_id: int) -> None:
-    """A call on the same connection."""
+    """Assert that a call on this connection still gets its response."""
     peer.send(call(stream_id))
     found = await peer.until(lambda found: found.kind == DATA and found.stream_id == stream_id)
     assert found.payload == message(b"hello")
@@ -220,7 +219,7 @@ async def answers(peer: Socket, stream_id: int) -> None:
     [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rX", b"PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n", b"PRI * HTTP/3.0\r\n\r\n", bytes(24)],
     ids=repr,
 )
-async def test_a_wrong_preface_ends_the_connection(front: Front, hello: bytes) -> None:
+async def test_invalid_preface_closes_the_connection(front: Front, hello: bytes) -> None:
     async with await Socket.open(front.port, hello) as peer:
         peer.send_end()
         while await peer.read() is not None:
@@ -234,12 +233,12 @@ async def test_another_protocol_gets_no_response(front: Front) -> None:
     writer.close()
 
 
-async def test_a_preface_without_settings(front: Front) -> None:
+async def test_preface_without_settings_is_a_protocol_error(front: Front) -> None:
     async with await Socket.open(front.port, PREFACE + frame(PING, 0, 0, bytes(8))) as peer:
         assert await peer.verdict() == ("goaway", PROTOCOL)
 
 
-async def test_a_preface_in_pieces(front: Front) -> None:
+async def test_preface_is_accepted_one_byte_at_a_time(front: Front) -> None:
     whole = PREFACE + frame(SETTINGS)
     async with await Socket.open(front.port, b"") as peer:
         for position in range(len(whole)):
@@ -251,7 +250,7 @@ async def test_a_preface_in_pieces(front: Front) -> None:
 @pytest.mark.parametrize(
     "end", [data(1, message(b"x")), frame(RST, 0, 1, b"\0\0\0\x08") + data(1, message(b"x"))], ids=["ended", "reset"]
 )
-async def test_data_on_a_closed_stream(front: Front, end: bytes) -> None:
+async def test_data_on_a_closed_stream_gets_a_stream_closed_reset(front: Front, end: bytes) -> None:
     async with await Socket.open(front.port) as peer:
         peer.send(headers(1), end, data(1, message(b"x")))
         assert await peer.verdict() == ("reset", STREAM_CLOSED)
@@ -266,7 +265,7 @@ async def test_data_in_transit_is_ignored_after_a_reset_by_the_server(front: Fro
 
 
 @pytest.mark.parametrize(("length", "ok"), [(0, True), (5, False)], ids=["empty", "of a PING's"])
-async def test_settings_are_acknowledged(front: Front, length: int, ok: bool) -> None:
+async def test_settings_are_acknowledged_unless_their_length_is_invalid(front: Front, length: int, ok: bool) -> None:
     async with await Socket.open(front.port) as peer:
         peer.send(frame(SETTINGS, 0, 0, bytes(length)))
         if ok:
@@ -276,7 +275,7 @@ async def test_settings_are_acknowledged(front: Front, length: int, ok: bool) ->
             assert await peer.verdict() == ("goaway", FRAME_SIZE)
 
 
-async def test_a_ping_is_answered_with_its_bytes(front: Front) -> None:
+async def test_ping_is_acknowledged_with_its_payload(front: Front) -> None:
     async with await Socket.open(front.port) as peer:
         peer.send(frame(PING, 0, 0, b"\x00\xffdigits"))
         found = await peer.until(lambda found: found.kind == PING)

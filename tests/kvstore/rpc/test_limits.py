@@ -1,4 +1,4 @@
-"""What clients may cost at most: streams, connections, time for a handshake, calls, bytes that they do not read."""
+"""Tests the limits on what clients can consume: streams, connections, handshake time, calls and unread bytes."""
 
 import asyncio
 import socket
@@ -33,8 +33,8 @@ from tests.support.waiting import until
 Raw = Callable[..., Awaitable[Front]]
 
 
-async def test_streams_of_a_connection(raw: Raw) -> None:
-    """The client has acknowledged the limit. One stream more is refused, or ends the connection."""
+async def test_stream_beyond_the_concurrency_limit_is_refused(raw: Raw) -> None:
+    """The client has acknowledged the limit, so the server may either refuse the stream or close the connection."""
     front = await raw(max_concurrent_streams=5)
     async with await Socket.open(front.port) as peer:
         await peer.until(lambda found: found.kind == SETTINGS and found.flags == 1)
@@ -44,7 +44,7 @@ async def test_streams_of_a_connection(raw: Raw) -> None:
         assert len(front.opened) == 5
 
 
-async def test_streams_above_the_limit_wait_in_a_polite_client(ends: Ends) -> None:
+async def test_compliant_client_queues_streams_beyond_the_limit(ends: Ends) -> None:
     front = Front(ends, max_concurrent_streams=5)
     await ends.start_rpc(front.server)
     front.channel = ends.rpc_channel()
@@ -61,14 +61,14 @@ async def test_streams_above_the_limit_wait_in_a_polite_client(ends: Ends) -> No
     begun = [asked for batch in front.batches for asked in batch]
     if ends.pair.server == NATIVE:
         assert answers == wanted
-    # grpcio's server counts a call until it has forgotten the handler, which no client can see. So it refuses some
-    # calls that come as soon as another one has ended. Refused calls must not have begun.
+    # grpcio's server counts a call until it has released the handler, which a client cannot observe. So it refuses some
+    # calls that arrive right after another call has finished. Refused calls must not have reached the handler.
     for answer, asked in zip(answers, wanted, strict=True):
         assert answer == asked or answer.code() is grpc.StatusCode.UNAVAILABLE
         assert begun.count(asked) == (answer == asked)
 
 
-async def test_connections_of_a_server(raw: Raw) -> None:
+async def test_connection_beyond_the_limit_is_closed(raw: Raw) -> None:
     front = await raw(connections_max=3)
     peers = [await Socket.open(front.port) for _ in range(3)]
     for peer in peers:
@@ -81,15 +81,13 @@ async def test_connections_of_a_server(raw: Raw) -> None:
 
 @pytest.mark.parametrize("hello", [b"", PREFACE[:10], PREFACE[:-1]], ids=["nothing", "a part", "all but one byte"])
 @pytest.mark.load_sensitive
-async def test_a_slow_preface(raw: Raw, hello: bytes) -> None:
-    """A connection without a whole preface is closed after a while."""
+async def test_connection_with_an_incomplete_preface_times_out(raw: Raw, hello: bytes) -> None:
     front = await raw(handshake_timeout_ms=150)
     async with await Socket.open(front.port, hello) as peer:
         assert await peer.read() is None
 
 
-async def test_many_idle_sockets(raw: Raw) -> None:
-    """They do not disturb other clients, and are closed after a while."""
+async def test_idle_sockets_time_out_without_disturbing_other_clients(raw: Raw) -> None:
     front = await raw(handshake_timeout_ms=1000)
     sockets = [await asyncio.open_connection("127.0.0.1", front.port) for _ in range(300)]
     for number in range(20):
@@ -100,8 +98,8 @@ async def test_many_idle_sockets(raw: Raw) -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_a_slow_tls_handshake(certificates: Certificates) -> None:
-    """The client sends a ClientHello that never ends."""
+async def test_incomplete_tls_handshake_times_out(certificates: Certificates) -> None:
+    """The client sends nothing, or only the beginning of a ClientHello."""
     from tests.kvstore.rpc.pairs import GRPCIO, NATIVE, Pair
 
     pair = Pair(NATIVE, GRPCIO, tls=True)
@@ -118,7 +116,7 @@ async def test_a_slow_tls_handshake(certificates: Certificates) -> None:
     await ends.close()
 
 
-async def test_plain_text_on_a_tls_port(certificates: Certificates) -> None:
+async def test_plaintext_connection_to_a_tls_port_is_closed(certificates: Certificates) -> None:
     from tests.kvstore.rpc.pairs import GRPCIO, NATIVE, Pair
 
     pair = Pair(NATIVE, GRPCIO, tls=True)
@@ -136,8 +134,8 @@ async def test_plain_text_on_a_tls_port(certificates: Certificates) -> None:
     await ends.close()
 
 
-async def test_calls_of_a_server(raw: Raw) -> None:
-    """When too many calls are under way, more are UNAVAILABLE at once, until some have ended."""
+async def test_calls_beyond_the_pending_limit_fail_with_unavailable(raw: Raw) -> None:
+    """The server accepts calls again as soon as a pending call completes."""
     front = await raw(pending_calls_max=3)
     held = [front.ask(b"hold") for _ in range(3)]
     await until(lambda: len(front.held) == 3)
@@ -150,7 +148,7 @@ async def test_calls_of_a_server(raw: Raw) -> None:
     assert await soon(asyncio.gather(*held)) == [b"done"] * 3
 
 
-async def test_cancelled_calls_give_their_place_back(raw: Raw) -> None:
+async def test_cancelled_calls_free_their_slots(raw: Raw) -> None:
     front = await raw(pending_calls_max=3)
     for _ in range(10):
         asked = [front.ask(b"hold") for _ in range(3)]
@@ -162,7 +160,7 @@ async def test_cancelled_calls_give_their_place_back(raw: Raw) -> None:
     assert await front.ask(b"next") == b"next"
 
 
-async def test_connections_that_break_give_their_calls_back(raw: Raw) -> None:
+async def test_broken_connection_frees_the_slots_of_its_calls(raw: Raw) -> None:
     front = await raw(pending_calls_max=3)
     for _ in range(10):
         async with await Socket.open(front.port) as peer:
@@ -173,8 +171,10 @@ async def test_connections_that_break_give_their_calls_back(raw: Raw) -> None:
     assert await front.ask(b"next") == b"next"
 
 
-async def test_an_endless_header_block(raw: Raw) -> None:
-    """The client sends CONTINUATION without end. The connection ends before that costs much."""
+async def test_endless_header_block_closes_the_connection(raw: Raw) -> None:
+    """The client keeps sending CONTINUATION frames. The server must close the connection before they use much
+    memory.
+    """
     front = await raw()
     piece = block([(b"x-more", b"y" * 4000)])
     async with await Socket.open(front.port) as peer:
@@ -184,8 +184,8 @@ async def test_an_endless_header_block(raw: Raw) -> None:
     assert not front.opened
 
 
-async def test_a_header_bomb(raw: Raw) -> None:
-    """One large field in HPACK's table, repeated a thousand times at one byte each."""
+async def test_hpack_bomb_never_reaches_the_handler(raw: Raw) -> None:
+    """One large field in HPACK's table is referenced thousands of times, at one byte per reference."""
     front = await raw()
     large = b"\x40" + bytes([6]) + b"x-bomb" + b"\x7f\x81\x1e" + b"b" * 3968  # with incremental indexing: entry 62
     async with await Socket.open(front.port) as peer:
@@ -194,8 +194,8 @@ async def test_a_header_bomb(raw: Raw) -> None:
     assert not front.opened
 
 
-async def test_a_client_that_never_reads_its_socket(raw: Raw) -> None:
-    """The kernel's buffers fill up and the rest is counted. When the client goes, nothing is left."""
+async def test_queued_bytes_are_freed_when_a_client_that_never_reads_disconnects(raw: Raw) -> None:
+    """The kernel's buffers fill up, and the server counts the remaining bytes as queued."""
     front = await raw()
     async with await Client.open(front.port, {4: 1 << 30}) as client:
         client.connection.set_local_window_size(1 << 30)
@@ -209,8 +209,8 @@ async def test_a_client_that_never_reads_its_socket(raw: Raw) -> None:
         assert handler.stream.queued_bytes == 0
 
 
-async def test_a_stuck_stream_leaves_others_alone(raw: Raw) -> None:
-    """On one connection, many watchers do not read and one does."""
+async def test_stuck_streams_do_not_block_other_calls(raw: Raw) -> None:
+    """Ten streams on one connection are never read, and a unary call on that connection still completes."""
     front = await raw()
     async with await Client.open(front.port, {4: 1000}) as client:
         stuck = [client.ask(b"flood", CHAT, end=False) for _ in range(10)]
@@ -228,8 +228,7 @@ async def test_a_stuck_stream_leaves_others_alone(raw: Raw) -> None:
         assert not client.of(ngh2.GoAwayReceived)
 
 
-async def test_sockets_that_are_reset(raw: Raw) -> None:
-    """A TCP RST ends the connection while calls are under way."""
+async def test_tcp_reset_cancels_the_open_calls_of_its_connection(raw: Raw) -> None:
     front = await raw()
     for _ in range(20):
         sock = socket.create_connection(("127.0.0.1", front.port))
