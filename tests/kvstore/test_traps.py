@@ -27,7 +27,7 @@ TRAPS = {
     # Durability and consistency
     "#14370 a single member acknowledges before its fsync": [
         "e2e/test_failures.py::test_acknowledged_writes_survive_when_a_single_member_dies",
-        "raft/test_durability.py::test_a_failed_fsync_ends_the_node_before_it_says_anything",
+        "raft/test_durability.py::test_failed_fsync_stops_the_node_before_it_acknowledges",
     ],
     "#13766 applied index and data out of step": [
         "kvstore/state/test_crash.py::test_after_a_kill_in_a_flush_the_applied_index_is_not_ahead_of_the_data"

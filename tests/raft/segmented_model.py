@@ -1,7 +1,7 @@
-"""A model of the log on disk, and a driver that compares both after random operations.
+"""A model of the on-disk log, and a driver that compares the real log with the model after random operations.
 
-A crash may keep any number of the first records that were not synced. `history` has the state after each record, and
-`durable` says from which one on they are uncertain. So the state after a start must be one of history[durable:].
+A crash may keep any prefix of the records that were not synced. `history` holds the state after each record, and
+`durable` is the position of the last synced state. So the state after a restart must be one of history[durable:].
 """
 
 import random
@@ -26,7 +26,7 @@ class SeededRng(Rng):
 
 
 def configuration_at(index: Index) -> Configuration:
-    """In these tests every index has a configuration of its own, so that a wrong one shows."""
+    """Return a different configuration for each index, so that a test notices a configuration of the wrong index."""
     return Configuration((index + 1, index + 2), (index + 3,), (1,))
 
 
@@ -38,8 +38,8 @@ class State(NamedTuple):
     term: Term
     vote: int
     commit: Index
-    base: tuple[Index, Term]  # of the last reset
-    entries: tuple[Entry, ...]  # all since then, also compacted ones
+    base: tuple[Index, Term]  # the position of the last reset
+    entries: tuple[Entry, ...]  # all entries since that reset, including compacted ones
 
     @property
     def last_index(self) -> Index:
@@ -53,7 +53,7 @@ class Model:
     def __init__(self) -> None:
         self.history = [State(0, 0, 0, (0, 0), ())]
         self.durable = 0
-        self.compacted = 0  # the highest index that was asked for
+        self.compacted = 0  # the highest index passed to `compact`
 
     @property
     def now(self) -> State:
@@ -75,7 +75,7 @@ class Model:
         self.durable = len(self.history) - 1
 
     def restarted(self, storage: LogStorage, loaded: Loaded) -> None:
-        """Check that the state after a start is possible. From now on it is certain."""
+        """Assert that the state loaded after a restart is a possible one, and make it the model's only state."""
         possible = [state.clamped() for state in self.history[self.durable :]]
         found = None
         for state in reversed(possible):
@@ -106,13 +106,13 @@ def matches(storage: LogStorage, hard_state: HardState, state: State) -> bool:
         return False
     kept = list(state.entries[first - 1 - base_index :])
     found: list[Entry] = []
-    while len(found) < len(kept):  # several calls: what is cut at bytes_max must go on without a gap
+    while len(found) < len(kept):  # read in several calls, to check that a read cut at bytes_max resumes without a gap
         found += storage.entries(first + len(found), last, 700)
     return found == kept and [storage.term_at(entry.index) for entry in kept] == [entry.term for entry in kept]
 
 
 class Driver:
-    """Random operations on a SegmentedStorage over a SimFileSystem, compared with the model."""
+    """Runs random operations on a SegmentedStorage over a SimFileSystem, and compares it with the model."""
 
     def __init__(self, seed: int, disk_seed: int) -> None:
         self.random = random.Random(seed)
@@ -134,7 +134,7 @@ class Driver:
             self.model.synced()
 
     def restart(self, fate: Fate | None) -> None:
-        """After a power cut with `fate`, or after a kill of the process."""
+        """Restart the storage after a power cut with the given `fate`, or after a process kill if `fate` is None."""
         if fate is None:
             self.disk.kill()
         else:
@@ -172,7 +172,7 @@ class Driver:
             last = entries[-1].index if entries else now.last_index
             hard_state = HardState(self.term, self.random.randrange(4), self.random.randint(now.commit, last))
         commit_only = not entries and hard_state is not None and (hard_state.term, hard_state.vote) == now[:2]
-        must_sync = not commit_only and draw() < 0.9  # the rest: more kinds of unsynced tails
+        must_sync = not commit_only and draw() < 0.9  # skipping some syncs gives more kinds of unsynced tails
         self.model.save(hard_state, entries)
         self.storage.save(hard_state, entries, must_sync)
         if must_sync:

@@ -67,7 +67,7 @@ messages = st.one_of(
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(messages, max_size=6))
-def test_what_goes_out_comes_back_in_order(batch: list[Message]) -> None:
+def test_batch_of_messages_survives_encoding_and_decoding_in_order(batch: list[Message]) -> None:
     frame = encode_batch(batch)
     assert [fields(message) for message in decode_batch(frame)] == [fields(message) for message in batch]
     assert len(frame) <= sum(size_of(message) for message in batch)
@@ -76,7 +76,7 @@ def test_what_goes_out_comes_back_in_order(batch: list[Message]) -> None:
 @settings(max_examples=100, deadline=None)
 @given(appends())
 def test_entries_have_the_wire_form_of_the_generated_class(message: AppendEntries) -> None:
-    """They are encoded by hand, so the generated classes must be able to read them."""
+    """Entries are encoded by hand, so this checks that the generated protobuf classes can read them."""
     parsed = pb.MessageBatch.FromString(encode_batch([message]))
     assert pb.MessageBatch.FromString(parsed.SerializeToString()) == parsed
     body = parsed.messages[0].append_entries
@@ -118,12 +118,12 @@ def test_malformed_messages_are_refused(frame: bytes, reason: str) -> None:
         decode_batch(frame)
 
 
-def test_a_frame_above_the_bound_is_not_even_parsed() -> None:
+def test_oversized_frame_is_refused_before_parsing() -> None:
     with pytest.raises(MalformedMessage, match="bytes"):
         decode_batch(bytes(FRAME_BYTES_MAX + 1))
 
 
-def test_random_damage_never_raises_anything_else() -> None:
+def test_random_corruption_raises_only_malformed_message() -> None:
     rng = random.Random(1)
     frame = encode_batch([AppendEntries(1, 2, 5, 10, 3, [Entry(11, 4, b"data")], 9), Heartbeat(1, 2, 5, 9)])
     refused = 0
@@ -138,7 +138,7 @@ def test_random_damage_never_raises_anything_else() -> None:
     assert refused > 300
 
 
-def test_hello() -> None:
+def test_hello_survives_encoding_and_decoding_and_garbage_is_refused() -> None:
     assert decode_hello(encode_hello(ID_MAX, 7, 9)) == (1, ID_MAX, 7, 9)
     with pytest.raises(MalformedMessage):
         decode_hello(b"\xff")

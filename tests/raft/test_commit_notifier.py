@@ -1,4 +1,4 @@
-"""A heartbeat that only tells a new commit index waits for an append, but not for ever."""
+"""Tests that a heartbeat that only announces a commit index is held back briefly, in case an append can carry it."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from raft.types import Entry
 
 
 class World:
-    """CommitNotifier with an event loop whose timer the test controls."""
+    """A CommitNotifier with a fake event loop whose timer the test controls."""
 
     def __init__(self) -> None:
         self.timer: Callable[[], None] | None = None
@@ -48,7 +48,7 @@ def append(to: int) -> AppendEntries:
     return AppendEntries(to, 1, 2, 4, 2, [Entry(5, 2, b"x")], 5)
 
 
-def test_it_leaves_once_everything_is_applied_and_no_append_has_told_it(world: World) -> None:
+def test_held_heartbeat_is_sent_after_the_delay_once_everything_is_applied(world: World) -> None:
     news = world.notifier
     others: list[Message] = [append(3), HeartbeatResponse(4, 1, 2), Heartbeat(5, 1, 2, 5)]
     assert news.hold([quiet(2), *others], 7) == others
@@ -63,7 +63,7 @@ def test_it_leaves_once_everything_is_applied_and_no_append_has_told_it(world: W
     assert news.due(applied=True, tick=8) == []
 
 
-def test_the_time_counts_for_the_oldest_that_still_waits(world: World) -> None:
+def test_delay_is_measured_from_the_oldest_heartbeat_that_is_still_held(world: World) -> None:
     news = world.notifier
     news.hold([quiet(2)], 7)
     news.hold([append(2)], 7)
@@ -81,7 +81,7 @@ def test_the_time_counts_for_the_oldest_that_still_waits(world: World) -> None:
     assert world.woken == 1
 
 
-def test_it_waits_no_longer_than_a_tick(world: World) -> None:
+def test_heartbeat_is_held_no_longer_than_a_tick(world: World) -> None:
     news = world.notifier
     first = quiet(2)
     news.hold([first], 7)
@@ -90,7 +90,7 @@ def test_it_waits_no_longer_than_a_tick(world: World) -> None:
     assert news.due(applied=False, tick=8) == [first, second]
 
 
-def test_an_append_or_a_heartbeat_says_it_too(world: World) -> None:
+def test_append_or_regular_heartbeat_replaces_the_held_heartbeat(world: World) -> None:
     news = world.notifier
     third = quiet(4)
     news.hold([quiet(2), quiet(3), third], 7)
@@ -100,7 +100,7 @@ def test_an_append_or_a_heartbeat_says_it_too(world: World) -> None:
     assert news.due(applied=True, tick=7) == [third]
 
 
-def test_who_forwarded_requests_gets_it_at_once(world: World) -> None:
+def test_follower_that_forwarded_requests_gets_the_commit_index_immediately(world: World) -> None:
     news = world.notifier
     news.forwarded(2, 7)
     first, second, third, other = quiet(2), quiet(2, 6), quiet(2, 7), quiet(3)

@@ -1,4 +1,4 @@
-"""Majorities, plain and joint, with and without learners, compared with a simple definition."""
+"""Compares quorum calculations, plain and joint, with and without learners, against a simple definition."""
 
 from itertools import product
 
@@ -12,21 +12,21 @@ from raft.types import INDEX_MAX, Configuration
     ("values", "expected"),
     [([5], 5), ([5, 3], 3), ([5, 3, 4], 4), ([5, 3, 4, 1], 3), ([1, 2, 3, 4, 5], 3), ([0, 0, 9], 0)],
 )
-def test_reached_by_a_majority(values: list[int], expected: int) -> None:
+def test_reached_returns_the_highest_index_that_a_majority_has(values: list[int], expected: int) -> None:
     voters = tuple(range(1, len(values) + 1))
     assert reached(Configuration(voters), dict(zip(voters, values, strict=True))) == expected
 
 
-def test_who_never_answered_stands_at_zero() -> None:
+def test_voter_that_never_responded_counts_as_index_zero() -> None:
     assert reached(Configuration((1, 2, 3)), {1: 9}) == 0
 
 
-def test_no_voters_hold_nothing_back() -> None:
+def test_configuration_without_voters_has_reached_every_index() -> None:
     assert reached(Configuration(()), {}) == INDEX_MAX
 
 
 @pytest.mark.parametrize("outgoing", [(), (1, 2, 3), (3, 4), (4, 5, 6)])
-def test_a_quorum_is_a_majority_of_each_half(outgoing: tuple[int, ...]) -> None:
+def test_joint_quorum_needs_a_majority_of_both_configurations(outgoing: tuple[int, ...]) -> None:
     """4.3: agreement needs separate majorities of the old and the new configuration; learners never count."""
     configuration = Configuration((1, 2, 3), learners=(7,), voters_outgoing=outgoing)
     halves = [half for half in (configuration.voters, outgoing) if half]

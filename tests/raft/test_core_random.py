@@ -1,9 +1,9 @@
-"""Random histories of an in-memory cluster, with every invariant checked after every step.
+"""Runs random histories of an in-memory cluster, and checks every invariant after every step.
 
-A seed decides the cluster, its settings, and which faults there are. At first everything may go wrong. Then all nodes
-start, the network heals, and the cluster must make progress. A crash loses exactly what was not saved.
+A seed determines the cluster, its settings and its faults. After a phase of faults, all nodes start, the network heals,
+and the cluster must make progress. A crash loses exactly the data that was not saved.
 
-    python -m tests.raft.test_core_random 48213      replay one seed
+To replay one seed, run `python -m tests.raft.test_core_random 48213`.
 """
 
 import sys
@@ -20,7 +20,7 @@ from tests.support.seed import share
 STEPS = 600
 SEEDS = 400
 SEEDS_PER_TEST = 50
-TESTS = 3  # of 8; `make test-all` runs all
+TESTS = 3  # how many of the 8 blocks of seeds to run; `make test-all` runs all
 
 
 class World:
@@ -47,8 +47,8 @@ class World:
         self.cluster = Cluster(
             configuration=Configuration(voters, learners, outgoing), config=config, seed=rng.below(2**62)
         )
-        # Half of the seeds have no faults of a kind. The rates are drawn on a logarithmic scale, so that frequent
-        # faults do not hide rare ones.
+        # Each kind of fault is disabled for half of the seeds. The rates are drawn on a logarithmic scale, so that
+        # frequent faults do not hide rare ones.
         rates = {
             "lose": 32,
             "repeat": 32,
@@ -68,9 +68,9 @@ class World:
         self.changes = 0
         self.installed = 0
         self.cluster.on_save = self.saved
-        self.busy = 2 + rng.below(8)  # messages that arrive in one step, at most
+        self.busy = 2 + rng.below(8)  # the most messages delivered in one step
         self.proposed = 0
-        self.asked: dict[tuple[NodeId, int], Index] = {}  # (node, context) -> what had been committed when it was asked
+        self.asked: dict[tuple[NodeId, int], Index] = {}  # (node, context): the commit index when the read began
         self.answered = 0
 
     def run(self) -> None:
@@ -118,14 +118,14 @@ class World:
         if cluster.transfers and rng.chance(20):
             cluster.arrive(rng.below(len(cluster.transfers)), broken=rng.chance(percent["lose"]))
         if rng.chance(1 + percent["compact"]) and cluster.members[node_id].raw is not None:
-            far = rng.chance(8 * percent["compact"])  # else up to what every member has
+            far = rng.chance(8 * percent["compact"])  # otherwise compact only what every member has
             cluster.compact(node_id, cluster.members[node_id].applied_index if far else None)
 
     def saved(self, node_id: NodeId, ready: Ready) -> None:
         self.installed += ready.snapshot is not None
 
     def change(self, node_id: NodeId) -> None:
-        """Add, promote, demote or remove members, often several at once. A removed one never comes back."""
+        """Add, promote, demote or remove members, often several at once. A removed member is never added again."""
         rng, cluster = self.rng, self.cluster
         if cluster.members[node_id].raw is None:
             return
@@ -142,7 +142,7 @@ class World:
             cluster.change(node_id, ConfigurationChange(tuple(voters), tuple(learners), tuple(removed)))
             self.changes += 1
         except ProposalDropped:
-            pass  # nothing was appended
+            pass  # the change was refused, so nothing was appended
 
     def cut(self, nodes: list[NodeId]) -> None:
         rng, cluster = self.rng, self.cluster
@@ -150,11 +150,11 @@ class World:
             cluster.heal()
         elif rng.chance(50):
             cluster.partition([n for n in nodes if rng.chance(60)])
-        else:  # one way only
+        else:  # cut one link in one direction only
             cluster.cut.add((nodes[rng.below(len(nodes))], nodes[rng.below(len(nodes))]))
 
     def strand(self, nodes: list[NodeId]) -> None:
-        """Cut a leader off with proposals that no quorum has, until another one is elected."""
+        """Isolate the leader, with proposals that no quorum has, and make the other nodes time out."""
         rng, cluster = self.rng, self.cluster
         leader = cluster.leader()
         if not leader:
@@ -193,7 +193,7 @@ class World:
         else:
             context = cluster.read(node_id)
             if context is not None:
-                # A later reader who shares the context asks for more.
+                # Reads can share a context. Keep the latest read's requirement, which is the strictest.
                 self.asked[node_id, context] = cluster.checker.commit_index
 
     def propose(self, node_id: NodeId) -> None:
@@ -201,7 +201,7 @@ class World:
             self.cluster.propose(node_id, [b"%06d" % (self.proposed + n) for n in range(1 + self.rng.below(3))])
             self.proposed += 3
         except ProposalDropped:
-            pass  # nothing was appended
+            pass  # the proposal was refused, so nothing was appended
 
     def collect_reads(self, node_id: NodeId) -> None:
         reads = self.cluster.members[node_id].reads
@@ -213,7 +213,9 @@ class World:
         reads.clear()
 
     def switch_off_the_removed(self) -> None:
-        """Without pre-vote and check-quorum they disturb the others for ever (4.2.3)."""
+        """Stop removed nodes. Without pre-vote and check-quorum they would disrupt the cluster for ever
+        (thesis 4.2.3).
+        """
         cluster = self.cluster
         leader = cluster.leader()
         if not leader or (cluster.config.pre_vote and cluster.config.check_quorum):
@@ -224,7 +226,7 @@ class World:
                 cluster.crash(node_id)
 
     def recover(self) -> None:
-        """Without faults there must be a leader, progress, equal states and answered reads."""
+        """End all faults, and assert that a leader is elected, entries commit, states are equal and reads complete."""
         cluster = self.cluster
         cluster.heal()
         for node_id, member in cluster.members.items():

@@ -1,4 +1,4 @@
-"""`read_log` shows what a node would load, and changes nothing."""
+"""Tests that `read_log` shows what a node would load, and modifies no file."""
 
 import random
 from pathlib import Path
@@ -12,7 +12,7 @@ from raft.types import Configuration, Entry, HardState
 
 
 def scribble(storage: SegmentedStorage, rng: random.Random) -> None:
-    """One random operation on a log."""
+    """Perform one random operation on the log: a save, a compaction or a reset."""
     first, last = storage.first_index, storage.last_index
     step = rng.random()
     term = storage.term_at(last) + (rng.random() < 0.2)
@@ -28,7 +28,7 @@ def scribble(storage: SegmentedStorage, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_image_is_what_is_loaded(tmp_path: Path, seed: int) -> None:
+def test_read_log_matches_what_the_storage_loads(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     storage = SegmentedStorage(tmp_path, segment_bytes=2000)
     storage.load()
@@ -55,12 +55,12 @@ def test_the_image_is_what_is_loaded(tmp_path: Path, seed: int) -> None:
     loaded_storage.close()
 
 
-def test_nothing_there(tmp_path: Path) -> None:
+def test_empty_directory_reads_as_an_empty_log(tmp_path: Path) -> None:
     image = read_log(tmp_path)
     assert (image.segments, image.problems, list(image.entries(0, 9))) == ([], [], [])
 
 
-def test_a_segment_that_is_missing_is_told(tmp_path: Path) -> None:
+def test_missing_segment_is_reported(tmp_path: Path) -> None:
     rng = random.Random(1)
     storage = SegmentedStorage(tmp_path, segment_bytes=2000)
     storage.load()

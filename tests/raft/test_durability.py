@@ -1,13 +1,13 @@
-"""Durability: nothing is promised or applied before it is on the disks that it relies on.
+"""Tests that a node sends no message and applies no entry before the data that it depends on is on disk.
 
-The simulated disk of a node holds only data for which `save` has returned. Each message is checked against the disk of
-its sender when it leaves, and each applied entry against all disks:
+The simulated disk of a node holds only data for which `save` has returned. Each message is checked against its sender's
+disk when it is sent, and each applied entry against all disks:
 
-    a vote, a request for votes, any other message   the term and the vote are on the sender's disk
-    an acknowledgement of entries                    the entries are on the sender's disk
-    an applied entry                                 it is on the disks of a quorum
+- For any message, including a vote or a vote request, the term and the vote must be on the sender's disk.
+- Acknowledged entries must be on the sender's disk.
+- An applied entry must be on the disks of a quorum.
 
-The test decides when a save ends. When a node crashes, its unfinished save is lost.
+The test decides when a save completes. When a node crashes, its unfinished save is lost.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ class Disk(LogStorage):
         if self.fails:
             raise OSError(5, "Input/output error")
         if not must_sync:
-            return  # never reached the disk: the worst that may happen to it
+            return  # assume the worst case: unsynced data never reaches the disk
         self.memory.save(hard_state, entries, must_sync)
         self.state = hard_state or self.state
         self.saves += 1
@@ -91,9 +91,9 @@ class Disk(LogStorage):
 
 
 class Judge:
-    """Watches a cluster and records every violation.
+    """Watches a cluster and records every violation of the durability rules.
 
-    It does not raise them, as an error in a task of the node would only end the node.
+    It does not raise, because an exception inside a node's task would only stop that node, not fail the test.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -119,14 +119,14 @@ class Judge:
     def message(self, disk: Disk, m: Message) -> None:
         who = f"{disk.node_id} -> {m.to} in term {m.term}"
         if isinstance(m, (RequestVote, RequestVoteResponse)) and m.pre_vote:
-            return  # promises nothing: it speaks of a term that nobody has begun
+            return  # a pre-vote promises nothing, since its term has not begun
         self.check(disk.state.term >= m.term, "term", f"{type(m).__name__} {who}, disk: {disk.state}")
         if isinstance(m, RequestVote):
             kept = disk.state.term > m.term or disk.state.vote == disk.node_id
             self.check(kept, "own vote", f"{who}, disk: {disk.state}")
             self.check(disk.holds(m.last_index, m.last_term), "log of a candidate", who)
         elif isinstance(m, RequestVoteResponse) and m.granted:
-            # A later term on the disk keeps the vote too: nobody votes in a term that is over.
+            # A later term on the disk is just as safe, because the node can never vote again in the earlier term.
             kept = disk.state.term > m.term or (disk.state.term, disk.state.vote) == (m.term, m.to)
             self.check(kept, "vote", f"{who}, disk: {disk.state}")
         elif isinstance(m, AppendEntriesResponse) and not m.rejected:
@@ -150,11 +150,11 @@ def ident(member: Member) -> NodeId:
     return member.node.status().node_id
 
 
-# One rule each
+# Individual rules
 
 
 @pytest.mark.parametrize("hold", [False, True], ids=["inline", "thread"])
-async def test_every_promise_is_on_disk_when_it_leaves(hold: bool) -> None:
+async def test_state_is_on_disk_before_a_message_that_depends_on_it_is_sent(hold: bool) -> None:
     async with Cluster(3, clock=True, hold=hold, storage=Disk) as cluster:
         judge = Judge(cluster)
         leader = await cluster.leader()
@@ -188,7 +188,7 @@ async def test_a_single_member_applies_only_what_its_disk_has() -> None:
         await until(lambda: leader.machine.commands == [b"x"])
 
 
-async def test_a_leader_applies_once_a_quorum_has_it_and_its_own_disk_need_not_be_in_it() -> None:
+async def test_leader_applies_an_entry_once_a_quorum_has_it_on_disk() -> None:
     async with Cluster(3, clock=True, hold=True, storage=Disk) as cluster:
         leader = await cluster.leader()
         await cluster.tick(count=2)
@@ -208,7 +208,7 @@ async def test_a_leader_applies_once_a_quorum_has_it_and_its_own_disk_need_not_b
         assert disk_of(other).last_index == disk_of(one).last_index - 1
 
 
-async def test_a_vote_leaves_after_its_save() -> None:
+async def test_vote_is_sent_only_after_it_is_saved() -> None:
     async with Cluster(3, clock=True, hold=True, storage=Disk, election_ticks=10) as cluster:
         await turns()
         voter = cluster.members[2]
@@ -222,7 +222,7 @@ async def test_a_vote_leaves_after_its_save() -> None:
         assert (disk_of(voter).state.term, disk_of(voter).state.vote) == (7, 1)
 
 
-async def test_a_vote_that_was_not_saved_is_forgotten_and_was_never_given() -> None:
+async def test_vote_that_is_lost_before_its_save_was_never_sent() -> None:
     async with Cluster(3, clock=True, hold=True, storage=Disk) as cluster:
         cluster.executors[2].holding = True
         cluster.members[2].node._receive([RequestVote(2, 1, 7, 0, 0)])
@@ -237,8 +237,8 @@ async def test_a_vote_that_was_not_saved_is_forgotten_and_was_never_given() -> N
         assert disk_of(again).state.vote == 3
 
 
-async def test_entries_leave_for_the_followers_before_the_leaders_own_fsync() -> None:
-    """Thesis 10.2.1. An inline fsync blocks the loop, so the messages must have arrived before."""
+async def test_leader_sends_entries_before_its_own_fsync() -> None:
+    """Thesis 10.2.1. An inline fsync blocks the event loop, so the messages must be delivered before it starts."""
     async with Cluster(3, clock=True, storage=Disk) as cluster:
         leader = await cluster.leader()
         await cluster.tick(count=2)
@@ -261,7 +261,7 @@ async def test_entries_leave_for_the_followers_before_the_leaders_own_fsync() ->
         assert arrived == [[ident(follower) for follower in followers]]
 
 
-async def test_only_a_large_save_leaves_the_event_loop() -> None:
+async def test_only_a_large_save_runs_in_a_thread() -> None:
     async with Cluster(1, storage=Disk, node={"inline_bytes_max": 3}) as cluster:
         leader = await cluster.leader()
         threads: dict[bytes, threading.Thread] = {}
@@ -275,7 +275,7 @@ async def test_only_a_large_save_leaves_the_event_loop() -> None:
         assert threads[b"abcd"] is not threading.current_thread()
 
 
-async def test_a_moved_commit_index_alone_costs_no_write() -> None:
+async def test_change_of_only_the_commit_index_causes_no_write() -> None:
     async with Cluster(3, clock=True, storage=Disk) as cluster:
         leader = await cluster.leader()
         await cluster.tick(count=2)
@@ -294,7 +294,7 @@ async def test_a_moved_commit_index_alone_costs_no_write() -> None:
 
 
 @pytest.mark.parametrize("hold", [False, True], ids=["inline", "thread"])
-async def test_a_failed_fsync_ends_the_node_before_it_says_anything(hold: bool) -> None:
+async def test_failed_fsync_stops_the_node_before_it_acknowledges(hold: bool) -> None:
     async with Cluster(3, clock=True, hold=hold, storage=Disk) as cluster:
         leader = await cluster.leader()
         await cluster.tick(count=2)
@@ -311,11 +311,11 @@ async def test_a_failed_fsync_ends_the_node_before_it_says_anything(hold: bool) 
         await turns()
         assert [m for m in sent if isinstance(m, AppendEntriesResponse)] == []
         assert follower.machine.commands == []
-        await until(lambda: leader.machine.commands == [b"x"])  # the other two go on
+        await until(lambda: leader.machine.commands == [b"x"])  # the other two nodes continue
 
 
-async def test_a_leader_whose_fsync_hangs_is_silent_and_is_deposed() -> None:
-    """S-08: a leader whose disk hangs must not stay in office because of its heartbeats."""
+async def test_leader_whose_fsync_hangs_stops_sending_and_is_deposed() -> None:
+    """S-08: a leader whose disk hangs must not keep its leadership by sending heartbeats."""
     async with Cluster(3, clock=True, hold=True, storage=Disk, election_ticks=10) as cluster:
         judge = Judge(cluster)
         old = await cluster.leader()
@@ -341,7 +341,7 @@ async def test_a_leader_whose_fsync_hangs_is_silent_and_is_deposed() -> None:
         assert judge.broken == []
 
 
-async def test_a_follower_whose_fsync_hangs_holds_back_nobody() -> None:
+async def test_follower_whose_fsync_hangs_does_not_delay_the_others() -> None:
     async with Cluster(3, clock=True, hold=True, storage=Disk, election_ticks=10) as cluster:
         leader = await cluster.leader()
         await cluster.tick(count=2)
@@ -364,11 +364,11 @@ async def test_a_follower_whose_fsync_hangs_holds_back_nobody() -> None:
         assert any(isinstance(m, (HeartbeatResponse, AppendEntriesResponse)) for m in sent)
 
 
-# All at once
+# All rules together, under random faults
 
 
 async def disturb(cluster: Cluster, judge: Judge, rng: random.Random, number: int) -> None:
-    """One random event."""
+    """Perform one random event: a start, ticks, a proposal, a disk stall or release, a crash or a network change."""
     node_id = rng.choice(cluster.ids)
     member = cluster.members.get(node_id)
     event = rng.random()
@@ -393,7 +393,7 @@ async def disturb(cluster: Cluster, judge: Judge, rng: random.Random, number: in
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_under_random_faults_nothing_is_promised_too_early_and_nothing_acknowledged_is_lost(seed: int) -> None:
+async def test_durability_rules_hold_and_no_applied_entry_is_lost_under_random_faults(seed: int) -> None:
     rng = random.Random(seed)
     async with Cluster(3, clock=True, hold=True, storage=Disk, election_ticks=5, seed=seed) as cluster:
         judge = Judge(cluster)
@@ -411,7 +411,7 @@ async def test_under_random_faults_nothing_is_promised_too_early_and_nothing_ack
             cluster.executors[node_id].release()
             if node_id not in cluster.members:
                 judge.watch(await cluster.start(node_id))
-        for _ in range(20):  # a proposal may still be lost with a leader that is on its way out
+        for _ in range(20):  # retry, because a leader that is about to be deposed may lose a proposal
             leader = await cluster.leader()
             leader.node.propose(b"last")
             await cluster.tick(count=10)

@@ -1,4 +1,4 @@
-"""Failpoints: their actions, and that a misspelt name is refused."""
+"""Tests the actions of failpoints, and that a misspelt name is refused."""
 
 import asyncio
 import errno
@@ -23,7 +23,7 @@ def _all_off() -> Iterator[None]:
 
 
 def outcomes(count: int, name: str = POINT) -> str:
-    """Pass a failpoint several times: E for each time that it raised, - for the others."""
+    """Hit a failpoint `count` times. Return a string with "E" for each hit that raised and "-" for each other hit."""
     found = ""
     for _ in range(count):
         try:
@@ -38,17 +38,17 @@ def state(name: str = POINT) -> failpoints.PointState:
     return next(point for point in listing() if point.name == name)
 
 
-def test_off_does_nothing_and_counts_nothing() -> None:
+def test_unarmed_failpoint_does_nothing_and_counts_no_hits() -> None:
     assert outcomes(3) == "---"
     assert (state().actions, state().hits) == ("", 0)
 
 
-def test_error_is_an_error_of_the_disk() -> None:
+def test_error_action_raises_an_io_error() -> None:
     arm(POINT, "error")
     with pytest.raises(InjectedError, match=POINT) as raised:
         fail(POINT)
     assert raised.value.errno == errno.EIO
-    fail(OTHER)  # the others stay off
+    fail(OTHER)  # other failpoints stay unarmed
 
 
 @pytest.mark.parametrize(
@@ -65,39 +65,39 @@ def test_error_is_an_error_of_the_disk() -> None:
         ("1*0%error->error", "-EEE"),
     ],
 )
-def test_terms_are_used_up_from_left_to_right(actions: str, expected: str) -> None:
+def test_chained_actions_are_used_up_from_left_to_right(actions: str, expected: str) -> None:
     arm(POINT, actions)
     assert outcomes(4) == expected
     assert (state().hits, state().fired) == (4, expected.count("E"))
 
 
-def test_chance() -> None:
+def test_percentage_makes_an_action_fire_with_that_probability() -> None:
     arm(POINT, "50%error")
     assert 100 < outcomes(400).count("E") < 300
 
 
-async def test_a_sleep_in_a_coroutine_holds_that_task_only() -> None:
+async def test_sleep_in_a_coroutine_blocks_only_that_task() -> None:
     arm(POINT, "1*sleep(60000)")
     held = asyncio.ensure_future(fail_async(POINT))
-    await asyncio.sleep(0.01)  # the loop goes on
+    await asyncio.sleep(0.01)  # the event loop keeps running
     assert not held.done()
     held.cancel()
 
 
-def test_any_other_sleep_holds_the_thread() -> None:
+def test_sleep_outside_a_coroutine_blocks_the_thread() -> None:
     arm(POINT, "1*sleep(30)")
     began = time.monotonic()
     fail(POINT)
     assert time.monotonic() - began >= 0.03
 
 
-async def test_an_error_in_a_coroutine() -> None:
+async def test_error_action_raises_in_a_coroutine() -> None:
     arm(POINT, "error")
     with pytest.raises(InjectedError):
         await fail_async(POINT)
 
 
-def test_panic_ends_the_process_past_every_handler() -> None:
+def test_panic_exits_the_process_without_running_any_handler() -> None:
     program = (
         "from raft.failpoints import arm_all, fail\n"
         f"arm_all('{POINT}=1*off->panic')\n"
@@ -111,16 +111,16 @@ def test_panic_ends_the_process_past_every_handler() -> None:
     assert POINT in done.stderr
 
 
-def test_several_at_once_and_off_again() -> None:
+def test_several_failpoints_can_be_armed_together_and_disarmed() -> None:
     arm_all(f" {POINT}=error ; {OTHER}=1*error; ")
     assert outcomes(1) + outcomes(2, OTHER) == "EE-"
     disarm(POINT)
     assert outcomes(1) == "-"
     disarm(OTHER)
-    assert failpoints._armed is None  # nothing is looked up any more
+    assert failpoints._armed is None  # with nothing armed, a failpoint costs no lookup
 
 
-def test_an_unknown_name_is_refused_with_near_ones() -> None:
+def test_unknown_name_is_refused_with_suggestions() -> None:
     with pytest.raises(FailpointError, match=r"raftBeforeSav'.*similar names: raftBeforeSave"):
         arm("raftBeforeSav", "panic")
     with pytest.raises(FailpointError, match="no failpoint"):
@@ -145,7 +145,7 @@ def test_an_unknown_name_is_refused_with_near_ones() -> None:
         f"{OTHER}=error;nowhere=error",
     ],
 )
-def test_what_is_not_understood_arms_nothing(text: str) -> None:
+def test_invalid_specification_arms_nothing(text: str) -> None:
     with pytest.raises(FailpointError):
         arm_all(text)
     assert failpoints._armed is None

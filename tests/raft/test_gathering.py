@@ -1,4 +1,4 @@
-"""Committed entries that nobody waits for are applied together."""
+"""Tests that committed entries that no caller waits for are collected and applied in one batch."""
 
 import asyncio
 
@@ -17,7 +17,7 @@ async def taking(queue: CommittedQueue) -> asyncio.Task[list[Entry]]:
 
 
 @pytest.mark.parametrize("reason", ["awaited", "large", "hurried"])
-async def test_the_first_goes_at_once_and_the_next_wait_for_a_reason(reason: str) -> None:
+async def test_first_entry_is_applied_at_once_and_later_ones_when_awaited_large_or_hurried(reason: str) -> None:
     queue = CommittedQueue(FOR_EVER)
     taken = await taking(queue)
     queue.put([Entry(1, 1, b"")], False)
@@ -32,7 +32,7 @@ async def test_the_first_goes_at_once_and_the_next_wait_for_a_reason(reason: str
     assert [entry.index for entry in await taken] == [2, 3]
 
 
-async def test_none_is_left_behind() -> None:
+async def test_collected_entries_are_released_after_the_delay() -> None:
     queue = CommittedQueue(0.002)
     for index in range(1, 6):
         taken = await taking(queue)

@@ -1,4 +1,4 @@
-"""Changes of membership through the driver, and how fast a dead leader is replaced."""
+"""Tests membership changes through the driver, and how fast a dead leader is replaced."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -27,13 +27,13 @@ def everywhere(cluster: Cluster, *commands: bytes) -> Callable[[], bool]:
 
 
 def told(node: Node) -> list[None]:
-    """A list that gets an item when the node learns that it was removed."""
+    """Return a list to which an item is appended when the node learns that it was removed."""
     found: list[None] = []
     node.on_removed.append(lambda: found.append(None))
     return found
 
 
-async def test_a_learner_catches_up_is_promoted_and_counts(cluster: Cluster) -> None:
+async def test_learner_catches_up_is_promoted_and_counts_towards_the_quorum(cluster: Cluster) -> None:
     leader = await cluster.settled()
     leader.node.propose(b"before")
     removed: list[str] = []
@@ -50,7 +50,7 @@ async def test_a_learner_catches_up_is_promoted_and_counts(cluster: Cluster) -> 
     assert not removed
 
 
-async def test_a_removed_member_is_told_and_the_others_go_on(cluster: Cluster) -> None:
+async def test_removed_member_is_notified_and_the_others_continue(cluster: Cluster) -> None:
     leader = await cluster.settled()
     gone = cluster.followers()[0]
     removed, stayed = told(gone.node), told(leader.node)
@@ -63,7 +63,7 @@ async def test_a_removed_member_is_told_and_the_others_go_on(cluster: Cluster) -
     assert not stayed
 
 
-async def test_a_leader_that_is_removed_finishes_that_and_is_told(cluster: Cluster) -> None:
+async def test_leader_completes_its_own_removal_and_is_notified(cluster: Cluster) -> None:
     leader = await cluster.settled()
     removed = told(leader.node)
     gone = ident(leader)
@@ -76,7 +76,7 @@ async def test_a_leader_that_is_removed_finishes_that_and_is_told(cluster: Clust
     await until(everywhere(cluster, b"after"))
 
 
-async def test_several_at_once(cluster: Cluster) -> None:
+async def test_one_change_adds_and_removes_several_voters(cluster: Cluster) -> None:
     leader = await cluster.settled()
     leader.node.propose(b"before")
     old = [ident(member) for member in cluster.followers()]
@@ -91,7 +91,7 @@ async def test_several_at_once(cluster: Cluster) -> None:
     await until(everywhere(cluster, b"before", b"after"))
 
 
-async def test_what_cannot_be_is_refused(cluster: Cluster) -> None:
+async def test_invalid_changes_are_refused(cluster: Cluster) -> None:
     leader = await cluster.settled()
     with pytest.raises(NotLeader):
         await cluster.followers()[0].node.change_configuration(ConfigurationChange(removed=(1,)))
@@ -105,7 +105,7 @@ async def test_what_cannot_be_is_refused(cluster: Cluster) -> None:
             await leader.node.change_configuration(change)
 
 
-async def test_listeners_hear_of_every_configuration_with_its_context(cluster: Cluster) -> None:
+async def test_listeners_are_notified_of_every_configuration_with_its_context(cluster: Cluster) -> None:
     heard: dict[NodeId, list[Configurations]] = {}
     for node_id, member in cluster.members.items():
         heard[node_id] = []
@@ -128,7 +128,7 @@ async def test_listeners_hear_of_every_configuration_with_its_context(cluster: C
         assert told_at_start[0] == heard[node_id][-1]
 
 
-async def test_one_change_at_a_time_and_nothing_is_left_of_those_who_gave_up() -> None:
+async def test_concurrent_change_is_refused_and_cancelled_changes_leave_no_state() -> None:
     async with Cluster(3, clock=True, election_ticks=50) as cluster:
         leader = await cluster.settled()
         cluster.network.isolate(ident(leader))
@@ -144,7 +144,7 @@ async def test_one_change_at_a_time_and_nothing_is_left_of_those_who_gave_up() -
         assert not leader.node._changes._asked
 
 
-async def test_a_change_that_a_new_leader_overwrites_has_failed() -> None:
+async def test_change_fails_if_a_new_leader_overwrites_it() -> None:
     async with Cluster(3, clock=True, election_ticks=10) as cluster:
         leader = await cluster.settled()
         cluster.network.isolate(ident(leader))
@@ -164,7 +164,7 @@ async def test_a_change_that_a_new_leader_overwrites_has_failed() -> None:
         assert leader.node.status().configuration == Configuration((1, 2, 3))
 
 
-async def test_stop_releases_who_waits_for_a_change() -> None:
+async def test_stop_fails_a_pending_change() -> None:
     async with Cluster(3, clock=True) as cluster:
         leader = await cluster.settled()
         cluster.network.isolate(ident(leader))
@@ -187,12 +187,13 @@ async def test_a_leader_whose_process_is_gone_is_replaced_long_before_an_electio
         leader.node.propose(b"before")
         await until(everywhere(cluster, b"before"))
         await cluster.crash(ident(leader))
-        await until(lambda: bool(cluster.leaders()), seconds=50)  # 3000 ticks are a minute, at least
+        # An election timeout of 3000 ticks would take at least a minute
+        await until(lambda: bool(cluster.leaders()), seconds=50)
         (await cluster.leader()).node.propose(b"after")
         await until(everywhere(cluster, b"before", b"after"))
 
 
-async def test_a_leader_that_is_only_cut_off_gets_its_election_timeout() -> None:
+async def test_partitioned_leader_is_not_replaced_before_the_election_timeout() -> None:
     async with Cluster(3, clock=True, election_ticks=40) as cluster:
         leader = await cluster.leader()
         await cluster.tick(count=3)
@@ -202,7 +203,7 @@ async def test_a_leader_that_is_only_cut_off_gets_its_election_timeout() -> None
         assert {member.node.status().leader_id for member in cluster.members.values()} == {ident(leader)}
 
 
-async def test_a_follower_that_is_gone_disturbs_nobody() -> None:
+async def test_dead_follower_causes_no_election() -> None:
     async with Cluster(3, clock=True, election_ticks=40) as cluster:
         leader = await cluster.leader()
         await cluster.crash(ident(cluster.followers()[0]))

@@ -1,4 +1,4 @@
-"""The driver: real nodes over memory and over gRPC."""
+"""Tests the driver (Node) with real nodes, connected in memory and by gRPC."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -36,7 +36,7 @@ def everywhere(cluster: Cluster, commands: list[bytes]) -> Callable[[], bool]:
 # Over every transport
 
 
-async def test_elects_and_replicates_in_order(cluster: Cluster) -> None:
+async def test_cluster_elects_a_leader_and_replicates_in_order(cluster: Cluster) -> None:
     leader = await cluster.leader()
     commands = [b"%d" % number for number in range(1000)]
     for command in commands:
@@ -59,7 +59,7 @@ async def test_reads_at_any_member_see_what_was_committed_before(cluster: Cluste
             assert command in member.machine.commands
 
 
-async def test_another_takes_over_and_the_old_leader_catches_up(cluster: Cluster) -> None:
+async def test_new_leader_is_elected_and_the_old_leader_catches_up(cluster: Cluster) -> None:
     first = await cluster.leader()
     first.node.propose(b"before")
     await until(everywhere(cluster, [b"before"]))
@@ -74,7 +74,7 @@ async def test_another_takes_over_and_the_old_leader_catches_up(cluster: Cluster
     assert (await cluster.leader()) is second, "a returning member does not disturb"
 
 
-async def test_leadership_is_handed_over(cluster: Cluster) -> None:
+async def test_leader_transfers_its_leadership(cluster: Cluster) -> None:
     leader = await cluster.leader()
     follower = cluster.followers()[0]
     target = follower.node.status().node_id
@@ -87,7 +87,7 @@ async def test_leadership_is_handed_over(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("place", [0, 1])
 async def test_leadership_does_not_go_to_a_member_that_has_just_stopped(cluster: Cluster, place: int) -> None:
-    """In an idle cluster, its log is as long as any, and the leader has heard it lately."""
+    """In an idle cluster, the stopped member's log is up to date, and the leader has heard from it recently."""
     leader = await cluster.leader()
     await until(lambda: leader.node.status().replicated_index == leader.node.last_index)
     stopped = cluster.followers()[place].node.status().node_id
@@ -123,7 +123,7 @@ async def test_a_lost_forward_is_never_sent_again() -> None:
         assert forwards == [[b"lost"], [b"kept"]]
 
 
-async def test_one_forward_carries_all_that_waits() -> None:
+async def test_one_forward_message_carries_all_waiting_proposals() -> None:
     async with Cluster(3) as cluster:
         await cluster.leader()
         follower = cluster.followers()[0]
@@ -135,7 +135,7 @@ async def test_one_forward_carries_all_that_waits() -> None:
 
 
 class Source(ProposalSource):
-    """Records the calls of the node."""
+    """A ProposalSource that records the node's calls."""
 
     def __init__(self) -> None:
         self.waiting: list[bytes] = []
@@ -160,7 +160,7 @@ def sources() -> tuple[dict[NodeId, Source], Callable[[NodeId], ProposalSource |
     return made, made.__getitem__
 
 
-async def test_nothing_is_taken_while_no_leader_is_known_or_reached() -> None:
+async def test_no_proposal_is_taken_while_the_leader_is_unknown_or_unreachable() -> None:
     made, source = sources()
     async with Cluster(3, clock=True, source=source) as cluster:
         await turns()
@@ -176,7 +176,7 @@ async def test_nothing_is_taken_while_no_leader_is_known_or_reached() -> None:
         assert made[follower].waiting == [b"x"]
 
 
-async def test_what_the_core_refuses_goes_back() -> None:
+async def test_proposals_that_the_core_refuses_are_returned_to_the_source() -> None:
     made, source = sources()
     async with Cluster(3, clock=True, source=source, uncommitted_bytes_max=10) as cluster:
         leader = await cluster.leader()
@@ -192,7 +192,7 @@ async def test_what_the_core_refuses_goes_back() -> None:
         assert not others
 
 
-async def test_a_forward_is_received_by_a_leader_only() -> None:
+async def test_only_a_leader_accepts_forwarded_proposals() -> None:
     made, source = sources()
     async with Cluster(3, clock=True, source=source) as cluster:
         leader = await cluster.leader()
@@ -205,7 +205,7 @@ async def test_a_forward_is_received_by_a_leader_only() -> None:
         assert {node_id: s.received for node_id, s in made.items() if s.received} == {leading: [b"f"]}
 
 
-def test_the_queue_is_bounded_and_keeps_the_order() -> None:
+def test_proposal_queue_is_bounded_and_keeps_the_order() -> None:
     queue = ProposalQueue(bytes_max=10)
     assert queue.put(b"12345678")
     assert queue.put(b"1234")
@@ -222,7 +222,7 @@ def test_the_queue_is_bounded_and_keeps_the_order() -> None:
 async def test_propose_is_refused_when_the_queue_is_full() -> None:
     async with Cluster(3, clock=True) as cluster:
         node = cluster.members[1].node
-        node.propose(bytes(16 * 1024 * 1024))  # nobody leads: it stays
+        node.propose(bytes(16 * 1024 * 1024))  # there is no leader, so this stays in the queue
         with pytest.raises(TooManyProposals):
             node.propose(b"x")
 
@@ -230,7 +230,7 @@ async def test_propose_is_refused_when_the_queue_is_full() -> None:
 # Reads
 
 
-async def test_readers_of_one_tick_share_a_round() -> None:
+async def test_concurrent_reads_share_one_read_index_request() -> None:
     async with Cluster(3, clock=True) as cluster:
         await cluster.leader()
         follower = cluster.followers()[0]
@@ -241,7 +241,7 @@ async def test_readers_of_one_tick_share_a_round() -> None:
         assert len([m for m in sent if isinstance(m, ReadIndex)]) == 1
 
 
-async def test_readers_who_come_during_a_round_wait_for_the_next() -> None:
+async def test_read_that_arrives_during_a_round_waits_for_the_next_round() -> None:
     """A round that began before a read arrived proves nothing about that read (thesis 6.4)."""
     async with Cluster(3, clock=True) as cluster:
         leader = await cluster.leader()
@@ -263,7 +263,7 @@ async def test_readers_who_come_during_a_round_wait_for_the_next() -> None:
         assert len([m for m in sent if isinstance(m, ReadIndex)]) == 2
 
 
-async def test_a_lost_round_is_asked_again_with_a_new_context() -> None:
+async def test_lost_read_index_request_is_retried_with_a_new_context() -> None:
     async with Cluster(3, clock=True, election_ticks=50) as cluster:
         await cluster.leader()
         follower = cluster.followers()[0]
@@ -283,8 +283,8 @@ async def test_a_lost_round_is_asked_again_with_a_new_context() -> None:
         assert await reading == follower.node.status().commit
 
 
-async def test_callers_who_give_up_leave_nothing_behind() -> None:
-    async with Cluster(3, clock=True) as cluster:  # nobody ticks: nobody leads
+async def test_callers_that_time_out_leave_no_waiters_behind() -> None:
+    async with Cluster(3, clock=True) as cluster:  # without ticks, no leader is elected
         node = cluster.members[1].node
         for _ in range(3):
             with pytest.raises(TimeoutError):
@@ -296,7 +296,7 @@ async def test_callers_who_give_up_leave_nothing_behind() -> None:
         assert not node._applier.waiters._by_index
 
 
-async def test_stop_releases_everybody_who_waits() -> None:
+async def test_stop_fails_all_waiting_calls() -> None:
     async with Cluster(3, clock=True) as cluster:
         node = cluster.members[1].node
         waiting = [asyncio.create_task(wait) for wait in (node.read_index(), node.wait_applied(10), node.wait_failed())]
@@ -338,14 +338,14 @@ async def test_a_starting_member_waits_for_a_heartbeat_but_not_for_a_whole_timeo
         assert (await cluster.leader()) is leader, "a restarted member heard its leader in time"
 
 
-async def test_nobody_campaigns_early_while_no_quorum_is_reached() -> None:
+async def test_starting_member_does_not_campaign_early_if_it_reaches_no_quorum() -> None:
     async with Cluster(3, clock=True, election_ticks=10) as cluster:
         cluster.network.isolate(1)
         await cluster.tick(1, count=9)
         assert not list(cluster.sent(1)), "alone, it waits a whole election timeout"
 
 
-async def test_a_follower_ticks_once_for_a_stall_and_hears_its_leader_first() -> None:
+async def test_follower_counts_a_stall_as_one_tick_and_does_not_campaign() -> None:
     async with Cluster(3, clock=True, election_ticks=10) as cluster:
         leader = await cluster.leader()
         await cluster.tick(count=3)
@@ -362,7 +362,7 @@ async def test_a_follower_ticks_once_for_a_stall_and_hears_its_leader_first() ->
 
 
 async def test_a_leader_that_stalled_for_an_election_timeout_steps_down() -> None:
-    """Even if acknowledgements from before the stall are still unread."""
+    """The leader steps down even if acknowledgements from before the stall are still unread."""
     async with Cluster(3, clock=True, election_ticks=10) as cluster:
         leader = await cluster.leader()
         node_id = leader.node.status().node_id
@@ -373,7 +373,7 @@ async def test_a_leader_that_stalled_for_an_election_timeout_steps_down() -> Non
         for other in cluster.members:
             if other != node_id:
                 cluster.network.hold(other, node_id)
-        await cluster.tick(node_id)  # its heartbeat is answered, and the answers wait
+        await cluster.tick(node_id)  # sends a heartbeat, whose responses are held back
         cluster.clocks[node_id].now += 10 * 20_000_000
         cluster.network.heal()
         await turns(3)
@@ -442,7 +442,7 @@ async def test_the_backlog_of_a_slow_state_machine_is_bounded() -> None:
         await until(everywhere(cluster, commands))
 
 
-async def test_a_leader_whose_state_machine_is_behind_takes_no_proposals() -> None:
+async def test_leader_takes_no_proposals_while_its_state_machine_lags() -> None:
     async with Cluster(3, clock=True, apply_bytes_max=1000) as cluster:
         leader = await cluster.leader()
         leader.machine.gate.clear()
@@ -456,7 +456,7 @@ async def test_a_leader_whose_state_machine_is_behind_takes_no_proposals() -> No
         await until(everywhere(cluster, [bytes(100)] * 100))
 
 
-async def test_a_failed_apply_ends_the_node() -> None:
+async def test_failed_apply_stops_the_node() -> None:
     async with Cluster(3, clock=True) as cluster:
         leader = await cluster.leader()
         follower = cluster.followers()[0]
@@ -475,7 +475,7 @@ async def test_a_failed_apply_ends_the_node() -> None:
         assert sent == [], "it says nothing more"
 
 
-# What else comes in
+# Other behaviour
 
 
 async def test_the_inbox_is_bounded() -> None:
@@ -487,7 +487,7 @@ async def test_the_inbox_is_bounded() -> None:
     assert 0 < len(node._inbox) < 20
 
 
-async def test_on_change_tells_role_term_and_leader() -> None:
+async def test_on_change_reports_role_term_and_leader() -> None:
     network = MemoryNetwork()
     transport = MemoryTransport(network, 1)
     node = Node(NodeConfig(core=Config(node_id=1)), MemoryStorage(Configuration((1,))), Machine(), transport)
@@ -516,7 +516,7 @@ async def test_a_node_that_cannot_listen_does_not_start() -> None:
         await watching
 
 
-async def test_compaction_spares_what_a_member_lacks() -> None:
+async def test_compaction_keeps_entries_that_a_member_lacks() -> None:
     async with Cluster(3, clock=True) as cluster:
         leader = await cluster.leader()
         lost = cluster.followers()[0]
@@ -538,7 +538,7 @@ async def test_compaction_spares_what_a_member_lacks() -> None:
         await until(lambda: b"more" in lost.machine.commands)
 
 
-async def test_handing_over_to_a_member_that_does_not_hear_fails() -> None:
+async def test_transfer_fails_if_the_target_does_not_receive_timeout_now() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.leader()
         target = cluster.followers()[0].node.status().node_id
@@ -547,8 +547,8 @@ async def test_handing_over_to_a_member_that_does_not_hear_fails() -> None:
         assert (await cluster.leader()) is leader
 
 
-async def test_one_frame_per_follower_carries_a_batch() -> None:
-    """Group commit: all waiting proposals leave in one AppendEntries for each follower."""
+async def test_batch_of_proposals_is_sent_in_one_append_per_follower() -> None:
+    """Group commit: all waiting proposals are sent in one AppendEntries for each follower."""
     async with Cluster(3, clock=True) as cluster:
         leader = await cluster.leader()
         sent = cluster.sent(leader.node.status().node_id)
@@ -560,7 +560,7 @@ async def test_one_frame_per_follower_carries_a_batch() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"tick_seconds": 0}, {"sync": "never"}, {"proposal_bytes_max": 0}])
-def test_wrong_settings_are_config_errors(wrong: dict[str, object]) -> None:
+def test_invalid_settings_raise_config_error(wrong: dict[str, object]) -> None:
     with pytest.raises(ConfigError):
         NodeConfig(core=Config(node_id=1), **wrong)  # type: ignore[arg-type]
 
@@ -577,10 +577,10 @@ async def test_a_follower_whose_disk_has_lost_acknowledged_entries_stops(cluster
 
 
 @pytest.mark.parametrize(("vote", "saved_commit"), [(1, 0), (2, 1)])
-async def test_a_follower_that_lost_the_election_does_not_end_its_log_like_a_leader(
+async def test_follower_that_voted_for_itself_does_not_save_its_commit_index_on_stop(
     vote: NodeId, saved_commit: int
 ) -> None:
-    """A rescue would take a last commit index after a vote for itself as final, and drop the later entries."""
+    """A rescue treats a commit index saved after a vote for itself as a leader's final one, and drops later entries."""
     cluster = Cluster(3, clock=True)
     storage = cluster.storages[1] = MemoryStorage(Configuration(tuple(cluster.ids)))
     storage.save(HardState(1, vote, 0), [Entry(1, 1, b"a"), Entry(2, 1, b"b")], True)

@@ -1,4 +1,4 @@
-"""Snapshots and compaction through the driver: real nodes over memory and over gRPC."""
+"""Tests snapshots and compaction through the driver, with real nodes connected in memory and by gRPC."""
 
 import asyncio
 import re
@@ -28,14 +28,14 @@ async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
 
 @pytest.fixture(params=["memory", "grpc"])
 async def patient(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
-    """There is no second election, although a large state holds up the loop of a busy machine."""
+    """A cluster with a very long election timeout, because a large state can stall the event loop on a busy machine."""
     async with keeping(request.param, election_ticks=2000) as made:
         yield made
 
 
 @asynccontextmanager
 async def keeping(kind: str, election_ticks: int) -> AsyncIterator[Cluster]:
-    """Members that keep their state when they are stopped."""
+    """Run a cluster whose members keep their state machines across a restart."""
     async with Cluster(3, kind=kind, election_ticks=election_ticks, node=KEEP_NOTHING) as made:
         for node_id, member in made.members.items():
             made.machines[node_id] = member.machine
@@ -57,7 +57,7 @@ async def propose(leader: Member, commands: list[bytes]) -> None:
 
 
 async def leave_behind(cluster: Cluster, commands: list[bytes]) -> tuple[Member, NodeId]:
-    """Stop a follower, and compact the entries that it will need. Returns the leader and the follower."""
+    """Stop a follower and compact the entries that it will need. Return the leader and the follower's ID."""
     leader = await cluster.leader()
     lost = ident(cluster.followers()[0])
     await cluster.stop(lost)
@@ -71,7 +71,7 @@ def numbers(count: int, size: int = 8) -> list[bytes]:
     return [b"%0*d" % (size, number) for number in range(count)]
 
 
-async def test_a_lagging_member_is_brought_back_and_goes_on(cluster: Cluster) -> None:
+async def test_lagging_member_catches_up_by_snapshot_and_resumes_replication(cluster: Cluster) -> None:
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)
     member = await cluster.start(lost)
@@ -92,22 +92,22 @@ async def test_a_new_member_gets_a_snapshot_and_the_configuration_with_it(cluste
     await until(everywhere(cluster, commands))
     await leader.node.change_configuration(ConfigurationChange(learners=(9,), context=b"nine"))
     await leader.node.compact(10**9)
-    heard: list[bytes] = []  # contexts
+    heard: list[bytes] = []  # the context of each new configuration
     member = await cluster.join(4)
     member.node.on_configuration.append(lambda found: heard.append(found[-1][2]))
     await leader.node.change_configuration(ConfigurationChange(voters=(4,), removed=(9,), context=b"four"))
     await until(everywhere(cluster, commands))
     assert member.machine.installed is not None
     await until(lambda: heard[-1:] == [b"four"])
-    # The snapshot may carry the joint configuration: the member learns by an append that it was left.
+    # The snapshot may carry the joint configuration. In that case the final one arrives in a later append.
     await until(lambda: member.node.status().configuration == Configuration((1, 2, 3, 4)))
     await cluster.stop(ident(cluster.followers()[0]))
     await propose(leader, [b"after"])
 
 
-async def test_a_transfer_that_is_cut_in_the_middle_resumes(patient: Cluster) -> None:
+async def test_interrupted_transfer_resumes(patient: Cluster) -> None:
     patient.network.piece_bytes = 256 * 1024
-    commands = numbers(40, size=50_000)  # 4 MB in hex
+    commands = numbers(40, size=50_000)  # 4 MB once encoded in hex
     leader, lost = await leave_behind(patient, commands)
     writer = patient.machines[lost].writer
     cuts: list[int] = []
@@ -123,11 +123,11 @@ async def test_a_transfer_that_is_cut_in_the_middle_resumes(patient: Cluster) ->
     (reader,) = leader.machine.readers
     size = reader.files[0].size
     assert cuts
-    # What was on its way when it was cut is read again, and no more than that.
+    # Only the data that was in flight at the interruption is read again.
     assert size <= reader.bytes_read <= size + 1_600_000 < cuts[0] + size
 
 
-async def test_a_snapshot_that_is_damaged_is_thrown_away_and_sent_again(cluster: Cluster) -> None:
+async def test_corrupt_snapshot_is_discarded_and_sent_again(cluster: Cluster) -> None:
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)
     writer = cluster.machines[lost].writer
@@ -145,10 +145,10 @@ async def test_a_snapshot_that_is_damaged_is_thrown_away_and_sent_again(cluster:
     assert sum([reader.bytes_read for reader in leader.machine.readers]) == 2 * leader.machine.readers[0].files[0].size
 
 
-async def test_a_member_that_takes_no_snapshot_is_asked_less_and_less_often(
+async def test_retries_of_a_refused_snapshot_back_off_exponentially(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the disk of the receiver is full, frequent attempts would help nobody and fill our log."""
+    """If the receiver's disk is full, frequent retries would not help and would flood the sender's log output."""
     monkeypatch.setattr(sending, "RETRY_SECONDS", 0.004)
     leader, lost = await leave_behind(cluster, numbers(20))
     loop = asyncio.get_running_loop()
@@ -173,7 +173,7 @@ async def test_a_member_that_takes_no_snapshot_is_asked_less_and_less_often(
     await until(everywhere(cluster, leader.machine.commands))
 
 
-async def test_a_snapshot_that_cannot_be_taken_disturbs_nobody_and_is_tried_again(cluster: Cluster) -> None:
+async def test_failure_to_take_a_snapshot_is_retried_without_disrupting_the_cluster(cluster: Cluster) -> None:
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)
     term = leader.node.status().term
@@ -186,7 +186,7 @@ async def test_a_snapshot_that_cannot_be_taken_disturbs_nobody_and_is_tried_agai
 
 
 @pytest.mark.load_sensitive
-async def test_a_slow_disk_over_there_holds_back_neither_heartbeats_nor_writes(cluster: Cluster) -> None:
+async def test_slow_disk_of_the_receiver_delays_neither_heartbeats_nor_writes(cluster: Cluster) -> None:
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)
     term = leader.node.status().term
@@ -208,7 +208,7 @@ async def test_a_slow_disk_over_there_holds_back_neither_heartbeats_nor_writes(c
     await until(everywhere(cluster, [*commands, b"meanwhile"]))
 
 
-async def test_a_leader_that_is_deposed_ends_its_transfers(cluster: Cluster) -> None:
+async def test_deposed_leader_aborts_its_snapshot_transfers(cluster: Cluster) -> None:
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)
     reached, go_on = threading.Event(), threading.Event()
@@ -229,11 +229,11 @@ async def test_a_leader_that_is_deposed_ends_its_transfers(cluster: Cluster) -> 
     await until(everywhere(cluster, commands))
 
 
-# The order of things, with clocks and disks of ours
+# Ordering, with clocks and disks that the test controls
 
 
 async def left_behind(cluster: Cluster, commands: list[bytes]) -> tuple[Member, Member]:
-    """The same with a cut network: the follower runs, and needs entries that are compacted."""
+    """Isolate a running follower and compact the entries that it will need. Return the leader and the follower."""
     leader = await cluster.leader()
     lost = cluster.followers()[0]
     cluster.network.isolate(ident(lost))
@@ -250,8 +250,8 @@ async def tick_until(cluster: Cluster, condition: Callable[[], bool]) -> None:
     await until(condition)
 
 
-async def test_an_installation_waits_for_what_is_being_applied() -> None:
-    """Heartbeats are answered meanwhile: a slow apply does not cost the leader its office."""
+async def test_installation_waits_for_the_apply_in_progress() -> None:
+    """The follower keeps responding to heartbeats meanwhile, so a slow apply causes no election."""
     async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
         leader = await cluster.leader()
         slow = cluster.followers()[0]
@@ -274,7 +274,7 @@ async def test_an_installation_waits_for_what_is_being_applied() -> None:
 
 
 async def depose_during(cluster: Cluster, change: ConfigurationChange) -> tuple[Member, "asyncio.Task[None]"]:
-    """Cut the leader off as it begins the change. Return its successor and the call that still waits."""
+    """Isolate the leader as it begins the change. Return the new leader and the old leader's pending call."""
     old, others = await cluster.settled(), cluster.followers()
     cluster.network.isolate(ident(old))
     changing = asyncio.create_task(old.node.change_configuration(change))
@@ -285,8 +285,8 @@ async def depose_during(cluster: Cluster, change: ConfigurationChange) -> tuple[
 
 
 @pytest.mark.parametrize("change", [ConfigurationChange(learners=(4,)), ConfigurationChange(removed=(3,))])
-async def test_a_change_that_a_snapshot_overwrites_has_failed(change: ConfigurationChange) -> None:
-    """S-98."""
+async def test_pending_change_fails_if_a_snapshot_overwrites_it(change: ConfigurationChange) -> None:
+    """S-98: a deposed leader that catches up by snapshot must not report its lost change as a success."""
     async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
         new, changing = await depose_during(cluster, change)
         await new.node.compact(10**9)
@@ -297,7 +297,7 @@ async def test_a_change_that_a_snapshot_overwrites_has_failed(change: Configurat
             await changing
 
 
-async def test_a_change_that_a_snapshot_contains_has_succeeded() -> None:
+async def test_pending_change_succeeds_if_a_snapshot_contains_it() -> None:
     change = ConfigurationChange(learners=(4,), context=b"four")
     async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
         new, changing = await depose_during(cluster, change)
@@ -310,7 +310,7 @@ async def test_a_change_that_a_snapshot_contains_has_succeeded() -> None:
 
 
 class BadReset(MemoryStorage):  # type: ignore[misc]
-    """The power fails between the installation and the reset of the log."""
+    """A storage whose `reset` can fail, to simulate a power cut between installing a snapshot and resetting the log."""
 
     fails = False
 
@@ -320,7 +320,7 @@ class BadReset(MemoryStorage):  # type: ignore[misc]
         super().reset(index, term, configuration, context)
 
 
-async def test_a_crash_between_state_and_log_is_mended_by_the_next_start() -> None:
+async def test_crash_between_snapshot_installation_and_log_reset_is_repaired_at_the_next_start() -> None:
     async with Cluster(
         3, clock=True, election_ticks=10, node=KEEP_NOTHING, storage=lambda node_id, first: BadReset(first)
     ) as cluster:
@@ -342,7 +342,7 @@ async def test_a_crash_between_state_and_log_is_mended_by_the_next_start() -> No
         await tick_until(cluster, everywhere(cluster, [*numbers(20), b"after"]))
 
 
-async def test_a_failed_installation_ends_the_node() -> None:
+async def test_failed_installation_stops_the_node() -> None:
     class Broken(Machine):
         async def install_snapshot(self, snapshot: object) -> None:
             raise OSError("no space left for the state")
@@ -383,7 +383,7 @@ async def test_a_member_that_is_a_little_behind_needs_no_snapshot() -> None:
 
 
 @pytest.mark.parametrize(("pin_bytes", "is_kept"), [(1_000_000, True), (500, False)])
-async def test_the_log_behind_a_snapshot_on_its_way_stays_up_to_a_bound(pin_bytes: int, is_kept: bool) -> None:
+async def test_entries_after_a_snapshot_in_transfer_are_kept_up_to_a_limit(pin_bytes: int, is_kept: bool) -> None:
     options = {"catch_up_bytes": 0, "snapshot_pin_bytes": pin_bytes}
     async with Cluster(3, clock=True, election_ticks=10, node=options) as cluster:
         leader, lost = await left_behind(cluster, numbers(20))
@@ -402,8 +402,8 @@ async def test_the_log_behind_a_snapshot_on_its_way_stays_up_to_a_bound(pin_byte
         assert len(leader.machine.readers) == (1 if is_kept else 2)
 
 
-async def test_the_log_behind_a_snapshot_stays_until_its_receiver_has_caught_up() -> None:
-    """Otherwise it would need another snapshot, and under load that would never end."""
+async def test_entries_after_a_snapshot_are_kept_until_its_receiver_has_caught_up() -> None:
+    """Otherwise the receiver would need another snapshot, and under load it would never catch up."""
     async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
         leader, lost = await left_behind(cluster, numbers(20))
 
@@ -412,7 +412,7 @@ async def test_the_log_behind_a_snapshot_stays_until_its_receiver_has_caught_up(
 
         cluster.network.heal()
         await tick_until(cluster, lambda: bool(leader.machine.readers))
-        cluster.network.delay = drop  # it takes the snapshot, and none of the entries behind it
+        cluster.network.delay = drop  # the follower gets the snapshot, but no later entries
         await propose(leader, numbers(20))
         await tick_until(cluster, lambda: leader.machine.readers[0].closed)
         assert lost.machine.installed is not None
@@ -420,12 +420,12 @@ async def test_the_log_behind_a_snapshot_stays_until_its_receiver_has_caught_up(
         cluster.network.delay = None
         await tick_until(cluster, lambda: lost.machine.commands == leader.machine.commands)
         assert len(leader.machine.readers) == 1
-        await cluster.tick(count=2)  # its last answer
+        await cluster.tick(count=2)  # lets the follower's last acknowledgement arrive
         await leader.node.compact(10**9)
         assert leader.node.status().first_index == leader.node.status().last_index + 1, "nothing is kept for it now"
 
 
-async def test_a_lost_acknowledgement_of_an_installation_is_asked_for_again() -> None:
+async def test_replication_resumes_if_the_acknowledgement_of_a_snapshot_is_lost() -> None:
     async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
         leader, lost = await left_behind(cluster, numbers(20))
         cluster.network.heal()
@@ -444,7 +444,7 @@ async def test_a_lost_acknowledgement_of_an_installation_is_asked_for_again() ->
         await tick_until(cluster, everywhere(cluster, [*numbers(20), b"after"]))
 
 
-async def test_nothing_of_a_transfer_is_left_after_a_stop() -> None:
+async def test_stop_closes_the_readers_and_tasks_of_a_transfer() -> None:
     async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
         leader, lost = await left_behind(cluster, numbers(20))
         executor = cluster.executors[ident(lost)]

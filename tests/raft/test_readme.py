@@ -1,4 +1,4 @@
-"""The counter of raft/README.md works as it is printed there, with three processes."""
+"""Tests that the counter example in raft/README.md works unchanged, with three processes."""
 
 import os
 import re
@@ -25,7 +25,7 @@ def code() -> str:
 
 
 class Counters:
-    """The three processes, with their pipes."""
+    """Three processes of the counter example, controlled through their stdin and stdout."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -61,7 +61,7 @@ class Counters:
         stdin.flush()
 
     def sum(self, number: int) -> int:
-        """Ask a process for the sum. Waits for a leader."""
+        """Query a process for the sum. This blocks until there is a leader."""
         before = len(self.answers[number])
         self.say(number, "")
         self.until(lambda: len(self.answers[number]) > before)
@@ -99,7 +99,7 @@ def counters(tmp_path: Path) -> Iterator[Counters]:
         made.close()
 
 
-def test_it_is_short() -> None:
+def test_example_has_fewer_than_60_lines() -> None:
     assert len(code().splitlines()) < 60
 
 
@@ -111,7 +111,7 @@ def test_three_processes_count_together_and_survive_a_kill(counters: Counters) -
     assert counters.sum(2) == counters.sum(3) == 100
 
     counters.kill(2)
-    assert counters.sum(1) == 100  # somebody leads again
+    assert counters.sum(1) == 100  # waits until there is a leader again
     for _ in range(50):
         counters.say(1, "2")
     counters.until(lambda: counters.sum(1) == 200)
@@ -122,7 +122,7 @@ def test_three_processes_count_together_and_survive_a_kill(counters: Counters) -
     counters.until(lambda: [counters.sum(number) for number in (1, 2, 3)] == [193] * 3)
 
 
-def test_all_public_names_are_there() -> None:
+def test_names_in_the_readme_are_exported() -> None:
     assert [name for name in raft.__all__ if not hasattr(raft, name)] == []
     named = set(re.findall(r"`([A-Z][A-Za-z]+)`", README.read_text()))
     known = {*raft.__all__, "PeerIdentity", "OSError"}

@@ -1,4 +1,4 @@
-"""A sealed log leaves nothing of its earlier entries in any file."""
+"""Tests that sealing and then compacting a log removes its earlier entries from every file."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def holders(path: Path) -> list[str]:
     return [file.name for file in path.iterdir() if SECRET[:8] in file.read_bytes()]
 
 
-def test_spares_and_reused_files_hold_nothing_afterwards(tmp_path: Path) -> None:
+def test_sealed_entries_are_purged_from_spare_and_reused_segments(tmp_path: Path) -> None:
     log = open_log(tmp_path)
     append(log, SECRET, 60)
     log.compact(40, ONE)
@@ -46,7 +46,7 @@ def test_spares_and_reused_files_hold_nothing_afterwards(tmp_path: Path) -> None
     log.close()
 
 
-def test_overwritten_entries_go_too(tmp_path: Path) -> None:
+def test_overwritten_entries_are_purged_too(tmp_path: Path) -> None:
     log = open_log(tmp_path)
     append(log, b"x", 2)
     append(log, SECRET, 5)
@@ -62,12 +62,12 @@ def test_overwritten_entries_go_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_a_log_without_entries_is_purged(tmp_path: Path, is_reset: bool) -> None:
+def test_log_without_entries_is_purged_of_old_data(tmp_path: Path, is_reset: bool) -> None:
     log = open_log(tmp_path)
     append(log, SECRET, 25)
     log.compact(25, ONE)
     if is_reset:
-        log.reset(99, 1, ONE)  # into a spare
+        log.reset(99, 1, ONE)  # the reset reuses a spare segment
     last = log.last_index
     log.seal()
     log.compact(last, ONE)

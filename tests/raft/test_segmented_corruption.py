@@ -1,4 +1,4 @@
-"""Damaged files: a torn write at the end is cut off, and everything else stops the start (S-47, S-48)."""
+"""Tests corrupt log files: a torn final write is truncated, and any other corruption fails the load (S-47, S-48)."""
 
 import random
 from zlib import crc32
@@ -38,7 +38,7 @@ def indexes(files: Files) -> list[int]:
 
 
 class Log:
-    """A log of `batches` saves, its files, and the places of each save's records."""
+    """A log made of `batches` saves, with its files and the byte range of each save."""
 
     def __init__(self, batches: int, per_batch: int, size: int = 50) -> None:
         self.disk = SimFileSystem(SeededRng(3))
@@ -60,10 +60,10 @@ class Log:
         return {**self.files, name: old[:offset] + data + old[offset + len(data) :]}
 
 
-def test_every_tear_of_the_last_batch_leaves_exactly_the_records_before_it() -> None:
+def test_torn_last_batch_keeps_exactly_the_records_before_the_tear() -> None:
     log = Log(batches=3, per_batch=4)
     name, begin, end = log.saves[-1]
-    ends = [begin + 44 + 8 + i * (44 + 50) for i in range(5)]  # STATE, then four entries
+    ends = [begin + 44 + 8 + i * (44 + 50) for i in range(5)]  # a STATE record, then four entries
     assert ends[-1] == end
     old = log.files[name]
     noise = random.Random(1).randbytes(len(old))
@@ -74,24 +74,24 @@ def test_every_tear_of_the_last_batch_leaves_exactly_the_records_before_it() -> 
             old[:offset] + noise[offset:end] + bytes(len(old) - end),
             old[:offset] + bytes(1) + old[offset + 1 :] if old[offset] else old[:offset],
         ):
-            kept = [stop for stop in ends if torn[:stop] == old[:stop]]  # zeros may replace zeros
+            kept = [stop for stop in ends if torn[:stop] == old[:stop]]  # zeroing bytes that were zero changes nothing
             whole = 8 + len(kept[1:])
             vote = HardState(1, 2, 8) if kept else HardState(1, 2, 4)
             storage, hard_state = load({**log.files, name: torn})
             assert storage.last_index == whole, f"cut at {offset}"
             assert hard_state == vote, f"cut at {offset}"
-            storage.save(None, [Entry(whole + 1, 2, b"next")], True)  # goes on from there
+            storage.save(None, [Entry(whole + 1, 2, b"next")], True)  # the log accepts new entries
             assert storage.entries(1, whole + 1, 1 << 30)[-1].data == b"next"
 
 
-def test_lost_sectors_of_the_last_batch_are_a_torn_tail() -> None:
+def test_lost_sectors_in_the_last_batch_are_treated_as_a_torn_write() -> None:
     log = Log(batches=2, per_batch=6)
     name, begin, end = log.saves[-1]
     for offset in range(begin, end - 64, 16):
         assert indexes(log.changed(name, offset, bytes(64)))[:6] == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_flipped_bit_in_any_byte_before_the_last_batch_stops_the_start() -> None:
+def test_load_fails_if_any_byte_before_the_last_batch_has_a_flipped_bit() -> None:
     log = Log(batches=12, per_batch=3)
     names = sorted({name for name, _, _ in log.saves})
     assert len(names) >= 3, "several segments"
@@ -104,7 +104,7 @@ def test_a_flipped_bit_in_any_byte_before_the_last_batch_stops_the_start() -> No
                 load(log.changed(name, offset, bytes([old[offset] ^ (1 << offset % 8)])))
 
 
-def test_a_corrupt_log_says_where_and_what_to_do() -> None:
+def test_corruption_error_names_the_file_the_offset_and_the_remedy() -> None:
     log = Log(batches=3, per_batch=1)
     name, begin, _ = log.saves[1]
     disk = fresh(log.changed(name, begin + 60, b"damaged"))
@@ -116,11 +116,11 @@ def test_a_corrupt_log_says_where_and_what_to_do() -> None:
     with pytest.raises(Corrupt):
         storage.save(HardState(1, 1, 1), [], True)
     assert disk.content(PATH / name) != log.files[name], "the damage is left as it is"
-    with pytest.raises(Corrupt):  # and the lock is free again
+    with pytest.raises(Corrupt):  # not a lock error, so the failed load released the lock
         SegmentedStorage(PATH, file_system=disk).load()
 
 
-def test_lost_writes_before_the_last_batch_stop_the_start() -> None:
+def test_load_fails_if_a_write_before_the_last_batch_was_lost() -> None:
     """The sectors of an old batch are zeros, as they were before it was written."""
     log = Log(batches=5, per_batch=2)
     for name, begin, end in log.saves[:-1]:
@@ -128,8 +128,8 @@ def test_lost_writes_before_the_last_batch_stop_the_start() -> None:
             load(log.changed(name, begin, bytes(end - begin)))
 
 
-def test_misdirected_good_records_stop_the_start() -> None:
-    """S-48: a copied record is good in itself, but its place, its segment or its predecessor is wrong."""
+def test_load_fails_if_valid_records_are_in_the_wrong_place() -> None:
+    """S-48: a misdirected record is valid in itself, but its offset, its segment or its predecessor is wrong."""
     log = Log(batches=12, per_batch=2)
     for target, begin, end in log.saves[:-1]:
         for source, from_, to in log.saves:
@@ -138,14 +138,14 @@ def test_misdirected_good_records_stop_the_start() -> None:
                     load(log.changed(target, begin, log.files[source][from_:to]))
 
 
-def test_a_whole_old_segment_restored_under_another_name_stops_the_start() -> None:
+def test_load_fails_if_a_segment_is_replaced_by_a_copy_of_another() -> None:
     log = Log(batches=12, per_batch=3)
     names = sorted(log.files)
     with pytest.raises(Corrupt):
         load({**log.files, names[1]: log.files[names[0]]})
 
 
-def test_a_missing_segment_stops_the_start() -> None:
+def test_load_fails_if_a_segment_is_missing() -> None:
     log = Log(batches=16, per_batch=3)
     names = sorted({name for name, _, _ in log.saves})
     assert len(names) >= 3
@@ -154,7 +154,7 @@ def test_a_missing_segment_stops_the_start() -> None:
             load({other: data for other, data in log.files.items() if other != name})
 
 
-def test_a_shortened_segment_stops_the_start_unless_it_is_the_last() -> None:
+def test_load_fails_if_an_earlier_segment_or_a_segment_header_is_truncated() -> None:
     log = Log(batches=12, per_batch=3)
     names = sorted({name for name, _, _ in log.saves})
     for size in (0, 10, 60, 100, 700):
@@ -166,7 +166,7 @@ def test_a_shortened_segment_stops_the_start_unless_it_is_the_last() -> None:
 
 
 def test_a_value_that_looks_like_records_does_not_count_as_a_later_batch() -> None:
-    """A client may write bytes that look like a record. But it cannot know the tag of the segment."""
+    """A client may write bytes that look like a record, but it cannot know the segment's random tag."""
     other = Log(batches=3, per_batch=1)
     disk = SimFileSystem(SeededRng(4))
     storage = SegmentedStorage(PATH, segment_bytes=5000, file_system=disk)
@@ -184,7 +184,7 @@ def test_a_value_that_looks_like_records_does_not_count_as_a_later_batch() -> No
     assert storage.last_index == 1
 
 
-def test_damage_found_by_a_read_is_final() -> None:
+def test_corruption_found_by_a_read_makes_the_storage_unusable() -> None:
     log = Log(batches=4, per_batch=1)
     storage, _ = load(log.files)
     name, begin, _ = log.saves[1]
@@ -197,7 +197,7 @@ def test_damage_found_by_a_read_is_final() -> None:
         storage.save(None, [], True)
 
 
-def test_garbage_lengths_are_bounded_before_anything_is_read() -> None:
+def test_corrupt_record_length_is_checked_before_the_record_is_read() -> None:
     log = Log(batches=1, per_batch=3)
     name, begin, _ = log.saves[0]
     assert indexes(log.changed(name, begin + 20, b"\xff\xff\xff\xff")) == []
@@ -205,7 +205,7 @@ def test_garbage_lengths_are_bounded_before_anything_is_read() -> None:
         load(log.changed(name, 16 + 20, b"\xff\xff\xff\xff"))
 
 
-def test_an_unknown_format_stops_the_start() -> None:
+def test_load_fails_on_an_unknown_format() -> None:
     log = Log(batches=1, per_batch=1)
     prefix = MAGIC + (FORMAT + 1).to_bytes(4, "little")
     with pytest.raises(UnknownFormat, match=f"format {FORMAT + 1}"):
@@ -220,8 +220,8 @@ def test_other_files_in_the_directory_are_left_alone() -> None:
     assert "0000000000000009.tmp" not in disk.names(PATH)
 
 
-def test_swapped_votes_stop_the_start() -> None:
-    """Two records of a segment have the same length and no index. Only the chain shows which one is later."""
+def test_load_fails_if_two_vote_records_are_swapped() -> None:
+    """Vote records have the same length and no index, so only the checksum chain shows their order."""
     log = Log(batches=1, per_batch=1)
     for term in range(2, 6):
         log.storage.save(HardState(term, term, 1), [], True)
@@ -237,8 +237,8 @@ def test_swapped_votes_stop_the_start() -> None:
                 load({name: data[:begin] + b"".join(swapped) + data[begin + 4 * size :]})
 
 
-def test_what_was_cut_off_does_not_come_back_behind_a_record_written_again() -> None:
-    """Of a torn batch only the second entry is left. Then the first one is saved again, alone."""
+def test_truncated_record_does_not_reappear_after_its_predecessor_is_rewritten() -> None:
+    """Only the second entry of a torn batch reached the disk. Then the first entry is saved again, alone."""
     log = Log(batches=1, per_batch=1)
     name, _, begin = log.saves[0]
     first, second = Entry(2, 1, b"first"), Entry(3, 1, b"second")
@@ -249,11 +249,11 @@ def test_what_was_cut_off_does_not_come_back_behind_a_record_written_again() -> 
         storage = SegmentedStorage(PATH, segment_bytes=SEGMENT_BYTES, file_system=disk)
         storage.load()
         assert storage.last_index == last
-        storage.save(None, [first], True)  # the second time it is there already
+        storage.save(None, [first], True)  # in the second round, this entry already exists
         storage.close()
 
 
-def test_a_renamed_segment_stops_the_start() -> None:
+def test_load_fails_if_a_segment_is_renamed() -> None:
     log = Log(batches=1, per_batch=1)
     (data,) = [log.files[name] for name in log.files]
     with pytest.raises(Corrupt, match="this is segment 1"):

@@ -1,7 +1,7 @@
-"""Crashes before every call that changes the disk, and at random ones (S-46, S-47, S-50, S-51).
+"""Crashes the log before every call that changes the disk, and at random calls (S-46, S-47, S-50, S-51).
 
-After the restart everything is there that was acknowledged, and nothing that was never written. A failing test names
-the seeds to repeat it.
+After the restart, the log must hold everything that was acknowledged and nothing that was never written. A failing
+test's ID contains the seed that reproduces it.
 """
 
 import errno
@@ -19,7 +19,7 @@ OPERATIONS = 14
 
 
 def run(driver: Driver, operations: int) -> bool:
-    """Whether all operations have ended."""
+    """Start the driver and run the operations. Return False if a power cut interrupted them."""
     try:
         driver.start()
         for _ in range(operations):
@@ -31,7 +31,7 @@ def run(driver: Driver, operations: int) -> bool:
 
 @pytest.mark.parametrize("fate", list(Fate))
 @pytest.mark.parametrize("seed", share(range(6), 2, "SEGMENTS_SEED"))
-def test_crash_before_every_call(seed: int, fate: Fate) -> None:
+def test_log_recovers_from_a_crash_before_any_disk_call(seed: int, fate: Fate) -> None:
     whole = Driver(seed, 0)
     assert run(whole, OPERATIONS)
     assert whole.disk.calls > OPERATIONS
@@ -47,7 +47,7 @@ def test_crash_before_every_call(seed: int, fate: Fate) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_crash_before_every_call_of_a_start(seed: int) -> None:
+def test_log_recovers_from_a_crash_during_recovery(seed: int) -> None:
     for crash_at in range(1, 12):
         driver = Driver(seed, seed)
         driver.disk.crash_at = 40 + 7 * seed
@@ -61,7 +61,7 @@ def test_crash_before_every_call_of_a_start(seed: int) -> None:
 
 
 @pytest.mark.parametrize("block", range(8))
-def test_random_operations_crashes_and_failures(block: int) -> None:
+def test_log_matches_the_model_under_random_crashes_and_io_errors(block: int) -> None:
     for seed in range(block * 25, block * 25 + 25):
         driver = Driver(seed, seed)
         driver.start()
@@ -119,8 +119,10 @@ def test_a_failed_fsync_is_final_and_never_tried_again(fate: Fate | None) -> Non
     driver.restart(fate)
 
 
-def test_after_a_failed_fsync_a_new_start_writes_again_what_it_found() -> None:
-    """After a failed fsync the system returns bytes that the disk does not have, so reading them proves nothing."""
+def test_restart_after_a_failed_fsync_rewrites_the_records_that_it_reads() -> None:
+    """After a failed fsync, the page cache may return bytes that are not on the disk, so reading them proves
+    nothing.
+    """
     driver = started()
     driver.disk.failures[driver.disk.calls + 2] = OSError(errno.EIO, "injected")
     with pytest.raises(StorageError):
@@ -134,11 +136,11 @@ def test_after_a_failed_fsync_a_new_start_writes_again_what_it_found() -> None:
 
 @pytest.mark.parametrize("fate", [None, *Fate])
 @pytest.mark.parametrize("room", [0, 1, 43, 44, 45, 400, 1500])
-def test_disk_full_in_the_middle_of_a_batch(room: int, fate: Fate | None) -> None:
+def test_log_recovers_from_a_full_disk_in_the_middle_of_a_batch(room: int, fate: Fate | None) -> None:
     driver = started()
     driver.disk.capacity = (
         sum([len(driver.disk.content(PATH / name)) for name in driver.disk.names(PATH)]) - 4000 + room
-    )  # the zeros are there already: take them away
+    )  # cut off the preallocated zeros, so that the save needs new space
     path = PATH / driver.disk.names(PATH)[0]
     driver.disk.cut(path, driver.disk.capacity - room)
     driver.storage._segments[-1].filled = driver.disk.capacity - room
@@ -150,7 +152,7 @@ def test_disk_full_in_the_middle_of_a_batch(room: int, fate: Fate | None) -> Non
     driver.restart(Fate.LOST)
 
 
-def test_disk_full_when_a_segment_begins() -> None:
+def test_log_recovers_from_a_full_disk_while_creating_a_segment() -> None:
     driver = started()
     driver.disk.capacity = 6500
     for first in range(2, 15):
@@ -166,7 +168,7 @@ def test_disk_full_when_a_segment_begins() -> None:
 
 
 def test_the_simulated_disk_loses_what_was_not_synced() -> None:
-    """SimFileSystem itself: everything that was not synced can be lost."""
+    """This tests SimFileSystem itself: a power cut can lose everything that was not synced."""
     disk = SimFileSystem(SeededRng(0))
     disk.make_directory(Path("/d"))
     a, b = disk.create(Path("/d/a")), disk.create(Path("/d/b"))
@@ -184,7 +186,7 @@ def test_the_simulated_disk_loses_what_was_not_synced() -> None:
     assert disk.content(Path("/d/b")) == b""
 
 
-def test_the_simulated_disk_tears_and_reorders() -> None:
+def test_simulated_disk_tears_and_reorders_writes() -> None:
     seen = set()
     for seed in range(60):
         disk = SimFileSystem(SeededRng(seed))

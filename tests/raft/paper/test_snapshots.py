@@ -1,4 +1,6 @@
-"""Snapshots and compaction (thesis 5), rule by rule: the leader's side, then the follower's."""
+"""Tests the rules of snapshots and compaction (Raft thesis, chapter 5), first on the leader and then on the
+follower.
+"""
 
 import pytest
 
@@ -19,7 +21,9 @@ THREE = Configuration((1, 2, 3))
 
 
 def compacted_leader(compacted: Index = 4, log: str = "1@1 2@1 3@1 4@1 5@1") -> Bench:
-    """A leader of term 2 whose log starts after `compacted`; node 2 has everything, of node 3 nothing is known."""
+    """Return a leader of term 2 whose log starts after `compacted`. Node 2 is up to date, and node 3 has not
+    responded.
+    """
     bench = leader(log, term=2)
     last = bench.r.log.last_index
     bench.step(ack(2, 2, last))
@@ -35,7 +39,7 @@ def reject(
 
 
 def asked(bench: Bench) -> list[NodeId]:
-    """Who is to be sent a snapshot, by all Readys that are due."""
+    """Process all Readys, and return the nodes to which they request a snapshot transfer."""
     found: list[NodeId] = []
     while bench.raw.has_ready():
         ready = bench.begin()
@@ -45,7 +49,7 @@ def asked(bench: Bench) -> list[NodeId]:
 
 
 def lagging(bench: Bench) -> Bench:
-    """Node 3 turns out to have nothing."""
+    """Deliver a rejection that shows that node 3 has an empty log."""
     bench.step(reject(3, bench.r.progress[3].next_index - 1))
     return bench
 
@@ -57,7 +61,7 @@ def snapshot(
 
 
 def install(bench: Bench, ready: Ready) -> None:
-    """What a driver does for a Ready with a snapshot."""
+    """Install the Ready's snapshot and save the Ready, as a driver would."""
     meta = ready.snapshot
     assert meta is not None
     bench.storage.reset(meta.index, meta.term, meta.configuration, meta.context)
@@ -68,15 +72,15 @@ def install(bench: Bench, ready: Ready) -> None:
 
 
 def test_the_leader_sends_a_snapshot_when_the_next_entry_is_compacted() -> None:
-    """5.3: when the leader has already discarded the next log entry that it needs to send."""
+    """5.3: a snapshot is needed when the leader has already discarded the next entry that it has to send."""
     bench = lagging(compacted_leader())
     assert asked(bench) == [3]
     progress = bench.raw.status().progress[3]
     assert (progress.state, progress.snapshot_index) == (ProgressState.SNAPSHOT, 4)
 
 
-def test_it_is_asked_for_once() -> None:
-    """5.3: a transfer takes long; appends and repeated asking would not make it shorter."""
+def test_snapshot_transfer_is_requested_only_once() -> None:
+    """5.3: a transfer takes a long time, and neither appends nor a second transfer would speed it up."""
     bench = lagging(compacted_leader())
     assert asked(bench) == [3]
     for _ in range(5):
@@ -87,16 +91,16 @@ def test_it_is_asked_for_once() -> None:
     assert all(m.prev_index == 4 and not m.entries for m in bench.sent if m.to == 3 and isinstance(m, AppendEntries))
 
 
-def test_heartbeats_go_on_during_a_transfer() -> None:
-    """5.3, S-21: the follower must not campaign because it is being helped."""
+def test_heartbeats_continue_during_a_snapshot_transfer() -> None:
+    """5.3, S-21: the follower must not start an election while it receives a snapshot."""
     bench = lagging(compacted_leader())
     bench.work()
     bench.tick(1)
     assert {(m.to, m.commit) for m in bench.sent_of(Heartbeat)} == {(2, 6), (3, 0)}
 
 
-def test_replication_goes_on_where_the_snapshot_ends() -> None:
-    """5.3: what follows the snapshot comes from the log."""
+def test_replication_resumes_after_the_snapshots_last_entry() -> None:
+    """5.3: the entries after the snapshot are sent from the log."""
     bench = lagging(compacted_leader())
     asked(bench)
     bench.work()
@@ -108,7 +112,7 @@ def test_replication_goes_on_where_the_snapshot_ends() -> None:
     assert (progress.state, progress.snapshot_index, progress.match_index) == (ProgressState.REPLICATE, 0, 5)
 
 
-def test_late_answers_do_not_end_a_transfer() -> None:
+def test_stale_responses_do_not_end_a_snapshot_transfer() -> None:
     """S-14: an acknowledgement of an entry that was compacted says nothing about the snapshot."""
     bench = lagging(compacted_leader())
     asked(bench)
@@ -117,8 +121,10 @@ def test_late_answers_do_not_end_a_transfer() -> None:
     assert bench.raw.status().progress[3].state is ProgressState.SNAPSHOT
 
 
-def test_a_lost_acknowledgement_of_a_snapshot_is_found() -> None:
-    """S-25: or a crash right after it was installed; the leader asks with each heartbeat whether it is there."""
+def test_leader_recovers_from_a_lost_snapshot_acknowledgement() -> None:
+    """S-25: the leader probes the follower with each heartbeat. This also covers a crash just after the
+    installation.
+    """
     bench = lagging(compacted_leader())
     asked(bench)
     bench.work()
@@ -131,8 +137,8 @@ def test_a_lost_acknowledgement_of_a_snapshot_is_found() -> None:
     assert bench.sent_of(AppendEntries) == []
 
 
-def test_a_failed_transfer_is_repeated_once_the_member_answers() -> None:
-    """5.3: not at once, and not to a member that is down."""
+def test_failed_transfer_is_retried_once_the_member_responds() -> None:
+    """5.3: the leader does not retry immediately, so that it sends no snapshot to a member that is down."""
     bench = lagging(compacted_leader())
     asked(bench)
     bench.raw.snapshot_failed(3)
@@ -144,8 +150,8 @@ def test_a_failed_transfer_is_repeated_once_the_member_answers() -> None:
     assert asked(bench) == [3]
 
 
-def test_the_end_of_a_transfer_that_does_not_matter_any_more() -> None:
-    """The member may have got it from elsewhere, have left, or we lead no more."""
+def test_failure_of_an_obsolete_transfer_is_ignored() -> None:
+    """A transfer is obsolete if its receiver has caught up or is not a member, or if the sender is no longer leader."""
     bench = lagging(compacted_leader())
     asked(bench)
     bench.step(ack(3, 2, 6))
@@ -158,7 +164,7 @@ def test_the_end_of_a_transfer_that_does_not_matter_any_more() -> None:
 
 
 def test_a_snapshot_that_was_overtaken_by_compaction_is_followed_by_another() -> None:
-    """S-21, S-24: a follower that needs the next snapshot before it has finished the first."""
+    """S-21, S-24: the log is compacted again before the follower has finished the first snapshot."""
     bench = lagging(compacted_leader())
     asked(bench)
     bench.storage.compact(6, THREE)
@@ -169,12 +175,12 @@ def test_a_snapshot_that_was_overtaken_by_compaction_is_followed_by_another() ->
     assert bench.raw.status().progress[3].state is ProgressState.REPLICATE
 
 
-def test_streaming_falls_back_to_a_snapshot() -> None:
-    """5.3: also where the leader knew how far the follower was, and compacted beyond."""
+def test_replication_falls_back_to_a_snapshot_after_a_compaction() -> None:
+    """5.3: this also applies if the leader knows the follower's match index and has compacted beyond it."""
     bench = compacted_leader(3)
     bench.step(ack(3, 2, 5))
     bench.work()
-    bench.step(reject(3, 6))  # an append was lost: look again after 5, which is compacted now
+    bench.step(reject(3, 6))  # an append was lost, so the leader probes after index 5, which is about to be compacted
     bench.storage.compact(6, THREE)
     assert asked(bench) == [3]
 
@@ -206,11 +212,11 @@ def test_a_snapshot_discards_a_conflicting_log() -> None:
     install(bench, bench.begin())
     bench.work()
     assert (bench.r.log.last_index, bench.r.log.last_term) == (4, 3)
-    bench.restart()  # nothing of the old log comes back (S-23)
+    bench.restart()  # the old log must not reappear (S-23)
     assert (bench.r.log.last_index, bench.r.log.last_term, bench.raw.commit_index) == (4, 3, 4)
 
 
-def test_a_snapshot_of_a_prefix_keeps_what_follows() -> None:
+def test_snapshot_of_a_log_prefix_keeps_the_later_entries() -> None:
     """5.3: if the log holds the snapshot's last entry, the entries after it are still valid and are retained."""
     bench = Bench("1@1 2@1 3@1 4@1", term=1)
     bench.step(Heartbeat(1, 2, 1, 1), snapshot(3, 1))
@@ -224,7 +230,7 @@ def test_a_snapshot_of_a_prefix_keeps_what_follows() -> None:
 
 @pytest.mark.parametrize("index", [1, 2, 3])
 def test_an_old_snapshot_changes_nothing(index: Index) -> None:
-    """S-26: at or below commit; the log stands, and the leader is told how far it agrees."""
+    """S-26: a snapshot at or below the commit index is ignored, and the follower responds with its commit index."""
     bench = Bench("1@1 2@1 3@1 4@1", term=1, commit=3)
     bench.step(snapshot(index, 1))
     ready = bench.begin()
@@ -234,8 +240,8 @@ def test_an_old_snapshot_changes_nothing(index: Index) -> None:
     assert bench.r.log.last_index == 4
 
 
-def test_a_snapshot_brings_its_configuration() -> None:
-    """5.1, S-26: the latest configuration in the log as of its last entry."""
+def test_follower_adopts_the_configuration_of_a_snapshot() -> None:
+    """5.1, S-26: a snapshot carries the latest configuration as of its last entry."""
     four = Configuration((2, 3, 4), (1,))
     bench = Bench(voters=())
     bench.step(snapshot(7, 2, in_term=5, configuration=four))
@@ -245,12 +251,12 @@ def test_a_snapshot_brings_its_configuration() -> None:
     assert bench.raw.configurations == [(7, four, b"ctx")]
 
 
-def test_a_snapshot_makes_its_sender_the_leader() -> None:
+def test_follower_accepts_the_sender_of_a_snapshot_as_its_leader() -> None:
     """5.3: InstallSnapshot follows the term rules of AppendEntries."""
     bench = Bench("1@1", term=1)
     bench.step(snapshot(7, 2, in_term=3))
     assert (bench.raw.term, bench.raw.leader_id) == (3, 2)
-    bench.step(snapshot(8, 2, sender=3, in_term=3))  # nobody else leads this term
+    bench.step(snapshot(8, 2, sender=3, in_term=3))  # ignored, because term 3 already has a leader
     assert bench.begin().snapshot == SnapshotMeta(7, 2, THREE, b"ctx")
 
 
@@ -262,8 +268,8 @@ def test_a_snapshot_of_an_old_term_is_refused() -> None:
     assert bench.r.snapshot is None
 
 
-def test_a_candidate_gives_way_to_a_snapshot() -> None:
-    """3.4, 5.3: its sender is the leader of the term."""
+def test_candidate_becomes_a_follower_on_receiving_a_snapshot() -> None:
+    """3.4, 5.3: the sender of a snapshot is the leader of its term."""
     bench = Bench("1@1", term=1, pre_vote=False)
     bench.campaign()
     bench.work()
@@ -272,7 +278,7 @@ def test_a_candidate_gives_way_to_a_snapshot() -> None:
 
 
 def installing() -> tuple[Bench, Ready]:
-    """A follower in the middle of the installation of 9@1."""
+    """Return a follower that is installing a snapshot at index 9 and term 1, and the pending Ready."""
     bench = Bench("1@1 2@1", term=1)
     bench.step(Heartbeat(1, 2, 1, 1))
     bench.work()
@@ -281,7 +287,7 @@ def installing() -> tuple[Bench, Ready]:
 
 
 def test_nothing_is_appended_while_a_snapshot_is_installed() -> None:
-    """S-25: the log is about to go; what would be acknowledged of it would be lost."""
+    """S-25: the log is about to be discarded, so any entry acknowledged during the installation would be lost."""
     bench, ready = installing()
     bench.step(AppendEntries(1, 2, 1, 2, 1, positions("3@1"), 3), Heartbeat(1, 2, 1, 2))
     assert (bench.r.log.last_index, bench.raw.commit_index) == (2, 1)
@@ -291,8 +297,8 @@ def test_nothing_is_appended_while_a_snapshot_is_installed() -> None:
     assert len([m for m in sent if isinstance(m, HeartbeatResponse)]) == 1
 
 
-def test_nobody_campaigns_while_it_installs_a_snapshot() -> None:
-    """S-09: it would ask with a log that it is giving up, for ever."""
+def test_node_does_not_campaign_while_it_installs_a_snapshot() -> None:
+    """S-09: the node would request votes on the strength of a log that it is about to discard."""
     bench, ready = installing()
     bench.tick(50)
     assert bench.raw.role is Role.FOLLOWER
@@ -303,7 +309,7 @@ def test_nobody_campaigns_while_it_installs_a_snapshot() -> None:
 
 
 def test_a_second_snapshot_during_an_installation_is_dropped() -> None:
-    """S-24: two in quick succession; the first one ends, the leader goes on from there."""
+    """S-24: the first installation completes, and the leader continues from that snapshot."""
     bench, ready = installing()
     bench.step(snapshot(12, 1), snapshot(13, 2, sender=3, in_term=2))
     install(bench, ready)
@@ -312,8 +318,8 @@ def test_a_second_snapshot_during_an_installation_is_dropped() -> None:
     assert [(m.to, m.term, m.match_index) for m in sent] == [(2, 1, 9)]
 
 
-def test_a_new_term_during_an_installation() -> None:
-    """What the snapshot holds is committed in every term (3.6.3)."""
+def test_installation_completes_although_a_new_term_begins() -> None:
+    """3.6.3: a snapshot holds only committed entries, so it is valid in every later term."""
     bench, ready = installing()
     bench.step(Heartbeat(1, 3, 2, 0))
     install(bench, ready)
@@ -323,13 +329,13 @@ def test_a_new_term_during_an_installation() -> None:
     assert (bench.r.log.last_index, bench.raw.commit_index) == (10, 10)
 
 
-def test_what_was_being_applied_when_the_snapshot_came() -> None:
-    """The state machine may say late how far it was before the snapshot."""
+def test_late_apply_report_does_not_lower_the_applied_index_after_a_snapshot() -> None:
+    """The state machine may report its progress on older entries after the snapshot has been installed."""
     bench = Bench("1@1 2@1", term=1)
     bench.step(Heartbeat(1, 2, 1, 2))
     ready = bench.begin()
     bench.storage.save(ready.hard_state, ready.entries, True)
-    bench.raw.saved(ready)  # handed out, not applied
+    bench.raw.saved(ready)  # the entries are passed to the state machine, but not yet applied
     bench.step(snapshot(9, 1))
     install(bench, bench.begin())
     bench.raw.applied(2)
@@ -337,15 +343,15 @@ def test_what_was_being_applied_when_the_snapshot_came() -> None:
     bench.raw.applied(9)
 
 
-def test_entries_that_were_not_saved_yet_go_with_the_log() -> None:
-    """S-20: an append and a snapshot between two Readys."""
+def test_snapshot_discards_entries_that_are_not_saved_yet() -> None:
+    """S-20: an append and a snapshot arrive between two Readys."""
     bench = Bench("1@1", term=1)
     bench.step(AppendEntries(1, 2, 1, 1, 1, positions("2@1 3@1"), 3))
     bench.step(snapshot(9, 1))
     ready = bench.begin()
     assert (ready.entries, ready.committed) == ([], [])
     install(bench, ready)
-    assert [m.match_index for m in bench.sent_of(AppendEntriesResponse)] == [3, 9]  # 9 holds 3
+    assert [m.match_index for m in bench.sent_of(AppendEntriesResponse)] == [3, 9]  # the snapshot covers index 3
 
 
 @pytest.mark.parametrize(
@@ -358,15 +364,15 @@ def test_entries_that_were_not_saved_yet_go_with_the_log() -> None:
         snapshot(5, 1, configuration=Configuration(())),
     ],
 )
-def test_a_snapshot_that_cannot_be_true_changes_nothing(message: InstallSnapshot) -> None:
-    """What a peer sends is validated, never asserted."""
+def test_invalid_snapshot_message_is_dropped(message: InstallSnapshot) -> None:
+    """Data from a peer is validated, so that it cannot trigger an assertion."""
     bench = Bench("1@1", term=1)
     bench.step(message)
     assert (bench.work(), bench.r.snapshot, bench.raw.leader_id) == ([], None, 0)
 
 
-def test_a_ready_with_a_snapshot_holds_entries_back() -> None:
-    """Nothing that was committed before it is handed out with it or after it."""
+def test_entries_that_a_snapshot_covers_are_not_applied() -> None:
+    """Entries that were committed before the snapshot arrived appear neither in its Ready nor in a later one."""
     bench = Bench("1@1 2@1 3@1", term=1)
     bench.step(AppendEntries(1, 2, 1, 3, 1, [Entry(4, 1, b"x")], 4))
     bench.step(snapshot(9, 1))
