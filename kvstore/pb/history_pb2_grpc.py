@@ -7,7 +7,9 @@ from kvstore.pb import history_pb2 as kvstore_dot_v1_dot_history__pb2
 
 
 class HistoryStub:
-    """Missing associated documentation comment in .proto file."""
+    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
+    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -58,60 +60,79 @@ class HistoryStub:
 
 
 class HistoryServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
+    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """
 
     def Read(self, request, context):
-        """Every change of a range of keys, oldest first.
+        """Streams the changes of a range of keys, by default oldest first.
+        Permission: read on the range.
+        Errors: OUT_OF_RANGE if a requested revision or time has been pruned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StateAt(self, request, context):
-        """The keys of a range as they were, in order.
+        """Streams the keys of a range as they were at a revision or time, in key order.
+        Permission: read on the range.
+        Errors: OUT_OF_RANGE if the revision is in the future or has been pruned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Diff(self, request, context):
-        """The keys of a range whose values differ between two points, in order.
+        """Streams the keys of a range whose values differ between two revisions or times, in key order.
+        Permission: read on the range.
+        Errors: OUT_OF_RANGE if either revision is in the future or has been pruned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Follow(self, request, context):
-        """All changes from a point on, and then each new one. The stream has no end.
+        """Streams the past changes of a range from a revision or time on, and then each new change, until it is cancelled.
+        Permission: read on the range.
+        Errors: OUT_OF_RANGE if changes that are still to be sent have been pruned. INVALID_ARGUMENT for an empty range.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Budget(self, request, context):
-        """What history takes and since when it knows everything. Changes the budget, if the request has one.
+        """Returns the retention policy, the size of the history and its oldest revision. It can also set the policy.
+        Permission: any user to read; the root role to set `budget` or `unread_bytes`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Digest(self, request, context):
-        """A hash of the changes between two revisions, as they are on the disk of the answering member. All members have the
-        same. Ask for as many revisions as can be read within the deadline.
+        """Returns a hash of the changes between two revisions, as the responding member has stored them. Healthy members
+        return the same hash. Request only as many revisions as can be read within the call's deadline.
+        Permission: read on all keys.
+        Errors: OUT_OF_RANGE if a revision is in the future or has been pruned. RESOURCE_EXHAUSTED if the member is already
+        computing 16 digests for this client, or 32 in all.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Erase(self, request, context):
-        """Erases the past values of a range of keys. Returns once that is in the log; each member then works by itself.
+        """Erases the past values of a range of keys. It returns once the erasure is committed, and each member then removes
+        the values from its files in the background. Needs feature level 2.
+        Permission: the root role.
+        Errors: OUT_OF_RANGE if the revision is in the future. RESOURCE_EXHAUSTED if a member lacks the disk space to
+        rewrite its files. INVALID_ARGUMENT for an empty range.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Erasures(self, request, context):
-        """Who erased what and when, and how far each member has got. The member that is called queries the others.
+        """Returns the recorded erasures, and each member's progress with them. The responding member queries the others.
+        Permission: the root role.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -169,7 +190,9 @@ def add_HistoryServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class History:
-    """Missing associated documentation comment in .proto file."""
+    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
+    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """
 
     @staticmethod
     def Read(request,

@@ -8,7 +8,8 @@ from kvstore.pb import keys_pb2 as kvstore_dot_v1_dot_keys__pb2
 
 
 class KeysStub:
-    """Missing associated documentation comment in .proto file."""
+    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -49,40 +50,56 @@ class KeysStub:
 
 
 class KeysServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
+    """
 
     def Put(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Writes a key that is deleted when its TTL expires.
+        Permission and errors: as for KV.Put. INVALID_ARGUMENT unless exactly one of `ttl_ms` and `keep_ttl` is set.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Increment(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Atomically adds to a counter, and returns the new value.
+        Permission: read and write on the key.
+        Errors: FAILED_PRECONDITION if the value is not a decimal 64-bit integer, or if the result would be out of bounds
+        or overflow. The key is then unchanged.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Expire(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Sets, renews or removes the TTL of an existing key. It creates no revision and no watch event.
+        Permission: write on the key.
+        Errors: INVALID_ARGUMENT unless exactly one of `ttl_ms` and `persist` is set. A missing key is not an error.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TimeToLive(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the remaining TTL of a key. A missing key is not an error.
+        Permission: read on the key.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindTtl(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the first key of a range that has a TTL. It lets programs that copy keys notice that they would lose TTLs.
+        Permission: read on the range.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Txn(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Runs a transaction that may also contain TTLs and increments.
+        Permission and errors: as for KV.Txn and for each operation. If an operation fails, nothing is written.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -129,7 +146,8 @@ def add_KeysServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Keys:
-    """Missing associated documentation comment in .proto file."""
+    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
+    """
 
     @staticmethod
     def Put(request,

@@ -27,7 +27,7 @@ class Lease(_message.Message):
     TTL: _builtins.int
     """seconds"""
     RemainingTTL: _builtins.int
-    """at the last checkpoint; 0: there was none"""
+    """seconds left at the last checkpoint; 0: there was no checkpoint"""
     def __init__(
         self,
         *,

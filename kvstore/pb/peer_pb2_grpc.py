@@ -10,7 +10,13 @@ from kvstore.pb import peer_pb2 as kvstore_dot_v1_dot_peer__pb2
 
 
 class LeaderStub:
-    """Missing associated documentation comment in .proto file."""
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
+    members fail with etcd's "not leader". Every member serves the other RPCs.
+
+    The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
+    join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
+    An older member fails with UNIMPLEMENTED for an RPC that it does not know, and ignores unknown fields.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -96,110 +102,117 @@ class LeaderStub:
 
 
 class LeaderServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
+    members fail with etcd's "not leader". Every member serves the other RPCs.
+
+    The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
+    join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
+    An older member fails with UNIMPLEMENTED for an RPC that it does not know, and ignores unknown fields.
+    """
 
     def ChangeMembers(self, request, context):
-        """One change of the membership, checked, replicated and applied where it is asked. At most once: who gets
-        no answer has to look.
+        """Validates, replicates and applies one membership change, at most once. A caller that gets no response must read the
+        membership to learn the outcome.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepAliveLeases(self, request, context):
-        """All keep-alives that a member took in during one tick.
+        """Renews all leases for which a member has received keep-alives during one tick.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TimeToLive(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the remaining time of a lease, which only the leader tracks.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Members(self, request, context):
-        """Answered by every member, from what it has applied. Whoever is behind learns from the other, asked or asking.
+        """Exchanges the applied membership. Whichever of the two members is behind learns from the other.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HashKV(self, request, context):
-        """For the comparison of members' states: what the asked one has at this revision, when it has it. "corrupt cluster"
-        when it finds by itself that its rows contradict each other.
+        """Returns the hash of the member's state at a revision, once the member has reached that revision. It fails with
+        "corrupt cluster" if the member finds that its own rows contradict each other.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Join(self, request, context):
-        """Asks any member to let a new one in. It becomes a learner, once the leader has found it at its addresses.
+        """Adds a new member as a learner, once the leader has reached it at its peer URLs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Look(self, request, context):
-        """How the asked member is, and whom it reaches. Answered by every member.
+        """Returns the member's status, and which other members it can reach.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Gossip(self, request, context):
-        """What members tell each other about who answers. The answer has what the asked one says to the asking one at once.
+        """Delivers the failure detector's messages. The response carries the receiver's immediate replies.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HashRanges(self, request, context):
-        """As HashKV, but a hash for each range of keys, to find out which of them differ. Answered by every member.
+        """Like HashKV, but returns one hash for each range of keys, to find the ranges that differ.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OpenState(self, request, context):
-        """The state of the asked member, for one that needs it: a checkpoint of its files, and then their pieces. Answered by
-        every member.
+        """Creates a checkpoint of the member's store, for a member that needs a snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadState(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns one piece of a file of that checkpoint.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CatchUp(self, request, context):
-        """The leader asks a member that needs a snapshot to get it from others. Answered after a few seconds at most; the leader
-        asks again until it is installed.
+        """Sent by the leader: tells a member that needs a snapshot to fetch it from other members. The call returns within a
+        few seconds, and the leader repeats it until the snapshot is installed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Tells a member that its state is damaged. It stops to serve, and takes another one's.
+        """Tells a member that its state is corrupt. The member stops serving, and copies the state of another member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Clock(self, request, context):
-        """The wall clock of the asked member. Answered by every member.
+        """Returns the member's wall-clock time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Erased(self, request, context):
-        """How far the asked member has got with the erasures. Answered by every member.
+        """Returns the member's progress with erasures.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -292,7 +305,13 @@ def add_LeaderServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Leader:
-    """Missing associated documentation comment in .proto file."""
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
+    members fail with etcd's "not leader". Every member serves the other RPCs.
+
+    The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
+    join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
+    An older member fails with UNIMPLEMENTED for an RPC that it does not know, and ignores unknown fields.
+    """
 
     @staticmethod
     def ChangeMembers(request,
@@ -701,7 +720,7 @@ class Leader:
 
 
 class PeersStub:
-    """For clients, on their port.
+    """Cluster administration, served on the client port. Only Check sets the revision in its response header.
     """
 
     def __init__(self, channel):
@@ -763,75 +782,95 @@ class PeersStub:
 
 
 class PeersServicer:
-    """For clients, on their port.
+    """Cluster administration, served on the client port. Only Check sets the revision in its response header.
     """
 
     def List(self, request, context):
-        """All members, as they see themselves and each other. The asked one asks the others.
+        """Returns the status of every member, and which members can reach each other. The responding member queries the
+        others.
+        Permission: any user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetVoters(self, request, context):
-        """Says how many voters the autopilot keeps.
+        """Sets the number of voters that the autopilot maintains.
+        Permission: the root role.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Invite(self, request, context):
-        """Makes a token with which one new member may join.
+        """Creates a token with which one new member may join (--join-token).
+        Permission: the root role.
+        Errors: FAILED_PRECONDITION if `seconds` is out of range, or if 1,000 invitations are open.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Check(self, request, context):
-        """Compares some of the keys between all members. The asked one asks the others.
+        """Compares one batch of keys across all members. Repeat the call with `next_key` to compare all keys.
+        Permission: the root role.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Has a member replace its state by a healthy one's. Refused when no majority agrees on what is right.
+        """Makes a member replace its state with a copy from a healthy member. It returns before the copy is made.
+        Permission: the root role.
+        Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data.
+        RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Time(self, request, context):
-        """The cluster's time and the skew of each member's clock. The asked member measures the others.
+        """Returns the cluster time and the skew of each member's clock, as the responding member measures it.
+        Permission: any user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CorrectTime(self, request, context):
-        """Sets a cluster time that has run ahead back to the time that a majority of the voters agrees on.
+        """Sets a cluster time that is more than 1 s ahead back to the time on which a majority of the voters agrees.
+        Permission: the root role.
+        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RaiseFeatureLevel(self, request, context):
-        """Raises the feature level to the newest, if all members respond and support it.
+        """Raises the feature level to the newest one. Members cannot be rolled back to an older release afterwards.
+        Permission: the root role.
+        Errors: FAILED_PRECONDITION if a member runs an older release. UNAVAILABLE if a member is unreachable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Features(self, request, context):
-        """What a client must know before it sends a write that it may have to repeat. It needs no token and changes nothing.
+        """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
+        changes nothing unless `needed_level` is above the cluster's level.
+        Permission: none, not even a token; any user if `needed_level` raises the level.
+        Errors: as for RaiseFeatureLevel, if the level has to be raised.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Backup(self, request, context):
-        """A complete, unencrypted backup of this member. The blobs together are the file (kvstore/backup/archive.py), and
-        remaining_bytes counts the store's bytes before compression.
+        """Streams a complete, unencrypted backup of the responding member. The backup file is the concatenation of the blobs.
+        `remaining_bytes` counts the store's bytes before compression.
+        Permission: the root role.
+        Errors: RESOURCE_EXHAUSTED if the member is already taking two backups. ABORTED if the backup fails, or if the
+        member abandons a stalled download.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -899,7 +938,7 @@ def add_PeersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Peers:
-    """For clients, on their port.
+    """Cluster administration, served on the client port. Only Check sets the revision in its response header.
     """
 
     @staticmethod

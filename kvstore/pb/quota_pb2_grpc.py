@@ -7,7 +7,8 @@ from kvstore.pb import quota_pb2 as kvstore_dot_v1_dot_quota__pb2
 
 
 class QuotasStub:
-    """Missing associated documentation comment in .proto file."""
+    """Set and Remove need feature level 3.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -33,24 +34,31 @@ class QuotasStub:
 
 
 class QuotasServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Set and Remove need feature level 3.
+    """
 
     def List(self, request, context):
-        """The quotas with their usage. Users without the root role see only those that concern them.
+        """Returns the quotas with their usage.
+        Permission: any user. Without the root role, the response has only the user quota that applies to the caller, and
+        the prefixes and topics that the caller may read or write entirely.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Set(self, request, context):
-        """Creates a quota, or changes the limits that the request has. Needs the root role.
+        """Creates a quota, or changes the limits that are set in the request. Unset limits keep their values.
+        Permission: the root role.
+        Errors: FAILED_PRECONDITION if the user does not exist, or if more than 1,000 prefixes, 1,000 users or 256 topics
+        would have limits.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Remove(self, request, context):
-        """Needs the root role.
+        """Removes the quota of a prefix or a user. A missing quota is not an error.
+        Permission: the root role.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -83,7 +91,8 @@ def add_QuotasServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Quotas:
-    """Missing associated documentation comment in .proto file."""
+    """Set and Remove need feature level 3.
+    """
 
     @staticmethod
     def List(request,

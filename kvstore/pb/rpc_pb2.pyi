@@ -49,9 +49,9 @@ class ResponseHeader(_message.Message):
     RAFT_TERM_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.int
     member_id: _builtins.int
-    """the member that answered"""
+    """the member that responded"""
     revision: _builtins.int
-    """of the store when the request was served"""
+    """the store's revision when the request was served"""
     raft_term: _builtins.int
     def __init__(
         self,
@@ -134,7 +134,7 @@ class RangeRequest(_message.Message):
     sort_order: Global___RangeRequest.SortOrder.ValueType
     sort_target: Global___RangeRequest.SortTarget.ValueType
     serializable: _builtins.bool
-    """answer from this member's own state, which may be behind"""
+    """read this member's own state, which may be stale"""
     keys_only: _builtins.bool
     count_only: _builtins.bool
     min_mod_revision: _builtins.int
@@ -175,7 +175,7 @@ class RangeResponse(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
-    """the limit cut the answer short"""
+    """the limit has cut the result short"""
     count: _builtins.int
     """keys in the range, whatever the limit and the revision filters"""
     @_builtins.property
@@ -205,7 +205,7 @@ class RangeStreamResponse(_message.Message):
     RANGE_RESPONSE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def range_response(self) -> Global___RangeResponse:
-        """merged over the stream: the answer of Range"""
+        """all parts of the stream, merged, equal the response of Range"""
 
     def __init__(
         self,
@@ -545,7 +545,7 @@ class CompactionRequest(_message.Message):
     PHYSICAL_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     physical: _builtins.bool
-    """answer when this member has reclaimed the space too"""
+    """respond only once this member has also reclaimed the space"""
     def __init__(
         self,
         *,
@@ -652,12 +652,12 @@ class WatchCreateRequest(_message.Message):
     """large revisions may be split over responses"""
     ttls: _builtins.bool
     """Only in kvstore. etcd ignores these fields, and its clients never send them.
-    events have the fields about TTLs
+    include the TTL fields in events
     """
     compaction_progress: _builtins.bool
     """send a progress notification after each compaction"""
     resumed: _builtins.bool
-    """start_revision may be compacted, as long as no event of this watch is"""
+    """start_revision may be compacted if no event of this watch was compacted"""
     @_builtins.property
     def filters(self) -> _containers.RepeatedScalarFieldContainer[Global___WatchCreateRequest.FilterType.ValueType]: ...
     def __init__(

@@ -7,7 +7,13 @@ from kvstore.pb import tasks_pb2 as kvstore_dot_v1_dot_tasks__pb2
 
 
 class TasksStub:
-    """Missing associated documentation comment in .proto file."""
+    """Permissions on a queue are those on its *queue key*: "kvstore/tasks/QUEUE", or "kvstore/subscriptions/NAME" for the
+    queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
+    role.
+
+    A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
+    INVALID_ARGUMENT. All reads are linearizable.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -118,135 +124,203 @@ class TasksStub:
 
 
 class TasksServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Permissions on a queue are those on its *queue key*: "kvstore/tasks/QUEUE", or "kvstore/subscriptions/NAME" for the
+    queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
+    role.
+
+    A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
+    INVALID_ARGUMENT. All reads are linearizable.
+    """
 
     def Submit(self, request, context):
-        """New tasks, alone or together with changes of keys: all of it happens, or none.
+        """Creates tasks, atomically with an optional transaction on keys. A repeated request with the same task ids has no
+        effect.
+        Permission: write on the queue key of each task, of its failure handler and of its group's final task, and whatever
+        the transaction needs. If the failure handler is in another queue, also read on the task's queue key.
+        Errors: those of KV.Txn. FAILED_PRECONDITION if `then` names no task that waits for its group, if a task of a new
+        group has the id of an existing task, or if the parts of a group arrive out of order or too late.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Work(self, request_iterator, context):
-        """A worker says what it can take, and that it is at work; tasks come as long as it has room for them.
+        """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
+        registration, and begins to resend the attempts that the worker already holds. The stream closes without an error
+        when the worker's lease expires or the worker opens another stream.
+        Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
+        belongs to the user who registered it.
+        Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
+        and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Complete(self, request, context):
-        """A task is done: what it has written, the tasks that follow from it and its end are one change.
+        """Completes a task. Its result, its transaction and its follow-up tasks are committed atomically. Idempotent.
+        Permission: as for Work on the task's queue, and as for Submit on the transaction and the follow-up tasks.
+        Errors: those of Submit. FAILED_PRECONDITION if `token` is not the fencing token of the task's current attempt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompleteMany(self, request, context):
-        """The same for many attempts, each on its own.
+        """Completes several tasks, each independently of the others.
+        Permission and errors: as for Complete. An error that concerns only one attempt is returned in its TaskCompletion.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Fail(self, request, context):
-        """An attempt has failed: the task is tried again later, or is dead.
+        """Reports that an attempt has failed, or releases it. A failed task is retried after its backoff, or is dead-lettered
+        if it has no retries left.
+        Permission: as for Work on the task's queue.
+        Errors: FAILED_PRECONDITION if `token` is not the fencing token of the task's current attempt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """A task that waits ends at once; the worker of one that runs is told.
+        """Cancels a task. A task that is not running is cancelled at once. The worker of a running task is notified, and may
+        still complete the task. A finished task is unchanged, but the dead letter of a subscription is deleted.
+        Permission: write on the queue key.
+        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
+        dead-lettered nor cancelled.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Retry(self, request, context):
-        """A dead or cancelled task begins again, with all its attempts.
+        """Returns a dead-lettered or cancelled task to its queue, with all its retries. An unfinished task is unchanged.
+        Permission: write on the queue key.
+        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
+        is still removing the messages from before a seek.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the status of a task, optionally after waiting for the task to finish.
+        Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
+        Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if calls are already
+        waiting for 20,000 tasks on this member.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
+        Permission: read on the queue key if `queue` is set; otherwise none if `prefix` is set; otherwise read on the
+        prefix "kvstore/tasks/".
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Queues(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
+        Permission: read on the queue key of each of `names`; without `names`, read on the prefix "kvstore/tasks/".
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetQueue(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Pauses or resumes a queue, or changes its limits. The queue need not exist yet.
+        Permission: the root role.
+        Errors: INVALID_ARGUMENT for a limit on the queue of an ordered subscription, which can only be paused.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Schedules(self, request, context):
-        """Tasks that are made again and again.
+        """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
+        Permission: read on the schedule's queue key if `name` is set; otherwise none if `owner` is set; otherwise read on
+        the prefix "kvstore/tasks/".
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetSchedule(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Creates or replaces a schedule.
+        Permission: as for Submit on the schedule's task, and write on the queue key of the schedule that is replaced.
+        Errors: FAILED_PRECONDITION if `owner` or `if_timer` does not match.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteSchedule(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Deletes a schedule. The tasks that it has created remain.
+        Permission: write on the queue key of the schedule's task.
+        Errors: NOT_FOUND if there is no such schedule. FAILED_PRECONDITION if `owner` does not match.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Subscriptions(self, request, context):
-        """Subscriptions. A consumer group is a queue that the cluster fills: each change of some keys becomes a task.
+        """Returns a page of up to 500 subscriptions, ordered by name. If the caller may not read the keys of a subscription,
+        its `key`, `range_end`, `pattern`, `unread` and `deferred` are cleared.
+        Permission: read on the prefix "kvstore/subscriptions/".
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetSubscription(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Creates a consumer group, or changes or seeks an existing subscription of either kind. A seek removes the messages
+        that are waiting in the queue of a consumer group.
+        Permission: write on the queue key, and read on the subscribed keys.
+        Errors: NOT_FOUND if the subscription does not exist and the request names no keys. OUT_OF_RANGE if the start is in
+        the future or has been pruned. FAILED_PRECONDITION if `keep` is set and the existing subscription has other keys or
+        is of the other kind.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteSubscription(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Deletes a subscription with its offset, its waiting messages and its dead letters.
+        Permission: write on the queue key.
+        Errors: NOT_FOUND if there is no such subscription.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SkipPruned(self, request, context):
-        """Where an ordered subscriber continues once the history at its offset is pruned, and whether it has missed changes.
+        """Returns the revision at which an ordered subscriber continues after the history at its offset has been pruned, and
+        whether it has missed changes.
+        Permission: as for Work on the subscription's queue.
+        Errors: NOT_FOUND if there is no ordered subscription with this name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetOrderedSubscription(self, request, context):
-        """SetSubscription with `is_ordered`. An older member refuses this method, where it would ignore that field.
+        """SetSubscription with `is_ordered` set. It is a separate RPC so that an older member fails with UNIMPLEMENTED
+        instead of ignoring that field.
+        Permission and errors: as for SetSubscription. FAILED_PRECONDITION if the name belongs to a consumer group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddDeadLetter(self, request, context):
-        """Records a change that the subscriber of an ordered subscription gives up on. Repeating it does nothing.
+        """Dead-letters a change that the subscriber of an ordered subscription has failed to process. Idempotent.
+        Permission: as for Work on the subscription's queue.
+        Errors: FAILED_PRECONDITION if the subscription has been changed or deleted since the subscriber read its `id`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -364,7 +438,13 @@ def add_TasksServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Tasks:
-    """Missing associated documentation comment in .proto file."""
+    """Permissions on a queue are those on its *queue key*: "kvstore/tasks/QUEUE", or "kvstore/subscriptions/NAME" for the
+    queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
+    role.
+
+    A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
+    INVALID_ARGUMENT. All reads are linearizable.
+    """
 
     @staticmethod
     def Submit(request,

@@ -31,17 +31,17 @@ class PeerServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Stream(self, request_iterator, context):
-        """The sender's identity travels in the call's metadata; the receiver answers with one Hello before
-        the first frame is sent, and with nothing after it. The stream lives as long as both processes.
+        """Carries the messages from one member to another for as long as both processes run. The call's metadata identifies
+        the sender. The receiver sends one Hello before the first batch, and nothing after it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Snapshot(self, request_iterator, context):
-        """One snapshot, on a connection of its own; the sender's identity travels as above. The header comes
-        first, then the pieces in the order of its files, each file without a gap from the offset that the
-        receiver has named. The sender stays a bounded number of bytes ahead of what was taken.
+        """Transfers one snapshot, on a separate connection. The metadata is as for Stream. The header comes first, and then
+        the pieces in the order of its files. Each file is sent without gaps, from the offset that the receiver has named.
+        The sender stays a bounded number of bytes ahead of `SnapshotAck.taken`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
