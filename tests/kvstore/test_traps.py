@@ -30,14 +30,14 @@ TRAPS = {
         "raft/test_durability.py::test_failed_fsync_stops_the_node_before_it_acknowledges",
     ],
     "#13766 applied index and data out of step": [
-        "kvstore/state/test_crash.py::test_after_a_kill_in_a_flush_the_applied_index_is_not_ahead_of_the_data"
+        "kvstore/state/test_crash.py::test_applied_index_matches_the_data_after_a_crash_during_a_flush"
     ],
     "#18667 #21432 a range at a compacted revision inside a txn": [f"{HERE}::test_a_compacted_range_in_a_txn"],
     "#14571 members diverge by what is their own": [
         "kvstore/state/test_determinism.py::test_three_members_agree_at_every_index"
     ],
     "#17780 the revision goes down after a crash in a compaction": [
-        "kvstore/state/test_crash.py::test_compaction_cut_off_anywhere_changes_no_answer_and_ends_the_same"
+        "kvstore/state/test_crash.py::test_crash_during_compaction_keeps_the_visible_state_and_compaction_resumes"
     ],
     "#14685 a crash while it defragments": [f"{HERE}::test_killed_while_it_defragments"],
     "#18055 two snapshots asked for at once": ["kvstore/backup/test_save.py::test_concurrent_snapshots_are_limited"],
@@ -89,12 +89,12 @@ TRAPS = {
     "headers of Cluster have no revision": ["kvstore/services/test_services.py::test_member_list_has_no_revision"],
     "a snapshot is bbolt, with a SHA-256 behind it": ["kvstore/backup/test_save.py::test_snapshot_is_streamed_in_etcds_format"],
     "duplicate keys, also in the branch not taken": [
-        "kvstore/state/test_checks.py::test_duplicate_keys_in_either_branch"
+        "kvstore/state/test_checks.py::test_duplicate_keys_are_detected_in_either_txn_branch"
     ],
     "nested txns share the budget": [
         "kvstore/state/test_checks.py::test_the_operation_budget_is_shared_with_nested_txns"
     ],
-    "all is validated before anything is applied": ["kvstore/state/test_applier.py::test_a_refused_txn_leaves_nothing"],
+    "all is validated before anything is applied": ["kvstore/state/test_applier.py::test_refused_txn_changes_nothing"],
     "#16028 a restored cluster uses no revision again": [
         "e2e/test_snapshot_round_trip.py::test_restore_with_bump_revision_never_reuses_a_revision"
     ],

@@ -1,9 +1,9 @@
-"""Runs a scenario once per crash point, each in a forked process that dies by os._exit: no destructor, no flush.
+"""Runs a scenario once per crash point, each in a forked process that exits by os._exit, without any flush.
 
-    python -m tests.kvstore.state.crash_child SCENARIO FOLDER
+Usage: python -m tests.kvstore.state.crash_child SCENARIO FOLDER
 
-The state of the run that died at point N is left in FOLDER/N. The last run reaches the end; its number is
-printed. No database is open when a run is forked, so RocksDB's threads are each run's own.
+The run that crashed at point N leaves its state in FOLDER/N. The last run completes, and its number is printed. No
+database is open when a run is forked, so each run starts its own RocksDB threads.
 """
 
 import asyncio
@@ -28,11 +28,11 @@ from kvstore.pb.command_pb2 import HistoryCommand
 from tests.kvstore.state.support import Entry, State, entry
 
 DIED = 9
-COMPACTED = 89  # a deleted key with many versions, whose tombstone must be removed last
+COMPACTED = 89  # at this revision a key with many versions is deleted; its tombstone must be removed last
 
 
 def delete_entries() -> list[Entry]:
-    """Puts, then one entry with a put, a txn around a big delete, and a put into what was deleted."""
+    """Return entries of puts, then one entry with a put, a txn with a big delete, and a put of a deleted key."""
     fill: list[list[Message]] = [
         [pb.PutRequest(key=b"k%04d" % (50 * at + n), value=b"v" * n) for n in range(50)] for at in range(6)
     ]
@@ -51,7 +51,7 @@ def delete_entries() -> list[Entry]:
 
 
 def compaction_entries() -> list[Entry]:
-    """Keys with many versions, some deleted, with a compaction in between."""
+    """Return entries that give keys many versions, delete some of them, and then compact to a revision in between."""
     entries: list[Entry] = []
     sequence = 1
     for at in range(12):
@@ -67,7 +67,7 @@ def compaction_entries() -> list[Entry]:
 
 
 def big_entries() -> list[Entry]:
-    """About 6 MB: a flush of it takes a few milliseconds."""
+    """Return about 6 MB of entries, so that flushing them takes a few milliseconds."""
     return [
         entry(
             1 + at, 1 + 50 * at, [pb.PutRequest(key=b"%d" % (50 * at + n), value=os.urandom(1000)) for n in range(50)]
@@ -77,7 +77,10 @@ def big_entries() -> list[Entry]:
 
 
 def die_at_write(point: int) -> None:
-    """Even points are right before a write. Odd ones are right after it, with everything written so far on the disk."""
+    """Crash at an engine write: just before it for an even `point`, just after it for an odd one.
+
+    Everything written until then is flushed to disk first.
+    """
     real = Engine.write
     seen = 0
 
@@ -108,7 +111,7 @@ async def delete(path: Path, point: int) -> None:
 
 
 async def ingest(path: Path, point: int) -> None:
-    """Die before or after each of the table files of a big delete is taken over, without a flush."""
+    """Crash, without a flush, before or after RocksDB ingests one of the table files of a big delete."""
     deletes.BIG_DELETE = deletes.FILE_KEYS_MIN = 50  # type: ignore[misc]
     deletes._CHUNK = 16  # type: ignore[misc]
     deletes.FILE_BYTES = 5000  # type: ignore[misc]
@@ -142,7 +145,7 @@ async def compact(path: Path, point: int) -> None:
 
 
 async def flush(path: Path, point: int) -> None:
-    """Die a few milliseconds after a flush has begun, or right after its end, while entries are being applied."""
+    """Crash a few milliseconds into a flush, or right after it, while entries are being applied."""
     state = State(path)
     entries = big_entries()
     await state.feed(entries[:40])

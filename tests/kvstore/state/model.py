@@ -1,4 +1,4 @@
-"""A simple model of etcd's API with dictionaries, to compare the store with. It copies everything and is slow."""
+"""A simple, slow model of etcd's API, built on dictionaries, that the tests compare the store with."""
 
 from collections.abc import Iterator
 
@@ -48,7 +48,8 @@ class Model:
         if request.min_create_revision:
             kvs = [kv for kv in kvs if kv.create_revision >= request.min_create_revision]
         if request.limit > 0 and request.sort_order == pb.RangeRequest.NONE and not self.bounded(request):
-            kvs = kvs[: request.limit + 1]  # these are sorted even if no order is given
+            # Without a sort order, the keys are cut to the limit first and then still sorted
+            kvs = kvs[: request.limit + 1]
         field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
         kvs.sort(key=lambda kv: getattr(kv, field), reverse=request.sort_order == pb.RangeRequest.DESCEND)
         if 0 < request.limit < len(kvs):
@@ -164,7 +165,7 @@ class Model:
     def txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
         path: list[bool] = []
         self.choose(request, path)
-        self.deleted: list[bytes] = []  # where deletes with an open end begin
+        self.deleted: list[bytes] = []  # the start keys of this txn's open-ended deletes
         self.check_ops(request, iter(path))
         return self.run(request, iter(path))
 

@@ -1,4 +1,4 @@
-"""Counts the keys of a prefix anew, to compare the result with the usage of its quota."""
+"""Recounts the keys of a prefix, to compare the result with the usage that its quota records."""
 
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.kv_pb2 import KeyValue

@@ -108,7 +108,7 @@ class State:
         self.sinks = Sinks()
         self.applier = Applier(self.store, member, 1, self.sinks)
         self.sequence = 0
-        self.time = 0  # of the next entries, in nanoseconds; 0: a little more each time
+        self.time = 0  # the time of the next entries in nanoseconds; if 0, each entry is slightly later than the last
 
     async def apply(self, *requests: Message) -> list[Result]:
         """Apply the requests in one entry, and return their results."""
@@ -132,7 +132,7 @@ class State:
         return result.revision
 
     async def forget(self, revision: int) -> None:
-        """Compact, and forget the history, too."""
+        """Compact to `revision`, and also prune the history before it."""
         await self.apply(pb.CompactionRequest(revision=revision), HistoryCommand(forget=revision))
 
     def close(self) -> None:
@@ -140,7 +140,7 @@ class State:
 
 
 def response(request: Message, result: Result) -> Message:
-    """The complete response, parsed as a client would do it."""
+    """Return the complete response, parsed as a client would parse it."""
     assert isinstance(result, AppliedResult), result
     message = RESPONSES[type(request)].FromString(result.body)
     message.header.revision = result.revision  # type: ignore[attr-defined]
@@ -148,7 +148,9 @@ def response(request: Message, result: Result) -> Message:
 
 
 def state_hash(store: MvccStore) -> str:
-    """A hash of all that members must agree on: the visible rows, without those that compaction may have removed."""
+    """Hash the state that all members must agree on: the visible rows, except those that compaction may have
+    removed.
+    """
     digest = hashlib.sha256()
     settled = b""
     scan = store.engine.scan(b"\0", b"\xff")
@@ -185,13 +187,13 @@ def _whole(store: MvccStore, kv: bytes) -> bytes:
 
 
 def _binds(store: MvccStore, row: bytes) -> bool:
-    """Whether the key is really attached to the lease that this row names."""
+    """Return whether the key in this lease index row is still attached to the row's lease."""
     kv = store.get_latest(row[9:])
     return kv is not None and schema.leased_row(lease_of(kv), row[9:]) == row
 
 
 def live_bytes(store: MvccStore) -> int:
-    """LiveBytes.keys, computed from the rows."""
+    """Recompute LiveBytes.keys from the rows."""
     total = sum(
         len(kv) + KEY_BYTES
         for _, kv in store.engine.scan(*schema.latest_rows(b"", None)).rest()

@@ -1,4 +1,4 @@
-"""Alarms in apply: etcd's answers, what each one refuses, and that a member's own quota has no influence (S-60a)."""
+"""Tests how alarms are applied: etcd's responses, what each alarm refuses, and independence of local quotas (S-60a)."""
 
 from pathlib import Path
 
@@ -36,7 +36,7 @@ COSTLY: list[pb.PutRequest | pb.TxnRequest | pb.LeaseGrantRequest] = [
     pb.PutRequest(key=b"a"),
     pb.PutRequest(key=b"a", lease=99),  # refused before the lease is looked up
     pb.TxnRequest(success=[put_op()]),
-    pb.TxnRequest(failure=[put_op()]),  # whichever branch is taken
+    pb.TxnRequest(failure=[put_op()]),  # refused whichever branch is taken
     pb.TxnRequest(success=[NESTED]),
     pb.LeaseGrantRequest(TTL=10, ID=5),
 ]
@@ -63,8 +63,8 @@ async def ask(state: State, request: pb.AlarmRequest) -> Members:
     return alarms_of(request, result)
 
 
-async def test_answers_are_those_of_etcd(state: State) -> None:
-    """Each line is the answer of an etcd 3.5.1."""
+async def test_alarm_responses_match_those_of_etcd(state: State) -> None:
+    """Each expected response was recorded from etcd 3.5.1."""
     steps: list[tuple[pb.AlarmRequest, Members]] = [
         (alarm(GET, kind=NONE), []),
         (alarm(ACTIVATE, 5, NONE), []),
@@ -93,7 +93,7 @@ async def test_answers_are_those_of_etcd(state: State) -> None:
 
 
 @pytest.mark.parametrize("kind", [NOSPACE, CORRUPT])
-async def test_what_an_alarm_refuses(state: State, kind: int) -> None:
+async def test_nospace_refuses_growing_writes_and_corrupt_refuses_all_writes(state: State, kind: int) -> None:
     await state.put(b"a")
     refusal = errors.NO_SPACE if kind == NOSPACE else errors.CORRUPT
     await state.apply(alarm(ACTIVATE, 3, kind))
@@ -113,15 +113,15 @@ async def test_what_an_alarm_refuses(state: State, kind: int) -> None:
             assert isinstance(result, AppliedResult), free
         assert await state.apply(revoke) == [errors.LEASE_NOT_FOUND]
     assert state_hash(state.store) != before
-    # The order within an entry counts: a put after the alarm was disarmed passes.
+    # Order matters within an entry: a put succeeds if it comes after the alarm was disarmed.
     results = await state.apply(COSTLY[0], alarm(DEACTIVATE, 4, kind), COSTLY[0], alarm(ACTIVATE, 4, kind), COSTLY[0])
     assert results[0] == results[4] == refusal
     assert isinstance(results[2], AppliedResult)
     state.close()
 
 
-async def test_one_kind_of_alarm_does_not_end_with_the_other(state: State) -> None:
-    """In etcd it does, until the next restart."""
+async def test_disarming_one_kind_of_alarm_leaves_the_other_in_force(state: State) -> None:
+    """In etcd, disarming one kind also lifts the other until the next restart."""
     await state.apply(alarm(ACTIVATE, 3), alarm(ACTIVATE, 3, CORRUPT))
     assert await state.apply(COSTLY[0], FREE[0]) == [errors.CORRUPT, errors.CORRUPT]
     await state.apply(alarm(DEACTIVATE, 3, CORRUPT))
@@ -129,7 +129,7 @@ async def test_one_kind_of_alarm_does_not_end_with_the_other(state: State) -> No
     state.close()
 
 
-async def test_alarms_outlive_a_restart_and_travel_with_a_state(state: State, tmp_path: Path) -> None:
+async def test_alarms_survive_a_restart_and_a_snapshot(state: State, tmp_path: Path) -> None:
     await state.put(b"a")
     await state.apply(alarm(ACTIVATE, 3))
     await state.store.flush()
@@ -138,7 +138,7 @@ async def test_alarms_outlive_a_restart_and_travel_with_a_state(state: State, tm
     again.sequence = 10
     assert await again.apply(COSTLY[0]) == [errors.NO_SPACE]
     assert [(one.memberID, one.alarm) for one in read_alarms(again.store)] == [(3, NOSPACE)]
-    other = State(tmp_path / "other")  # a member that is behind and installs this state
+    other = State(tmp_path / "other")  # a lagging member that installs this state as a snapshot
     assert isinstance((await other.apply(COSTLY[0]))[0], AppliedResult)
     await again.store.flush()
     again.store.engine.checkpoint(tmp_path / "copy")
@@ -149,9 +149,11 @@ async def test_alarms_outlive_a_restart_and_travel_with_a_state(state: State, tm
     other.close()
 
 
-async def test_s60a_a_store_that_is_full_decides_nothing(tmp_path: Path) -> None:
-    """Members apply the same log. Their stores differ in size, in how entries are grouped, and in the progress of
-    compaction. All results and states must be equal at each index."""
+async def test_apply_does_not_depend_on_the_local_store_size(tmp_path: Path) -> None:
+    """S-60a: members apply the same log, but differ in store size, entry grouping and compaction progress.
+
+    All results and states must be equal at each index.
+    """
     requests: list[list[object]] = [
         [pb.PutRequest(key=b"k%d" % at, value=b"v" * 40_000) for at in range(5)],
         [alarm(ACTIVATE, 1), *COSTLY, *FREE],
@@ -178,14 +180,14 @@ async def test_s60a_a_store_that_is_full_decides_nothing(tmp_path: Path) -> None
         state.close()
 
 
-def test_costs() -> None:
+def test_quota_cost_counts_the_puts_of_the_costlier_txn_branch() -> None:
     assert put_cost(pb.PutRequest(key=b"abc", value=b"12345")) == 256 + 8
     txn = pb.TxnRequest(success=[put_op(), delete_op()], failure=[put_op(), put_op(b"bb"), NESTED])
     assert txn_cost(txn) == 3 * 256 + 1 + 2 + 1
     assert txn_cost(pb.TxnRequest(success=[delete_op()])) == 0
 
 
-async def test_alarms_are_no_rows_of_anything_else(state: State) -> None:
+async def test_alarm_is_stored_in_a_single_row_of_its_own(state: State) -> None:
     await state.apply(alarm(ACTIVATE, 3))
     rows = [row for row, _ in state.store.cluster_rows(schema.CLUSTER, b"d")]
     assert rows == [b"calarm/" + (1).to_bytes(4, "big") + (3).to_bytes(8, "big")]

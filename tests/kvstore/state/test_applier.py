@@ -1,4 +1,4 @@
-"""Apply: duplicates, refusals that change nothing, the order of the sinks, and what stops a member."""
+"""Tests the applier: duplicate requests, refused writes, the order of notifications, and entries that stop a member."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ async def test_a_request_seen_before_is_dropped(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     put = pb.PutRequest(key=b"k", value=b"1")
     await state.feed([entry(1, 1, [put, put]), entry(2, 2, [put]), entry(3, 1, [put], member=8)])
-    # Request 2 of member 7 came again in entry 2. Member 8 has its own numbers.
+    # Entry 2 repeats request 2 of member 7. Member 8 has its own sequence numbers.
     assert state.store.current_revision == 4
     assert state.sinks.answers[1] == AppliedResult(2, b"")
     assert state.sinks.answers[2] == errors.TIMEOUT
@@ -30,13 +30,14 @@ async def test_a_request_seen_before_is_dropped(tmp_path: Path) -> None:
     state.close()
     again = State(tmp_path / "s")
     await again.feed([entry(4, 2, [put]), entry(5, 1, [put], boot=2), entry(6, 9, [put], boot=1)])
-    # It is still known after a restart. A new boot starts from 1, and requests of an older one are dropped.
+    # Duplicates are still detected after a restart. A new boot starts from 1, and requests of an older boot are
+    # dropped.
     assert again.store.current_revision == 5
     again.close()
 
 
-async def test_a_refused_txn_leaves_nothing(tmp_path: Path) -> None:
-    """S-60b: an error in a later operation is found before the first one is carried out."""
+async def test_refused_txn_changes_nothing(tmp_path: Path) -> None:
+    """S-60b: an error in a later operation is detected before the first operation is applied."""
     state = State(tmp_path / "s")
     await state.put(b"a")
     await state.put(b"b")
@@ -80,9 +81,7 @@ async def test_a_refused_txn_leaves_nothing(tmp_path: Path) -> None:
         (pb.RequestOp(), errors.KEY_NOT_FOUND),
     ],
 )
-async def test_the_branch_not_taken_is_checked_in_a_small_txn_too(
-    tmp_path: Path, op: pb.RequestOp, error: KvError
-) -> None:
+async def test_untaken_branch_of_a_small_txn_is_validated(tmp_path: Path, op: pb.RequestOp, error: KvError) -> None:
     state = State(tmp_path / "s")
     good = pb.RequestOp(request_put=pb.PutRequest(key=b"a", value=b"v"))
     absent = pb.Compare(key=b"a", target=pb.Compare.CREATE, create_revision=0)
@@ -97,7 +96,7 @@ async def test_the_branch_not_taken_is_checked_in_a_small_txn_too(
 
 
 async def test_a_put_cannot_keep_the_value_of_a_key_that_its_txn_deletes(tmp_path: Path) -> None:
-    """If the delete has an open end, the check for duplicate keys allows such a txn. It crashes etcd."""
+    """The check for duplicate keys allows such a txn if the delete has an open end. It crashes etcd."""
     state = State(tmp_path / "s")
     await state.put(b"b")
     delete = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"a", range_end=b"\0"))
@@ -112,7 +111,7 @@ async def test_a_put_cannot_keep_the_value_of_a_key_that_its_txn_deletes(tmp_pat
     state.close()
 
 
-async def test_a_txn_sees_its_own_writes_and_what_its_entry_wrote_before(tmp_path: Path) -> None:
+async def test_txn_sees_its_own_writes_and_earlier_writes_of_its_entry(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     txn = pb.TxnRequest(compare=[pb.Compare(key=b"a", target=pb.Compare.VALUE, value=b"1")])
     txn.success.add().request_put.CopyFrom(pb.PutRequest(key=b"b", value=b"2", prev_kv=True))
@@ -141,7 +140,7 @@ async def test_a_txn_sees_its_own_writes_and_what_its_entry_wrote_before(tmp_pat
     state.close()
 
 
-async def test_what_this_version_does_not_know_stops_it(tmp_path: Path) -> None:
+async def test_unknown_format_or_request_stops_the_member(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.put(b"a")
     good = entry(2, 2, [pb.PutRequest(key=b"b")])
@@ -152,7 +151,7 @@ async def test_what_this_version_does_not_know_stops_it(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_a_record_tells_about_every_revision_of_its_entry(tmp_path: Path) -> None:
+async def test_entry_record_lists_the_origin_of_every_revision(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     raw = pb.PutRequest(key=b"k").SerializeToString()
     requests = [
@@ -175,7 +174,7 @@ async def test_a_record_tells_about_every_revision_of_its_entry(tmp_path: Path) 
 
 
 class Order:
-    """Sinks that check that what they are told is already visible. Only the results of plain puts come before."""
+    """Sinks that check that each change is visible when they are notified. Only results of plain puts come earlier."""
 
     watched = True
 
@@ -198,7 +197,7 @@ class Order:
         self.calls.append("applied")
 
 
-async def test_sinks_are_told_in_order_and_after_the_batch_is_visible(tmp_path: Path) -> None:
+async def test_sinks_are_notified_in_order_after_the_batch_is_visible(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     order = Order(state.store)
     state.applier._sinks = order
@@ -252,7 +251,7 @@ async def test_readers_never_see_half_of_a_big_delete(
         assert isinstance(answer, pb.TxnResponse)
         assert answer.responses[1].response_delete_range.deleted == 500
         assert answer.responses[2].response_range.count == 0
-    # The events are not passed on but read from the store.
+    # The events of a big delete are not passed to the sinks, but must be read from the store.
     assert state.sinks.revisions[-1].stored
     assert state.sinks.revisions[-1].events == []
     (read,) = await read_events(state.store, 502, 502)
@@ -260,13 +259,13 @@ async def test_readers_never_see_half_of_a_big_delete(
     state.close()
 
 
-async def test_a_put_without_options_takes_a_short_way_to_the_same_state(tmp_path: Path) -> None:
-    """The same puts with prev_kv, which changes nothing in the state, take the general path."""
+async def test_put_fast_path_produces_the_same_state_as_the_general_path(tmp_path: Path) -> None:
+    """Setting prev_kv forces the general path and does not affect the state."""
     states = [State(tmp_path / "short"), State(tmp_path / "general")]
     for state, prev_kv in zip(states, (False, True), strict=True):
         await state.apply(pb.LeaseGrantRequest(ID=5, TTL=60), pb.PutRequest(key=b"a\0b", value=b"1", lease=5))
         delete = pb.DeleteRangeRequest(key=b"c")
-        ranged = pb.TxnRequest()  # a range in the group: keys put after it must be sorted for the next one
+        ranged = pb.TxnRequest()  # after a range in the write group, later puts must be sorted in for the next range
         ranged.success.add().request_range.CopyFrom(pb.RangeRequest(key=b"a", range_end=b"z"))
         puts = [pb.PutRequest(key=key, value=key * 70, prev_kv=prev_kv) for key in (b"c", b"a\0b", b"d" * 200, b"c")]
         requests = [*puts, delete, pb.PutRequest(key=b"c", prev_kv=prev_kv), ranged, *puts, ranged]

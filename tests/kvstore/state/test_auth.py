@@ -1,4 +1,4 @@
-"""Authorisation in apply: it depends on the state that a request meets, and is the same on every member."""
+"""Tests authorization during apply: it uses the state at the request's log position, and is equal on all members."""
 
 from base64 import b64encode
 from pathlib import Path
@@ -34,7 +34,7 @@ def op_of(message: Message) -> Op:
 
 
 class Members:
-    """A store, and requests of several users."""
+    """A store that applies requests on behalf of different users."""
 
     def __init__(self, path: Path) -> None:
         self.state = State(path)
@@ -46,7 +46,7 @@ class Members:
         return self.state.store.auth
 
     async def ask(self, *requests: Message, user: str = "", revision: int | None = None) -> list[Result]:
-        """Apply the requests in one entry. revision: None for the newest one."""
+        """Apply the requests in one entry. `revision` is the caller's auth revision, by default the newest."""
         state = self.state
         wrapped = []
         for request in requests:
@@ -74,7 +74,10 @@ def permission(role: str, key: bytes, range_end: bytes = b"", kind: Any = READWR
 
 
 def setup() -> list[Message]:
-    """Creates root; ann, who may read and write [a, n) and read r; and bob without roles. Then switches auth on."""
+    """Return requests that create three users and enable auth.
+
+    The users are root; ann, who may read and write [a, n), read r and write w; and bob, who has no roles.
+    """
     return [
         pb.AuthUserAddRequest(name="root", hashedPassword=HASHED),
         pb.AuthUserGrantRoleRequest(user="root", role="root"),
@@ -98,8 +101,8 @@ async def members(tmp_path: Path) -> Any:
     found.state.close()
 
 
-def test_every_request_declares_who_may_ask() -> None:
-    """A type of request without a rule would be refused."""
+def test_every_request_type_has_an_authorization_rule() -> None:
+    """A request type without a rule would be refused."""
     assert {field.name for field in Request.DESCRIPTOR.oneofs[0].fields} == set(auth._RULES)
 
 
@@ -108,7 +111,7 @@ async def test_an_undeclared_request_is_refused(members: Members, monkeypatch: p
     assert await members.refused(pb.CompactionRequest(revision=1), "root") == errors.PERMISSION_DENIED
 
 
-async def test_enabling_counts_from_the_next_request_of_the_same_entry_on(tmp_path: Path) -> None:
+async def test_auth_enable_applies_to_the_next_request_in_the_same_entry(tmp_path: Path) -> None:
     members = Members(tmp_path / "state")
     put = pb.PutRequest(key=b"k", value=b"v")
     results = await members.ask(put, *setup(), put, put, revision=0)
@@ -119,7 +122,7 @@ async def test_enabling_counts_from_the_next_request_of_the_same_entry_on(tmp_pa
     members.state.close()
 
 
-async def test_who_asks_and_since_when(members: Members) -> None:
+async def test_write_needs_a_permitted_user_and_the_current_auth_revision(members: Members) -> None:
     put = pb.PutRequest(key=b"b")
     revision = members.table.revision
     assert await members.refused(put, "ann") is None
@@ -129,12 +132,12 @@ async def test_who_asks_and_since_when(members: Members) -> None:
     assert await members.refused(put, "nobody") == errors.PERMISSION_DENIED
     assert await members.refused(put, "bob") == errors.PERMISSION_DENIED
     assert await members.refused(put, "root", revision - 1) == errors.AUTH_OLD_REVISION
-    # As in etcd, administration does not need the newest revision.
+    # As in etcd, administrative requests do not need the newest auth revision.
     assert await members.refused(pb.AuthRoleAddRequest(name="x"), "root", 1) is None
 
 
-async def test_what_changes_between_the_front_and_apply_is_seen(members: Members) -> None:
-    """The front of a member that is behind lets the request pass, but apply refuses it."""
+async def test_permission_revoked_after_the_rpc_check_is_enforced_during_apply(members: Members) -> None:
+    """The RPC server of a lagging member accepts the request, but apply refuses it."""
     revision = members.table.revision
     await members.must(pb.AuthUserRevokeRoleRequest(name="ann", role="web"), user="root")
     assert await members.refused(pb.PutRequest(key=b"b"), "ann", revision) == errors.AUTH_OLD_REVISION
@@ -142,24 +145,24 @@ async def test_what_changes_between_the_front_and_apply_is_seen(members: Members
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-async def test_the_check_of_a_lease_reads_one_key_in_each_permitted_range(members, monkeypatch, is_deleted) -> None:
+async def test_lease_permission_check_reads_one_key_per_permitted_range(members, monkeypatch, is_deleted) -> None:
     await members.must(pb.LeaseGrantRequest(ID=7, TTL=100), permission("web", b"p", b"q"), user="root")
     keys = [b"%b%d" % (prefix, number) for prefix in (b"b", b"p") for number in range(500)]
     await members.must(*[pb.PutRequest(key=key, lease=7) for key in keys], user="root")
     read = []
-    if is_deleted:  # the lease lists the keys of a big delete until they are swept
+    if is_deleted:  # after a big delete, the lease still lists the keys until they are swept
         monkeypatch.setattr(deletes, "BIG_DELETE", 100)
         await members.must(pb.DeleteRangeRequest(key=b"b0", range_end=b"q"), user="root")
     listed = LeaseOverlay.keys
     monkeypatch.setattr(LeaseOverlay, "keys", lambda *where: (read.append(key) or key for key in listed(*where)))
     assert await members.refused(pb.PutRequest(key=b"c", lease=7), "ann") is None
     assert len(read) == 2
-    await members.must(pb.PutRequest(key=b"n", lease=7), user="root")  # where her first range ends
+    await members.must(pb.PutRequest(key=b"n", lease=7), user="root")  # the first key beyond ann's range [a, n)
     assert await members.refused(pb.PutRequest(key=b"c", lease=7), "ann") == errors.PERMISSION_DENIED
 
 
-async def test_leases_bind_whom_their_keys_bind(members: Members) -> None:
-    """CVE-2026-44283: attaching a key to a lease or ending it touches its other keys, at all levels of a txn."""
+async def test_using_a_lease_needs_permission_for_all_of_its_keys(members: Members) -> None:
+    """CVE-2026-44283: attaching a key to a lease or revoking the lease affects its other keys, also in nested txns."""
     await members.must(pb.LeaseGrantRequest(ID=7, TTL=100), user="ann")
     await members.must(pb.PutRequest(key=b"z", lease=7), user="root")
     put = pb.PutRequest(key=b"b", lease=7)
@@ -174,13 +177,13 @@ async def test_leases_bind_whom_their_keys_bind(members: Members) -> None:
     assert await members.refused(pb.LeaseRevokeRequest(ID=8), "ann") is None
 
 
-async def test_the_leaders_revoke_needs_nobody(members: Members) -> None:
+async def test_lease_revocation_by_the_leader_needs_no_user(members: Members) -> None:
     await members.must(pb.LeaseGrantRequest(ID=7, TTL=100), pb.PutRequest(key=b"z", lease=7), user="root")
     await members.must(LeaseRevoke(ids=[7], term=1))
     assert members.state.store.get_latest(b"z") is None
 
 
-async def test_a_login_counts_only_for_the_state_it_was_checked_on(members: Members) -> None:
+async def test_login_is_refused_if_the_auth_revision_changed_since_the_password_check(members: Members) -> None:
     """S-63: the password may change while it is being checked."""
     revision = members.table.revision
     login = Authenticate(user="ann", token=b"t")
@@ -196,8 +199,8 @@ async def test_a_login_counts_only_for_the_state_it_was_checked_on(members: Memb
     assert await members.refused(login, "", members.table.revision) == errors.AUTH_NOT_ENABLED
 
 
-async def test_users_come_back_with_the_store_and_hash_to_nothing(tmp_path: Path) -> None:
-    """S-61: a restart finds the same users, and they are not part of the hash of the keys."""
+async def test_users_survive_a_restart_and_do_not_affect_hash_kv(tmp_path: Path) -> None:
+    """S-61: a restart finds the same users, and the hash of the keys does not include them."""
     members = Members(tmp_path / "state")
     with members.state.store.view() as view:
         before = await hash_kv(view, 0)
@@ -268,7 +271,7 @@ def make_entries(rng: Random, count: int) -> list[Entry]:
         wrapped = []
         for _ in range(rng.choice([1, 2, 8])):
             sequence += 1
-            # Mostly root with a recent revision, or nearly everything would be refused.
+            # Use mostly root and a recent revision, or nearly every request would be refused.
             user = rng.choice(["root", "root", *USERS])
             at = rng.choice([0, 5, revision, 10**6, 10**6])
             request = a_request(rng)
@@ -280,7 +283,7 @@ def make_entries(rng: Random, count: int) -> list[Entry]:
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_members_agree_at_every_index(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However the entries are grouped, and with a restart in between."""
+    """The state is the same however the entries are grouped, and with a restart in between."""
     entries = make_entries(Random(seed), 80)
     outcomes = []
     for which, size in enumerate((1, 7, 1000)):

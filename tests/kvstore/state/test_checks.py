@@ -1,4 +1,4 @@
-"""Requests that are refused before they reach the log, by etcd's rules and in its order."""
+"""Tests the validation of requests before they reach the log, which follows etcd's rules in etcd's order."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def error_of(request: pb.TxnRequest, max_ops: int | None = 128) -> KvError | Non
     return None
 
 
-def test_single_requests() -> None:
+def test_invalid_put_delete_and_range_requests_are_refused() -> None:
     for check, request, error in [
         (check_put, pb.PutRequest(value=b"v"), errors.KEY_NOT_PROVIDED),
         (check_put, pb.PutRequest(key=b"k", value=b"v", ignore_value=True), errors.VALUE_PROVIDED),
@@ -43,7 +43,7 @@ def test_single_requests() -> None:
         assert caught.value == error
 
 
-def test_a_raised_error_keeps_no_frames() -> None:
+def test_raising_a_shared_error_leaves_no_traceback_on_it() -> None:
     with pytest.raises(KvError):
         check_put(pb.PutRequest())
     assert errors.KEY_NOT_PROVIDED.__traceback__ is None
@@ -62,7 +62,7 @@ def test_the_operation_budget_is_shared_with_nested_txns() -> None:
     assert error_of(pb.TxnRequest(success=[*outer, nested]), None) is None
 
 
-def test_empty_parts_of_a_txn() -> None:
+def test_txn_with_an_empty_compare_operation_or_key_is_refused() -> None:
     assert error_of(pb.TxnRequest(compare=[pb.Compare()])) == errors.KEY_NOT_PROVIDED
     assert error_of(pb.TxnRequest(failure=[pb.RequestOp()])) == errors.KEY_NOT_FOUND
     assert error_of(pb.TxnRequest(success=[txn([put(b"")])])) == errors.KEY_NOT_PROVIDED
@@ -87,11 +87,12 @@ def test_empty_parts_of_a_txn() -> None:
         ([txn([put(b"a")]), txn([], [put(b"a")])], True),
         ([txn([delete(b"a")]), put(b"a")], True),
         ([txn([delete(b"a")]), txn([put(b"a")])], True),
-        ([txn([put(b"a")]), txn([delete(b"a")])], False),  # as in etcd, nested deletes count only from their txn on
+        # As in etcd, a nested delete conflicts only with later nested txns
+        ([txn([put(b"a")]), txn([delete(b"a")])], False),
         ([txn([delete(b"a")], [put(b"a")])], False),
     ],
 )
-def test_duplicate_keys_in_either_branch(ops: list[pb.RequestOp], refused: bool) -> None:
+def test_duplicate_keys_are_detected_in_either_txn_branch(ops: list[pb.RequestOp], refused: bool) -> None:
     expected = errors.DUPLICATE_KEY if refused else None
     assert error_of(pb.TxnRequest(success=ops)) == expected
     assert error_of(pb.TxnRequest(failure=ops)) == expected

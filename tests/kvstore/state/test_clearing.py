@@ -1,4 +1,4 @@
-"""A seek removes a group's unfinished messages in bounded steps, and a restarted member continues them."""
+"""A seek removes a consumer group's unfinished messages in bounded steps, which a restarted member continues."""
 
 from pathlib import Path
 from random import Random
@@ -63,7 +63,7 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
     cluster.state.close()
 
 
-async def test_the_timers_of_one_request_do_a_bounded_number_of_steps(
+async def test_one_timer_request_clears_a_bounded_number_of_messages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clearing, "STEP_MAX", STEP)
@@ -82,7 +82,7 @@ async def test_the_timers_of_one_request_do_a_bounded_number_of_steps(
     cluster.state.close()
 
 
-async def test_fields_that_an_older_member_forwards_are_ignored_below_the_level(tmp_path: Path) -> None:
+async def test_is_ordered_is_ignored_below_its_feature_level(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "s")
     await cluster.ask(set_subscription={"subscription": {"name": "mail", "key": b"k", "is_ordered": True}})
     await cluster.work(queues=(MAIL,))

@@ -1,4 +1,4 @@
-"""The member table, and the ids of members and clusters, which must be those of etcd."""
+"""Tests the member table, and that member and cluster IDs are computed as in etcd."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ ETCD_MEMBERS = [0xDF3E816E893A1F0A, 0x90B52F35BA12DF01, 0x54A727A247CDF2C6]
 ETCD_CLUSTER = 0xCCF954A9A7BAAB3F
 
 
-def test_ids_are_etcds() -> None:
+def test_member_and_cluster_ids_match_those_of_etcd() -> None:
     ids = [member_id([f"http://127.0.0.1:3238{n}"], "tok-1") for n in range(3)]
     assert ids == ETCD_MEMBERS
     assert cluster_id(ids) == cluster_id(ids[::-1]) == ETCD_CLUSTER
@@ -29,7 +29,7 @@ def publish(index: int, sequence: int, **fields: object) -> Entry:
 
 
 @pytest.mark.parametrize("together", [True, False])
-async def test_publish_completes_the_bootstrapped_rows(tmp_path: Path, together: bool) -> None:
+async def test_publish_adds_name_and_client_urls_to_a_bootstrapped_member(tmp_path: Path, together: bool) -> None:
     state = State(tmp_path / "s")
     table = ClusterTable(state.store)
     assert table.cluster_id == 0
@@ -40,7 +40,7 @@ async def test_publish_completes_the_bootstrapped_rows(tmp_path: Path, together:
     assert table.members() == sorted(members, key=lambda member: member.id)
     entries = [
         publish(1, 1, member=ETCD_MEMBERS[0], name="a", client_urls=["http://c:1"], instance=5),
-        publish(2, 2, member=ETCD_MEMBERS[0], name="b", instance=6),  # it came back with another disk
+        publish(2, 2, member=ETCD_MEMBERS[0], name="b", instance=6),  # the member returns with another data directory
         publish(3, 3, member=1, name="x", instance=1),
         publish(4, 4, member=ETCD_MEMBERS[0], name="a2", client_urls=["http://c:2"], instance=5),
     ]

@@ -1,4 +1,4 @@
-"""The encoding of entries: the same bytes as protobuf's, and clear errors for all others."""
+"""Tests the encoding of log entries: it matches protobuf's byte for byte, and other input gets a clear error."""
 
 import pytest
 
@@ -15,7 +15,7 @@ from kvstore.state.command import (
 )
 
 
-def test_the_bytes_are_those_of_the_messages() -> None:
+def test_entry_encoding_matches_protobuf() -> None:
     put = PutRequest(key=b"k", value=b"v" * 300)
     request = Request(member=2**64 - 1, boot=3, sequence=300, user="u", auth_revision=9, request_id="r", put=put)
     encoded = encode_request(Op.PUT, put.SerializeToString(), 2**64 - 1, 3, 300, "u", 9, "r")
@@ -46,6 +46,6 @@ def test_fields_of_a_newer_client_pass_through_untouched() -> None:
         (b"\x08\x01\x1a\x03\xba\x06\x00", UnknownRequest),  # an op of field 103
     ],
 )
-def test_what_is_not_ours_is_refused(data: bytes, error: type[Exception]) -> None:
+def test_malformed_or_unknown_batches_are_refused(data: bytes, error: type[Exception]) -> None:
     with pytest.raises(error):
         decode_batch(data)

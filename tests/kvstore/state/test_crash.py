@@ -1,4 +1,4 @@
-"""Crashes at every step: RocksDB holds the state before or after it, and replay leads to the same result."""
+"""After a crash at any step, RocksDB holds the state before or after that step, and replay reaches the same result."""
 
 import subprocess
 import sys
@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def run_to_every_crash(scenario: str, folder: Path) -> list[Path]:
-    """The folders of the runs that died, in order of their crash points."""
+    """Run the scenario once per crash point, and return the folders of the crashed runs in order."""
     done = subprocess.run(
         [sys.executable, "-m", "tests.kvstore.state.crash_child", scenario, str(folder)],
         cwd=ROOT,
@@ -27,7 +27,7 @@ def run_to_every_crash(scenario: str, folder: Path) -> list[Path]:
 
 
 async def hashes_of(path: Path, entries: list[Entry]) -> dict[int, str]:
-    """The hash of the state at every index, on a member that does not crash."""
+    """Return the state hash at every index, as computed by a member that does not crash."""
     state = State(path)
     hashes = {0: state_hash(state.store)}
     for one in entries:
@@ -37,7 +37,7 @@ async def hashes_of(path: Path, entries: list[Entry]) -> dict[int, str]:
     return hashes
 
 
-async def test_a_big_delete_cut_off_at_any_slice_leaves_the_state_before_or_after(tmp_path: Path) -> None:
+async def test_crash_at_any_slice_of_a_big_delete_leaves_the_state_before_or_after_it(tmp_path: Path) -> None:
     entries = delete_entries()
     expected = await hashes_of(tmp_path / "reference", entries)
     crashes = run_to_every_crash("delete", tmp_path)
@@ -54,7 +54,7 @@ async def test_a_big_delete_cut_off_at_any_slice_leaves_the_state_before_or_afte
     assert hidden > 5, "no crash left rows of a delete that is not visible"
 
 
-async def test_a_crash_between_the_table_files_of_a_big_delete_leaves_the_state_before(tmp_path: Path) -> None:
+async def test_crash_between_the_table_files_of_a_big_delete_leaves_the_state_before_it(tmp_path: Path) -> None:
     entries = delete_entries()
     expected = await hashes_of(tmp_path / "reference", entries)
     crashes = run_to_every_crash("ingest", tmp_path)
@@ -68,7 +68,7 @@ async def test_a_crash_between_the_table_files_of_a_big_delete_leaves_the_state_
         state.close()
 
 
-async def test_compaction_cut_off_anywhere_changes_no_answer_and_ends_the_same(tmp_path: Path) -> None:
+async def test_crash_during_compaction_keeps_the_visible_state_and_compaction_resumes(tmp_path: Path) -> None:
     """S-45: the current revision never decreases, and an interrupted compaction can be run again."""
     entries = compaction_entries()
     reference = State(tmp_path / "reference")
@@ -93,7 +93,7 @@ async def test_compaction_cut_off_anywhere_changes_no_answer_and_ends_the_same(t
         store.close()
 
 
-async def test_after_a_kill_in_a_flush_the_applied_index_is_not_ahead_of_the_data(tmp_path: Path) -> None:
+async def test_applied_index_matches_the_data_after_a_crash_during_a_flush(tmp_path: Path) -> None:
     flushed = 0
     for path in run_to_every_crash("flush", tmp_path):
         store = MvccStore.open(path)

@@ -1,4 +1,4 @@
-"""S-60a: the same entries give the same state at every index, however members differ otherwise."""
+"""S-60a: the same entries produce the same state at every index, however the members differ in other ways."""
 
 from pathlib import Path
 from random import Random
@@ -47,7 +47,8 @@ async def test_three_members_agree_at_every_index(tmp_path: Path, seed: int, mon
     rng = Random(seed)
     entries = make_entries(rng, 60)
     ticks = iter(range(10**9))
-    # One by one with a pause at every clock tick, and in lists with random flushes and compactions.
+    # Member a applies entries one by one and yields at every clock tick. The others apply them in groups, with flushes
+    # and compactions in between.
     members = [
         State(tmp_path / "a", member=7, options=StoreOptions(clock=lambda: next(ticks), slice_ns=1)),
         State(tmp_path / "b", member=8, options=StoreOptions(large_bytes=1)),
@@ -57,7 +58,7 @@ async def test_three_members_agree_at_every_index(tmp_path: Path, seed: int, mon
     hashes: list[dict[int, tuple[str, object]]] = [{}, {}, {}]
     for which, member in enumerate(members):
         monkeypatch.setattr(applier_module, "GROUP_BYTES", [1, 1 << 30, 3000][which])
-        # From which size a delete counts as big must not change what is compared.
+        # The threshold for a big delete must not affect the compared state.
         monkeypatch.setattr(deletes, "BIG_DELETE", [deletes.BIG_DELETE, 1, 3][which])
         sweeper = LeaseSweeper(member.store)
         at = 0
@@ -88,7 +89,7 @@ async def test_three_members_agree_at_every_index(tmp_path: Path, seed: int, mon
         member.close()
 
 
-async def test_only_the_member_that_took_a_request_answers_it(tmp_path: Path) -> None:
+async def test_only_the_member_that_proposed_a_request_gets_its_result(tmp_path: Path) -> None:
     rng = Random(1)
     entries = make_entries(rng, 20)
     answers = []

@@ -1,4 +1,4 @@
-"""Leases in apply: which revocations count, which keys are deleted, and how large revocations are cleaned up."""
+"""Tests how leases are applied: which revocations count, which keys they delete, and how large ones are swept."""
 
 import asyncio
 import itertools
@@ -59,7 +59,7 @@ async def leases(state: State) -> dict[int, LeaseRow]:
         return {lease: row async for rows in read_leases(view) for lease, row in rows}
 
 
-async def test_grant(state: State) -> None:
+async def test_grant_refuses_a_duplicate_id_and_an_excessive_ttl(state: State) -> None:
     answer = response(pb.LeaseGrantRequest(), (await state.apply(pb.LeaseGrantRequest(ID=5, TTL=60)))[0])
     assert answer == pb.LeaseGrantResponse(header=pb.ResponseHeader(revision=1), ID=5, TTL=60)
     again, long, longest = await state.apply(
@@ -72,7 +72,7 @@ async def test_grant(state: State) -> None:
     assert await leases(state) == {5: LeaseRow(60, 0), -7: LeaseRow(9_000_000_000, 0)}
 
 
-async def test_every_member_draws_the_same_ids(tmp_path: Path) -> None:
+async def test_every_member_generates_the_same_lease_ids(tmp_path: Path) -> None:
     entries = [entry(1, 1, [pb.LeaseGrantRequest(TTL=60)] * 50), entry(2, 1, [pb.LeaseGrantRequest(TTL=60)], member=8)]
     found = []
     for member in (MEMBER, 8):
@@ -86,7 +86,7 @@ async def test_every_member_draws_the_same_ids(tmp_path: Path) -> None:
 
 
 async def test_a_revoke_of_another_term_does_nothing(state: State) -> None:
-    """S-58: a deposed leader proposed it, and it came through its successor (etcd#15247)."""
+    """S-58: a deposed leader's revocation reaches the log through its successor (etcd#15247)."""
     await grant(state, 5)
     await put(state, 5, b"k")
     assert isinstance(await apply_in_term(state, 4, LeaseRevoke(ids=[5, 6], term=3)), AppliedResult)
@@ -97,7 +97,7 @@ async def test_a_revoke_of_another_term_does_nothing(state: State) -> None:
     assert state.store.get_latest(b"k") is None
 
 
-async def test_checkpoints(state: State) -> None:
+async def test_checkpoint_is_stored_only_if_it_is_from_the_current_term(state: State) -> None:
     await grant(state, 5, 1000)
     checkpoint = pb.LeaseCheckpoint(ID=5, remaining_TTL=400)
     await apply_in_term(state, 2, LeaseCheckpoints(checkpoints=[checkpoint], term=1))
@@ -106,7 +106,7 @@ async def test_checkpoints(state: State) -> None:
     assert await leases(state) == {5: LeaseRow(1000, 400)}
 
 
-async def test_a_revoke_is_one_revision_for_each_lease(state: State) -> None:
+async def test_revoking_several_leases_creates_one_revision_per_lease(state: State) -> None:
     for lease in (5, 6, 7):
         await grant(state, lease)
     await put(state, 5, b"c", b"a", b"b")
@@ -124,7 +124,7 @@ async def test_a_revoke_is_one_revision_for_each_lease(state: State) -> None:
     assert (await state.apply(pb.LeaseRevokeRequest())) == [errors.LEASE_NOT_FOUND]
 
 
-async def test_keys_move_with_their_puts(state: State) -> None:
+async def test_put_moves_a_key_to_its_new_lease(state: State) -> None:
     await grant(state, 5)
     await grant(state, 6)
     await put(state, 5, b"a", b"b", b"c", b"d")
@@ -138,8 +138,8 @@ async def test_keys_move_with_their_puts(state: State) -> None:
     assert [key for key in (b"a", b"b", b"c") if state.store.get_latest(key)] == [b"a", b"b"]
 
 
-async def test_all_in_one_entry(state: State) -> None:
-    """The requests of an entry see each other's leases, and an id can be used again."""
+async def test_lease_is_granted_used_revoked_and_granted_again_in_one_entry(state: State) -> None:
+    """Each request sees the lease changes of the earlier requests in its entry."""
     results = await state.apply(
         pb.PutRequest(key=b"a", lease=5),
         pb.LeaseGrantRequest(ID=5, TTL=60),
@@ -156,14 +156,14 @@ async def test_all_in_one_entry(state: State) -> None:
     assert state.store.get_latest(b"a") is None
 
 
-async def test_a_txn_that_names_an_unknown_lease_leaves_nothing(state: State) -> None:
+async def test_txn_with_an_unknown_lease_changes_nothing(state: State) -> None:
     puts = [pb.PutRequest(key=b"a"), pb.PutRequest(key=b"b", lease=5)]
     request = pb.TxnRequest(success=[pb.RequestOp(request_put=one) for one in puts])
     assert await state.apply(request) == [errors.LEASE_NOT_FOUND]
     assert state.store.current_revision == 1
 
 
-async def test_the_lessor_is_told_in_order(tmp_path: Path) -> None:
+async def test_lessor_is_notified_of_lease_changes_in_order(tmp_path: Path) -> None:
     told: list[LeaseChange] = []
     store = MvccStore.open(tmp_path / "s")
     applier = Applier(store, MEMBER, 1, Sinks(), lease_sink=told.extend)
@@ -214,7 +214,7 @@ async def test_a_large_revoke_hides_its_keys_at_once(state: State) -> None:
         assert (await range_(old, EVERYTHING)).count == COUNT + 1
     events = (await read_events(state.store, before + 1, before + 1, bytes_max=1 << 20))[0]
     assert [event.key for event in events.events] == names()
-    # These come while the old rows are still there:
+    # Write to the same keys while their old rows have not been swept yet.
     await grant(state, 5)
     await put(state, 5, b"k00001")
     await put(state, 0, b"k00002")
@@ -228,8 +228,8 @@ async def test_a_large_revoke_hides_its_keys_at_once(state: State) -> None:
 
 
 @pytest.mark.usefixtures("small_is_big")
-async def test_a_large_revoke_outlives_a_crash(tmp_path: Path) -> None:
-    """Before and during the clean-up: hidden rows stay hidden, and are removed in the end."""
+async def test_large_revoke_survives_a_crash(tmp_path: Path) -> None:
+    """After crashes before and during the sweep, the hidden rows stay hidden and are eventually removed."""
     state = State(tmp_path / "s")
     await grant(state, 5)
     await put(state, 5, *names())
@@ -241,7 +241,7 @@ async def test_a_large_revoke_outlives_a_crash(tmp_path: Path) -> None:
         assert state.store.ended
         with state.store.view() as view:
             assert (await range_(view, EVERYTHING)).count == 0
-        # One slice of a clean-up that never finishes.
+        # Simulate one slice of a sweep that never finishes.
         state.store.engine.write(_first_rows(state.store, 7))
     await LeaseSweeper(state.store).run()
     state.close()
@@ -260,13 +260,13 @@ def _first_rows(store: MvccStore, count: int):  # type: ignore[no-untyped-def]
 
 
 @pytest.mark.usefixtures("small_is_big")
-async def test_a_lease_that_ends_again_before_the_sweep_keeps_hiding(state: State) -> None:
+async def test_keys_stay_hidden_if_the_lease_is_revoked_again_before_the_sweep(state: State) -> None:
     await grant(state, 5)
     await put(state, 5, *names())
     await state.apply(pb.LeaseRevokeRequest(ID=5))
     await grant(state, 5)
     await put(state, 5, b"new")
-    await state.apply(pb.LeaseRevokeRequest(ID=5))  # a small lease
+    await state.apply(pb.LeaseRevokeRequest(ID=5))  # this time the lease has few keys
     assert (await range_(state.store, EVERYTHING)).count == 0
     await LeaseSweeper(state.store).run()
     assert state.store.engine.scan(b"g", b"m").keys(10) == []
@@ -274,7 +274,7 @@ async def test_a_lease_that_ends_again_before_the_sweep_keeps_hiding(state: Stat
 
 @pytest.mark.usefixtures("small_is_big")
 async def test_a_revoke_without_keys_does_not_hide_the_next_put(state: State) -> None:
-    """It has no revision of its own. Only a member that has not swept yet treats it as a large revoke."""
+    """Such a revoke has no revision of its own. Only a member that has not swept yet treats it as a large revoke."""
     await grant(state, 5)
     await put(state, 5, *names())
     await state.apply(pb.LeaseRevokeRequest(ID=5))
@@ -288,7 +288,7 @@ async def test_a_revoke_without_keys_does_not_hide_the_next_put(state: State) ->
 
 
 @pytest.mark.usefixtures("small_is_big")
-async def test_a_large_delete_leaves_no_key_to_the_lease(state: State) -> None:
+async def test_big_delete_detaches_all_keys_from_their_lease(state: State) -> None:
     await grant(state, 5)
     await put(state, 5, *names())
     await state.delete(b"\0", b"\0")
@@ -300,8 +300,8 @@ async def test_a_large_delete_leaves_no_key_to_the_lease(state: State) -> None:
     assert state.store.get_latest(b"k00004") is not None
 
 
-async def test_a_large_revoke_gives_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It works in slices. The 30,000 keys are scattered among others, so no interval covers them."""
+async def test_large_revoke_yields_to_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The revoke works in slices. Its 30,000 keys are scattered among others, so no single range covers them."""
     count = 30_000
     state = State(tmp_path / "s", options=StoreOptions(slice_ns=1_000_000))
     await grant(state, 5)
@@ -335,8 +335,8 @@ async def delete_keys_of_many_leases(state: State, leases: range) -> None:
 
 
 @pytest.mark.usefixtures("small_is_big")
-async def test_a_sweep_of_many_small_leases_pauses_and_copies_the_marks_once(tmp_path: Path) -> None:
-    """Each reading of the clock takes a twentieth of a slice, so no single lease uses one up."""
+async def test_sweep_of_many_small_leases_yields_and_updates_the_revoked_set_once(tmp_path: Path) -> None:
+    """Each clock reading advances by a twentieth of a slice, so no single lease uses up a slice."""
     state = State(tmp_path / "s", options=StoreOptions(clock=itertools.count(step=100_000).__next__))
     await delete_keys_of_many_leases(state, range(1, 301))
     sweeping = asyncio.create_task(LeaseSweeper(state.store).run())
@@ -354,7 +354,7 @@ async def test_a_sweep_of_many_small_leases_pauses_and_copies_the_marks_once(tmp
 
 
 @pytest.mark.usefixtures("small_is_big")
-async def test_a_swept_lease_that_is_marked_again_in_the_same_pass_keeps_its_mark(tmp_path: Path) -> None:
+async def test_lease_marked_for_sweeping_again_during_a_sweep_keeps_its_mark(tmp_path: Path) -> None:
     state = State(tmp_path / "s", options=StoreOptions(clock=itertools.count(step=100_000).__next__))
     await delete_keys_of_many_leases(state, range(1, 301))
     sweeping = asyncio.create_task(LeaseSweeper(state.store).run())
@@ -375,7 +375,7 @@ async def test_a_swept_lease_that_is_marked_again_in_the_same_pass_keeps_its_mar
 
 
 async def test_members_agree_on_leases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One member revokes as for many keys, one as for few, and one has not cleaned up yet. The state is the same."""
+    """The state is the same whether a member uses the small revoke, or the large revoke with or without its sweep."""
     requests = [pb.LeaseGrantRequest(ID=5, TTL=9), *[pb.PutRequest(key=key, lease=5) for key in names()]]
     entries: list[Entry] = [entry(1, 1, requests), entry(2, 100, [pb.LeaseRevokeRequest(ID=5)])]
     hashes = set()

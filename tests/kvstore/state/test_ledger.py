@@ -1,4 +1,4 @@
-"""The ledger against a plain model, and against itself after a restart: what memory has by chance decides nothing."""
+"""Checks the ledger's invariants, and that a restarted ledger decides the same, so that caches never affect results."""
 
 from dataclasses import dataclass, field
 
@@ -13,7 +13,7 @@ from kvstore.state.queues.timer_rows import DELIVERY, SECOND, timer_time
 
 
 class Rows(dict[bytes, bytes]):
-    """A store of its own."""
+    """An in-memory row store for the ledger."""
 
     def put(self, row: bytes, value: bytes | None) -> None:
         if value is None:
@@ -22,7 +22,7 @@ class Rows(dict[bytes, bytes]):
             self[row] = value
 
     def drop(self, row: bytes) -> None:
-        del self[row]  # it must be there
+        del self[row]  # fails if the row does not exist
 
     def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
         return [(row, self[row]) for row in sorted(self) if low <= row < high][:count]
@@ -30,7 +30,7 @@ class Rows(dict[bytes, bytes]):
 
 @dataclass
 class Member:
-    """One that never restarts, or one that does before each request."""
+    """A ledger with its rows. If `restarts` is set, the ledger is reloaded from the rows before each request."""
 
     restarts: bool
     rows: Rows = field(default_factory=Rows)
@@ -67,7 +67,7 @@ STEPS = st.lists(
 
 
 def go_on(ledger: Ledger, gone: Delivery, now: int) -> None:
-    """With the next one of its order. Each third of them is not wanted any more."""
+    """Offer the next delivery with the ordering key of `gone`. Every third item is withdrawn, as if cancelled."""
     following = ledger.next_turn(gone) if gone.order else None
     while following is not None and int(following.item[1:]) % 3 == 0:
         ledger.withdraw(following)
@@ -77,7 +77,7 @@ def go_on(ledger: Ledger, gone: Delivery, now: int) -> None:
 
 
 def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
-    """One request."""
+    """Apply one generated step to the ledger."""
     kind = step[0]
     if kind == "offer":
         delivery = Delivery(queue=step[1], item=f"i{number}", priority=step[2], at=now + (step[3] - 1) * SECOND)
@@ -111,7 +111,7 @@ def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
 
 
 def pass_time(member: Member, now: int) -> None:
-    """What the leader's clock asks for."""
+    """Fire the timers that are due, as the leader's clock would."""
     ledger = member.begin()
     for row, value in member.rows.scan(b"t", b"u", 1000):
         if timer_time(row) <= now:
@@ -124,7 +124,7 @@ def pass_time(member: Member, now: int) -> None:
 
 
 def check(member: Member, now: int) -> None:
-    """Nothing waits that could be assigned out; limits hold; what the rows count is there."""
+    """Check that no assignable delivery waits, that ordering keys hold, and that the counters match the rows."""
     ledger = member.ledger
     deliveries = [Delivery.FromString(value) for row, value in member.rows.items() if row[:1] == b"d"]
     for name, queue in ledger.queues.items():
@@ -144,7 +144,7 @@ def check(member: Member, now: int) -> None:
 
 
 @pytest.mark.parametrize("window", [1, 3, 256])
-def test_a_ledger_that_restarts_decides_alike(monkeypatch: pytest.MonkeyPatch, window: int) -> None:
+def test_restarted_ledger_makes_the_same_assignments(monkeypatch: pytest.MonkeyPatch, window: int) -> None:
     monkeypatch.setattr(queue_state, "WINDOW", window)
 
     @settings(max_examples=150, deadline=None)
@@ -176,7 +176,7 @@ def test_the_highest_priority_goes_first_then_the_oldest() -> None:
     assert [item for _, item, _ in member.assigned] == ["i3", "i1", "i4", "i0", "i2"]
 
 
-def test_holders_and_queues_take_turns() -> None:
+def test_assignment_is_round_robin_over_workers_and_queues() -> None:
     member = Member(restarts=False)
     for holder in (1, 2, 3):
         member.ledger.join(holder, ["a", "b"], 2)
@@ -194,7 +194,7 @@ def test_holders_and_queues_take_turns() -> None:
     assert [item[0] for _, item, _ in member.assigned] == ["y", "x", "y", "x"]
 
 
-def test_an_order_is_kept_through_retries() -> None:
+def test_deliveries_with_one_ordering_key_stay_in_order_through_retries() -> None:
     member = Member(restarts=False)
     member.ledger.join(1, ["q"], 10)
     for number in range(3):
@@ -204,7 +204,7 @@ def test_an_order_is_kept_through_retries() -> None:
         assert [item for _, item, _ in member.assigned] == ["i0"]
         (token,) = member.ledger.held
         member.assigned.clear()
-        member.ledger.offer(member.ledger.settle(token), 1)  # tried again, while the others wait
+        member.ledger.offer(member.ledger.settle(token), 1)  # retry the first delivery while the others wait
         member.end(1)
     for expected in ("i0", "i1", "i2"):
         (token,) = member.ledger.held
@@ -217,7 +217,7 @@ def test_an_order_is_kept_through_retries() -> None:
     assert set(member.rows) == {b"n"}, "nothing is left"
 
 
-def test_a_rate_lets_so_many_start_at_once_and_then_in_time() -> None:
+def test_rate_limit_allows_a_burst_and_then_spaces_out_starts() -> None:
     member = Member(restarts=False)
     member.ledger.touch("q").rate = 4
     member.ledger.join(1, ["q"], 100)

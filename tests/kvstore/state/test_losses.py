@@ -1,4 +1,4 @@
-"""What a lost worker costs its tasks, and when the clock of an attempt starts."""
+"""Tests what happens to the tasks of a lost worker, and when the run timeout of an attempt starts."""
 
 import pytest
 
@@ -33,7 +33,7 @@ def held(one: Cluster, id_: str):
     return one.state.applier.tasks.ledger.find(id_)
 
 
-async def test_a_task_that_kills_its_worker_is_dead_lettered_alone(new: Cluster) -> None:
+async def test_only_the_task_that_kills_its_worker_is_dead_lettered(new: Cluster) -> None:
     await new.submit(*[Task(id=id_, queue="q", retries=1) for id_ in ("poison", "innocent")])
     for run in range(TASK_LOSSES + 2):
         assert new.status("poison").state != FAILED
@@ -45,7 +45,7 @@ async def test_a_task_that_kills_its_worker_is_dead_lettered_alone(new: Cluster)
         await lose(new)
     assert (new.status("poison").state, new.status("poison").attempt) == (FAILED, TASK_LOSSES + 2)
     await join(new)
-    assert await new.fail(held(new, "innocent")) == DELAYED  # it still has its retry
+    assert await new.fail(held(new, "innocent")) == DELAYED  # the innocent task still has its retry
 
 
 async def test_a_task_without_retries_starts_at_most_once(new: Cluster) -> None:
@@ -60,7 +60,7 @@ async def test_a_task_without_retries_starts_at_most_once(new: Cluster) -> None:
     assert new.status("a").state == FAILED
 
 
-async def test_the_run_timeout_begins_with_the_first_report_of_the_start(new: Cluster) -> None:
+async def test_run_timeout_begins_when_the_worker_first_reports_the_start(new: Cluster) -> None:
     await new.submit(Task(id="a", queue="q", run_timeout_ms=2000))
     await join(new)
     await new.wait(60)
@@ -71,7 +71,7 @@ async def test_the_run_timeout_begins_with_the_first_report_of_the_start(new: Cl
     assert new.status("a").error == "the attempt took longer than 2 s"
 
 
-async def test_a_release_with_a_delay_shows_its_reason_and_costs_nothing(new: Cluster) -> None:
+async def test_release_with_a_delay_records_its_reason_and_uses_no_attempt(new: Cluster) -> None:
     await new.submit(Task(id="a", queue="q", retries=0))
     await join(new)
     assert await new.fail(held(new, "a"), is_released=True, delay_ms=5000) == DELAYED
@@ -82,14 +82,14 @@ async def test_a_release_with_a_delay_shows_its_reason_and_costs_nothing(new: Cl
     assert await new.fail(held(new, "a"), is_released=True, delay_ms=2**64 - 1) == DELAYED
 
 
-async def test_a_worker_that_reports_no_starts_loses_its_attempts(new: Cluster) -> None:
+async def test_lost_worker_that_reports_no_starts_uses_up_an_attempt(new: Cluster) -> None:
     await new.submit(Task(id="a", queue="q", retries=0))
     await join(new, reports_starts=False)
     await lose(new)
     assert new.status("a").state == FAILED
 
 
-async def test_below_the_level_the_new_fields_are_ignored_as_older_members_do(cluster: Cluster) -> None:  # noqa: F811
+async def test_start_reports_and_release_delays_are_ignored_below_their_feature_level(cluster: Cluster) -> None:  # noqa: F811
     await cluster.submit(Task(id="a", queue="q", retries=0))
     await join(cluster)
     assert await cluster.fail(held(cluster, "a"), is_released=True, delay_ms=5000) == WAITING

@@ -1,4 +1,4 @@
-"""The member table follows the log (final configurations, updates, publications), alike on every member."""
+"""Every member derives the same member table from the log's final configurations, updates and publish requests."""
 
 from pathlib import Path
 
@@ -66,15 +66,15 @@ async def test_a_voter_that_is_replaced_becomes_a_learner(tmp_path: Path) -> Non
     state.close()
 
 
-async def test_the_promotion_of_a_removed_member_does_not_stop_the_apply(tmp_path: Path) -> None:
-    """An earlier release could commit one."""
+async def test_promotion_of_a_removed_member_is_ignored(tmp_path: Path) -> None:
+    """An earlier release could commit such a promotion."""
     state, table = make(tmp_path / "s", FIRST)
     await state.feed([configuration(1, MemberChange.PROMOTE, pb.Member(ID=NEW))])
     assert {member.id for member in table.members()} == {A, B, C}
     state.close()
 
 
-async def test_rows_follow_final_configurations_only(tmp_path: Path) -> None:
+async def test_member_table_ignores_joint_configurations(tmp_path: Path) -> None:
     state, table = make(tmp_path / "s", FIRST)
     seen: list[dict[int, bool]] = []
     for entry in history():
@@ -93,10 +93,10 @@ async def test_rows_follow_final_configurations_only(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("together", [True, False])
-async def test_who_joins_and_replays_the_log_has_the_same_state(tmp_path: Path, together: bool) -> None:
+async def test_new_member_that_replays_the_log_reaches_the_same_state(tmp_path: Path, together: bool) -> None:
     state, table = make(tmp_path / "s", FIRST)
     await state.feed(history())
-    # `first` is the same before and after the changes, so a new member begins like the others.
+    # Membership changes do not affect `first()`, so a new member starts from the same rows as the others.
     joined, _ = make(tmp_path / "j", table.first())
     for entries in [history()] if together else [[one] for one in history()]:
         await joined.feed(entries)
@@ -105,7 +105,7 @@ async def test_who_joins_and_replays_the_log_has_the_same_state(tmp_path: Path, 
     state.close()
 
 
-async def test_updates_that_are_refused(tmp_path: Path) -> None:
+async def test_update_of_an_unknown_member_or_to_a_used_peer_url_is_refused(tmp_path: Path) -> None:
     state, table = make(tmp_path / "s", FIRST)
     await state.feed(
         [
@@ -119,7 +119,7 @@ async def test_updates_that_are_refused(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_a_change_of_a_newer_version_stops_the_member(tmp_path: Path) -> None:
+async def test_unknown_membership_change_stops_the_member(tmp_path: Path) -> None:
     state, _ = make(tmp_path / "s", FIRST)
     with pytest.raises(UnknownRequest, match="upgrade this member"):
         await state.feed([Entry(1, b"F" + b"\x08\x09", kind=CONFIGURATION)])

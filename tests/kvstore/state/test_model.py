@@ -1,4 +1,4 @@
-"""Compares the store with the model: random writes in random entries, with all answers, events and old revisions."""
+"""Compares the store with the model under random writes: all responses, events and old revisions must match."""
 
 from pathlib import Path
 from random import Random
@@ -21,7 +21,7 @@ from tests.kvstore.state.model import Model
 from tests.kvstore.state.support import State, response
 
 SEEDS = range(6)
-SMALL = 1  # more keys than this make a delete a big one
+SMALL = 1  # a delete of more keys than this counts as a big delete
 
 
 def expected(model: Model, request: object) -> object:
@@ -64,14 +64,15 @@ async def compare_events(state: State, model: Model, handed_over: bool) -> None:
     if handed_over:
         assert read == state.sinks.revisions
     parsed = {one.revision: [kv_pb2.Event.FromString(event.event) for event in one.events] for one in read}
-    first = state.store.first_revision  # of what is older, only some is left
+    first = state.store.first_revision  # revisions before this one are only partly retained
     assert {at: parsed[at] for at in parsed if at >= first} == {
         at: model.events[at] for at in model.events if at >= first
     }
     for revision in [one for one in read if one.revision >= first] if not handed_over else state.sinks.revisions:
         for at, event in enumerate(revision.events):
             if any(earlier.key == event.key for earlier in revision.events[:at]):
-                continue  # changed twice in one revision: prev is the change before, prev_kv the revision before
+                # The key changed twice in one revision, so prev (last change) and prev_kv (last revision) differ
+                continue
             before = model.past[revision.revision - 1].get(event.key)
             assert event.prev == (before and before.SerializeToString()) or not handed_over
             hidden = revision.revision - 1 < model.compacted
@@ -81,10 +82,10 @@ async def compare_events(state: State, model: Model, handed_over: bool) -> None:
 
 @pytest.mark.parametrize("big", [False, True], ids=["", "big"])
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_random_requests_answer_as_the_model_does(
+async def test_random_requests_get_the_same_responses_as_from_the_model(
     tmp_path: Path, seed: int, big: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """big: treat all deletes and revocations like those of a million keys, and all values as large."""
+    """With `big`, all deletes and revocations take the path for millions of keys, and all values count as large."""
     if big:
         monkeypatch.setattr(deletes, "BIG_DELETE", SMALL)
     rng = Random(seed)

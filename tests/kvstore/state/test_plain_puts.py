@@ -1,4 +1,4 @@
-"""What is read without protobuf means the same as with it."""
+"""The fast parsers for puts, which bypass protobuf, must agree with protobuf."""
 
 import random
 from collections import Counter
@@ -14,7 +14,7 @@ from kvstore.state.txn import is_plain
 from raft.types import Entry
 
 
-def test_whatever_passes_is_a_plain_put():
+def test_bytes_accepted_as_a_plain_put_parse_as_one_with_protobuf():
     rng, passed = random.Random(1), 0
     for _ in range(20_000):
         key, value = rng.randbytes(rng.choice([0, 1, 127, 128])), bytes(rng.choice([0, 1, 127, 128, 16_383, 16_384]))
@@ -42,7 +42,7 @@ def is_guarded(txn):
     )
 
 
-def test_whatever_passes_is_a_guarded_put():
+def test_bytes_accepted_as_a_guarded_put_parse_as_one_with_protobuf():
     rng, passed = random.Random(1), 0
     for _ in range(30_000):
         key, value = rng.randbytes(rng.choice([0, 1, 1, 2, 128])), bytes(rng.choice([0, 1, 1, 128, 16_384]))
@@ -82,7 +82,7 @@ def request_in(batch, run, at):
     return request
 
 
-def test_runs_are_all_that_protobuf_finds_even_in_damaged_batches():
+def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches():
     rng, read = random.Random(1), 0
     for _ in range(30_000):
         raw = bytearray(batch_of(rng, Counter(), 3))
@@ -97,7 +97,7 @@ def test_runs_are_all_that_protobuf_finds_even_in_damaged_batches():
     assert read > 3000
 
 
-async def test_both_ways_write_the_same_rows_and_give_the_same_results(tmp_path, monkeypatch):
+async def test_fast_parser_and_protobuf_produce_the_same_rows_and_results(tmp_path, monkeypatch):
     rng, sequences = random.Random(1), Counter()
     batches = [batch_of(rng, sequences, rng.choice([1, 5, 5, 600])) for _ in range(60)]
     assert sum(bool(runs_of(one)) for one in batches) > 30

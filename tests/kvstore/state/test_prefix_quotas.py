@@ -82,7 +82,9 @@ def a_request(rng: Random, store: MvccStore) -> Message:
 
 
 @pytest.mark.parametrize("seed", [*range(2), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12)]])
-async def test_random_requests(state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+async def test_random_requests_keep_usage_exact_and_are_refused_only_over_quota(
+    state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     monkeypatch.setattr(quota_commands, "STEP_KEYS", 2)
     monkeypatch.setattr(deletes, "BIG_DELETE", 1 if seed % 2 else 10_000)
     rng, store, log = Random(seed), state.store, [entry(1, 1, [LEVEL])]
@@ -98,7 +100,7 @@ async def test_random_requests(state: State, tmp_path: Path, monkeypatch: pytest
         counting = [prefix for prefix, one in store.quotas.prefixes.items() if one.HasField("uncounted")]
         before, revision = {prefix: recount(store, prefix) for prefix in limits}, store.current_revision
         was_refused = is_refused(await apply(request))
-        if was_refused:  # show what it would have done
+        if was_refused:  # apply the request without limits, to see whether it would have exceeded one
             refusals += 1
             assert store.current_revision == revision
             assert before == {prefix: recount(store, prefix) for prefix in limits}
@@ -116,7 +118,7 @@ async def test_random_requests(state: State, tmp_path: Path, monkeypatch: pytest
     assert refusals > 10
 
     follower = State(tmp_path / "follower", member=99)
-    while log:  # other groups, with restarts between them
+    while log:  # replay the log in different groups, with restarts between them
         count = rng.randint(1, 200)
         await follower.feed(log[:count])
         del log[:count]
@@ -185,7 +187,7 @@ async def test_invalid_commands_change_nothing(state: State, tmp_path: Path, mon
     old.close()
 
 
-async def test_a_snapshot_file_has_the_limits_and_the_usage_is_counted_again(state: State, tmp_path: Path) -> None:
+async def test_snapshot_file_keeps_quota_limits_and_usage_is_recounted(state: State, tmp_path: Path) -> None:
     everyone = QuotaCommand(set=SetQuotaRequest(user=UserQuota(user="*", max_watches=3)))
     await state.apply(quota(b"k", max_keys=1), everyone, pb.PutRequest(key=b"k1", value=b"v"))
     await save(state.store, tmp_path / "file")
@@ -207,7 +209,7 @@ async def test_the_corruption_check_covers_quotas(state: State) -> None:
     assert len(hashes) == 3
 
 
-async def test_backlogs_and_topic_limits_need_their_level(state: State) -> None:
+async def test_backlog_quotas_and_topic_limits_require_their_feature_level(state: State) -> None:
     prefix = b"kvstore/topics/a/"
     commands = [
         QuotaCommand(backlogs=[{"prefix": prefix, "backlog_bytes": 500}]),
@@ -224,7 +226,7 @@ async def test_backlogs_and_topic_limits_need_their_level(state: State) -> None:
         await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
 
 
-async def test_a_snapshot_file_has_the_limits_of_topics_and_their_level(state: State, tmp_path: Path) -> None:
+async def test_snapshot_file_keeps_topic_limits_and_their_feature_level(state: State, tmp_path: Path) -> None:
     await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
     await state.apply(QuotaCommand(set={"topic": {"topic": "a", "max_messages": 1}}))
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Applying writes with an idempotency key, on the member that answers and on one that does not."""
+"""Tests applying writes with an idempotency key, on the member that responds and on a member that does not."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -29,7 +29,7 @@ from kvstore.state.response_size import are_small, reads_of
 from tests.kvstore.server.erasing_support import rows_with
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, response, state_hash
 
-START_MS = 6_000_000 * RETENTION_MS  # the beginning of a generation
+START_MS = 6_000_000 * RETENTION_MS  # the start of a retention generation
 PUT = pb.PutRequest(key=b"a", value=b"1")
 NO_SPACE = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.NOSPACE, memberID=1)
 
@@ -40,7 +40,10 @@ def get(key: bytes, range_end: bytes = b"", **options: Any) -> pb.RequestOp:
 
 @final
 class Pair:
-    """The member that answers applies each entry at once. The other has no memory for responses, and gets all later."""
+    """Two members. `first` applies each entry at once and responds.
+
+    `other` has no memory budget for responses, and applies all entries at the end of the test.
+    """
 
     def __init__(self, path: Path) -> None:
         self.first = State(path / "first")
@@ -50,7 +53,7 @@ class Pair:
         self.entries: list[Entry] = []
 
     async def apply(self, *writes: tuple[Message, str], user: str = "") -> list[Result]:
-        """Apply requests with their keys in one entry."""
+        """Apply (request, idempotency key) pairs in one entry."""
         sequences, wrapped = range(self.first.sequence + 1, self.first.sequence + 1 + len(writes)), []
         for sequence, (request, key) in zip(sequences, writes, strict=True):
             op, raw = OPS[type(request)], request.SerializeToString()
@@ -109,13 +112,13 @@ async def test_a_repeat_gets_the_first_response_and_changes_nothing(pair: Pair, 
 
 
 @pytest.mark.parametrize("request_", [PUT, pb.PutRequest(key=b"a", value=b"1", prev_kv=True)])
-async def test_both_attempts_in_one_entry(pair: Pair, request_: pb.PutRequest) -> None:
+async def test_repeat_within_one_entry_is_applied_once(pair: Pair, request_: pb.PutRequest) -> None:
     other = pb.PutRequest(key=b"a", value=b"2")
     first, second, third = await pair.apply((request_, "k"), (request_, "k"), (other, "k"))
     assert (second, third, pair.store.current_revision) == (first, KEY_REUSED, 2)
 
 
-async def test_the_fast_path_stores_what_the_general_one_does(pair: Pair) -> None:
+async def test_fast_path_stores_the_same_receipt_as_the_general_path(pair: Pair) -> None:
     await pair.apply((PUT, "a"), (PUT, ""), (PUT, "k" * 128))
     assert [run.claimed for run in runs_of(pair.entries[-1].data)] == [[0, 2]]
     await pair.apply((PUT, "b"), (pb.DeleteRangeRequest(key=b"none"), ""))
@@ -124,8 +127,9 @@ async def test_the_fast_path_stores_what_the_general_one_does(pair: Pair) -> Non
 
 
 @pytest.mark.parametrize("start", ["one opaque start/", timed_key(START_MS, "")])
-async def test_keys_that_begin_alike_share_a_row_until_it_is_full(pair: Pair, start: str) -> None:
-    writes = [(PUT, f"{start}{at}") for at in reversed(range(200))]  # a later key may be a part of an earlier one
+async def test_idempotency_keys_with_a_common_prefix_share_a_row_until_it_is_full(pair: Pair, start: str) -> None:
+    # reversed, so that a later key may be a prefix of an earlier one
+    writes = [(PUT, f"{start}{at}") for at in reversed(range(200))]
     first = await pair.apply(*writes[:20]) + await pair.apply(*writes[20:40])
     assert len(pair.rows()) == 1
     first += await pair.apply(*writes[40:])
@@ -138,7 +142,7 @@ async def test_keys_that_begin_alike_share_a_row_until_it_is_full(pair: Pair, st
     assert not pair.rows()
 
 
-async def test_a_repeat_of_a_put_over_an_expired_key_gets_its_revision(pair: Pair) -> None:
+async def test_repeated_put_over_an_expired_key_returns_the_original_revision(pair: Pair) -> None:
     await pair.one(KeysOp(request_put={"key": b"a", "ttl_ms": 1}))
     pair.time_ms += 1
     writes = [(PUT, "first"), (PUT, ""), (PUT, "second")]
@@ -153,12 +157,12 @@ async def test_a_refusal_by_the_corrupt_alarm_is_not_remembered(pair: Pair) -> N
     assert await pair.one(PUT, "k") == AppliedResult(2, b"")
 
 
-async def test_keys_are_per_user(pair: Pair) -> None:
+async def test_idempotency_keys_are_scoped_per_user(pair: Pair) -> None:
     revisions = [(await pair.one(PUT, "k", user)).revision for user in ("ann", "bob", "", "ann", "bob", "")]
     assert revisions == [2, 3, 4, 2, 3, 4]
 
 
-async def test_a_key_has_no_effect_below_its_feature_level(tmp_path: Path) -> None:
+async def test_idempotency_key_has_no_effect_below_its_feature_level(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
     await pair.one(FeatureLevel(level=schema.LEVEL_DELIVERY))
     assert [(await pair.one(PUT, "k")).revision for _ in range(2)] == [2, 3]
@@ -167,7 +171,7 @@ async def test_a_key_has_no_effect_below_its_feature_level(tmp_path: Path) -> No
     pair.other.close()
 
 
-async def test_a_refusal_is_remembered_unless_it_may_pass(pair: Pair) -> None:
+async def test_refusal_is_remembered_unless_it_is_temporary(pair: Pair) -> None:
     leased = pb.PutRequest(key=b"a", lease=7)
     assert await pair.one(leased, "k") == errors.LEASE_NOT_FOUND
     await pair.one(pb.LeaseGrantRequest(ID=7, TTL=5))
@@ -178,7 +182,7 @@ async def test_a_refusal_is_remembered_unless_it_may_pass(pair: Pair) -> None:
     assert await pair.one(PUT, "full") == AppliedResult(2, b"")
 
 
-async def test_a_full_store_answers_repeats_and_takes_deletes(pair: Pair) -> None:
+async def test_full_store_serves_repeats_and_accepts_deletes(pair: Pair) -> None:
     first = await pair.one(PUT, "put")
     await pair.one(NO_SPACE)
     assert await pair.one(PUT, "put") == first
@@ -186,8 +190,8 @@ async def test_a_full_store_answers_repeats_and_takes_deletes(pair: Pair) -> Non
     assert [await pair.one(delete, "delete") for _ in range(2)] == [AppliedResult(3, b"\x10\x01")] * 2
 
 
-async def test_keys_are_kept_for_the_retention_time_and_then_forgotten(pair: Pair) -> None:
-    pair.time_ms = START_MS + RETENTION_MS - 1  # the worst moment
+async def test_idempotency_keys_are_kept_for_the_retention_time_and_then_pruned(pair: Pair) -> None:
+    pair.time_ms = START_MS + RETENTION_MS - 1  # the end of a generation, when a key is kept for the shortest time
     timed = timed_key(pair.time_ms, "k")
     first = await pair.apply((PUT, timed), (pb.PutRequest(key=b"a", prev_kv=True), "values"), (PUT, "opaque"))
     pair.time_ms += RETENTION_MS
@@ -198,7 +202,7 @@ async def test_keys_are_kept_for_the_retention_time_and_then_forgotten(pair: Pai
     assert await pair.one(PUT, "opaque") == AppliedResult(5, b"")
 
 
-async def test_a_key_from_the_far_future_is_refused(pair: Pair) -> None:
+async def test_idempotency_key_dated_far_in_the_future_is_refused(pair: Pair) -> None:
     assert await pair.one(PUT, timed_key(START_MS + 2 * RETENTION_MS, "k")) == KEY_OUT_OF_TIME
     assert await pair.one(PUT, timed_key(2**48 - 1, "k")) == KEY_OUT_OF_TIME
     early = timed_key(START_MS + RETENTION_MS, "k")
@@ -208,7 +212,9 @@ async def test_a_key_from_the_far_future_is_refused(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("read", [get(b"k", b"l", limit=1), get(b"large", b"largf"), get(b"k0", revision=2)])
-async def test_a_response_that_is_not_kept(pair: Pair, read: pb.RequestOp) -> None:
+async def test_repeat_reports_the_applied_revision_if_the_response_was_too_costly_to_keep(
+    pair: Pair, read: pb.RequestOp
+) -> None:
     await pair.apply(*[(pb.PutRequest(key=b"k%d" % at), "") for at in range(SHARE_KEYS + 1)])
     await pair.apply(*[(pb.PutRequest(key=b"large%d" % at, value=bytes(1 << 20)), "") for at in range(2)])
     request = pb.TxnRequest(success=[pb.RequestOp(request_put=PUT), read])
@@ -220,19 +226,21 @@ async def test_a_response_that_is_not_kept(pair: Pair, read: pb.RequestOp) -> No
 
 
 @pytest.mark.parametrize(("write", "count", "key_bytes"), [(txn.increment, 20, 10_000), (txn.put, 40, 1)])
-async def test_reads_of_a_txn_s_own_writes_are_bounded(pair: Pair, write: Any, count: int, key_bytes: int) -> None:
+async def test_reads_of_a_txns_own_writes_count_towards_the_response_size(
+    pair: Pair, write: Any, count: int, key_bytes: int
+) -> None:
     writes = [write(f"{'c' * key_bytes}{at}") for at in range(count)]
     wanted = txn.txn(then=[*writes, *[txn.get("c", prefix=True)] * count, txn.ttl("any")])
     assert not await are_small(pair.store, reads_of(wanted), 2 << 20)
 
 
-async def test_writes_of_other_keys_do_not_count_for_a_response(pair: Pair) -> None:
+async def test_large_write_to_an_unread_key_does_not_count_towards_the_response_size(pair: Pair) -> None:
     put = pb.RequestOp(request_put=pb.PutRequest(key=b"large", value=bytes(100_000)))
     request = pb.TxnRequest(success=[put, *[get(b"k%d" % at) for at in range(30)]])
     assert await pair.one(request, "k") == await pair.one(request, "k")
 
 
-async def test_large_responses_leave_room_for_smaller_ones(pair: Pair) -> None:
+async def test_small_responses_are_still_stored_after_large_ones_are_dropped(pair: Pair) -> None:
     await pair.apply((pb.PutRequest(key=b"large", value=bytes(2_000_000)), ""), (PUT, ""))
     large, small = [pb.TxnRequest(success=[get(key)]) for key in (b"large", b"a")]
     writes = [*[(large, f"k{at}") for at in range(6)], (small, "small")]
@@ -241,7 +249,7 @@ async def test_large_responses_leave_room_for_smaller_ones(pair: Pair) -> None:
     assert pair.store.receipt_bytes < RESPONSES_BYTES_MAX // 16
 
 
-async def test_an_erasure_removes_remembered_values(pair: Pair) -> None:
+async def test_erasure_removes_values_from_stored_responses(pair: Pair) -> None:
     await pair.one(pb.PutRequest(key=b"a", value=b"secret"))
     delete, erase = pb.DeleteRangeRequest(key=b"a", prev_kv=True), HistoryCommand(erase=Erasure(key=b"a"))
     await pair.one(delete, "delete")

@@ -1,4 +1,4 @@
-"""What an acknowledged submission stores: batches with known ids, and groups that arrive in parts."""
+"""Tests what a successful submission stores, for batches with known IDs and for groups that arrive in parts."""
 
 from collections.abc import AsyncIterator
 from itertools import permutations
@@ -74,7 +74,7 @@ async def test_a_known_id_does_not_affect_the_rest_of_its_batch(cluster: Cluster
     assert (stored(cluster), cluster.state.store.current_revision) == ("a b c", 2 if txn else 1)
 
 
-async def test_an_older_cluster_refuses_what_it_would_drop(old: Cluster) -> None:
+async def test_batch_with_known_and_new_ids_is_refused_below_the_feature_level(old: Cluster) -> None:
     await old.submit(*tasks("a"))
     command = TaskCommand(submit=TaskSubmitRequest(tasks=tasks("ab")))
     with pytest.raises(KvError, match="until all members are upgraded"):
@@ -83,7 +83,7 @@ async def test_an_older_cluster_refuses_what_it_would_drop(old: Cluster) -> None
 
 
 @pytest.mark.parametrize("batch", [tasks("ab", unique_key="k"), tasks("b", keep_ms=1) + tasks("a")])
-async def test_a_retry_is_recognized_though_one_of_its_tasks_does_not_exist(cluster: Cluster, batch) -> None:
+async def test_repeated_batch_is_recognized_although_one_of_its_tasks_was_pruned(cluster: Cluster, batch) -> None:
     first = await cluster.submit(*batch, txn=put(b"k"))
     await cluster.ask(cancel=TaskCancelRequest(id=batch[0].id))
     await cluster.wait(1)
@@ -138,13 +138,13 @@ async def test_a_user_cannot_add_to_the_staged_group_of_another(cluster: Cluster
     assert stored(cluster) == ""
 
 
-async def test_a_group_whose_id_is_known_adds_nothing(cluster: Cluster) -> None:
+async def test_multipart_group_with_a_known_id_adds_no_tasks(cluster: Cluster) -> None:
     await cluster.submit(*group("x"))
     assert [(await send(cluster, offset)).group for offset in (0, 2, 4, 6, 6)] == ["", "", "last", "last", "last"]
     assert (stored(cluster), b"c" in rows(cluster)) == ("last x", False)
 
 
-async def test_a_group_goes_on_if_the_cluster_is_upgraded_between_its_parts(old: Cluster) -> None:
+async def test_multipart_group_completes_if_the_feature_level_rises_between_its_parts(old: Cluster) -> None:
     assert (await send(old, 0)).ids == ["last", "a"]
     await old.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
     await send(old, 2)
@@ -153,7 +153,7 @@ async def test_a_group_goes_on_if_the_cluster_is_upgraded_between_its_parts(old:
 
 
 @pytest.mark.parametrize("is_done", [False, True])
-async def test_a_small_group_whose_id_is_known_adds_nothing_either(cluster: Cluster, is_done: bool) -> None:
+async def test_small_group_with_a_known_id_adds_no_tasks(cluster: Cluster, is_done: bool) -> None:
     await cluster.submit(*group("a", "b"))
     if is_done:
         await cluster.work()
@@ -185,7 +185,7 @@ async def test_a_group_fails_if_an_id_is_taken_after_its_part_was_stored(cluster
     assert "id c" in cluster.status("last").error
 
 
-async def test_a_task_of_a_part_cannot_have_a_unique_key() -> None:
+async def test_task_in_a_multipart_group_cannot_have_a_unique_key() -> None:
     request = TaskSubmitRequest(tasks=tasks("a", unique_key="k"), part=GroupPart(group="t", offset=2))
     with pytest.raises(KvError, match="unique key"):
         check_submit(128, request)

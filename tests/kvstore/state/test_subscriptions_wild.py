@@ -1,4 +1,4 @@
-"""Seeks, deferred keys, gaps, lost workers and staged groups at once, in an order that no leader would choose.
+"""Fuzzes seeks, deferred keys, gaps, lost workers and staged groups together, in orders that no leader would choose.
 
 Apply must never raise, its counts must match its rows, and a member that keeps restarting must reach the same state.
 """
@@ -116,7 +116,9 @@ async def drain(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("WILD", "2"))))
-async def test_members_agree_and_nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+async def test_members_agree_under_random_commands_and_no_rows_leak(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     monkeypatch.setattr(clearing, "STEP_MAX", 3)
     rng, cluster, restarted = Random(seed), Cluster(tmp_path / "a"), State(tmp_path / "b")
     state = cluster.state

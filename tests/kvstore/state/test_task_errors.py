@@ -1,4 +1,4 @@
-"""The error texts of tasks count for the quota, but only at a feature level that older members do not know."""
+"""Task error texts count towards the quota, but only from a feature level that older members do not support."""
 
 import pytest
 
@@ -10,7 +10,9 @@ from tests.kvstore.state.test_tasks import Cluster, cluster  # noqa: F401
 
 @pytest.mark.parametrize("retries", [0, 1])
 @pytest.mark.parametrize(("level", "counted"), [(schema.LEVEL_DELIVERY, 0), (schema.LEVEL_WRITES, len("oh"))])
-async def test_errors_count_from_their_level(cluster: Cluster, level: int, counted: int, retries: int) -> None:  # noqa: F811
+async def test_error_texts_count_towards_the_quota_from_their_feature_level(
+    cluster: Cluster, level: int, counted: int, retries: int
+) -> None:  # noqa: F811
     await cluster.state.apply(FeatureLevel(level=level))
     await cluster.work()
     await cluster.submit(Task(id="t", queue="q", retries=retries))

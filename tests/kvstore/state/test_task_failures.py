@@ -32,7 +32,7 @@ def failures(cluster: Cluster) -> list[TaskFailure]:
     return [one.task.failure for one in list_tasks(cluster.state.store, "", 100) if one.task.queue == "alerts"]
 
 
-async def test_a_cancelled_running_task_gives_up_its_unique_key(cluster: Cluster) -> None:
+async def test_cancelling_a_running_task_releases_its_unique_key(cluster: Cluster) -> None:
     await cluster.submit(Task(id="old", queue="q", unique_key="k"))
     await cluster.ask(cancel={"id": "old"})
     assert (await cluster.submit(Task(id="new", queue="q", unique_key="k"))).ids == ["new"]
@@ -53,7 +53,7 @@ async def test_a_submission_replaces_a_cancelled_task_with_its_id(cluster: Clust
     assert (await cluster.submit(Task(id="a", queue="q"))).repeated
 
 
-async def test_one_request_replaces_few_large_tasks(cluster: Cluster) -> None:
+async def test_one_submission_may_replace_only_a_few_large_cancelled_tasks(cluster: Cluster) -> None:
     tasks = [Task(id=str(number), queue="idle", payload=bytes(9000)) for number in range(REPLACED_MAX + 1)]
     await cluster.submit(*tasks)
     for task in tasks:
@@ -73,7 +73,9 @@ async def test_one_request_replaces_few_large_tasks(cluster: Cluster) -> None:
         ({"queue": "q", "waits_for": 1}, "of its group is dead", 0),
     ],
 )
-async def test_every_cause_of_a_dead_letter_submits_the_handler(cluster: Cluster, options, error, attempts) -> None:
+async def test_failure_handler_is_submitted_for_every_cause_of_dead_lettering(
+    cluster: Cluster, options, error, attempts
+) -> None:
     await cluster.submit(Task(id="a", name="f", payload=bytes(9000), on_failure=HANDLER, **options))
     if "waits_for" in options:
         await cluster.submit(Task(id="b", queue="q", then="a"))
@@ -128,7 +130,7 @@ async def test_a_dismissed_task_is_deleted_unless_its_group_needs_it(cluster: Cl
 
 
 @pytest.mark.parametrize("cluster", [levels.WRITES], indirect=True)
-async def test_a_lower_feature_level_keeps_its_rules(cluster: Cluster) -> None:
+async def test_new_failure_options_have_no_effect_below_their_feature_level(cluster: Cluster) -> None:
     await cluster.submit(Task(id="a", queue="q", unique_key="k"))
     await cluster.ask(cancel={"id": "a", "dismiss": True})
     assert (await cluster.submit(Task(id="b", queue="q", unique_key="k"))).ids == ["a"]
@@ -157,6 +159,6 @@ async def test_a_lower_feature_level_keeps_its_rules(cluster: Cluster) -> None:
         ({"allow_failures": True, "waits_for": 1, "then": "a"}, "another group"),
     ],
 )
-def test_options_that_apply_could_not_honour_are_refused(options, text: str) -> None:
+def test_invalid_failure_and_deadline_options_are_refused(options, text: str) -> None:
     with pytest.raises(KvError, match=text):
         fill_in([Task(**options)])

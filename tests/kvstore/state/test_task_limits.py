@@ -1,4 +1,4 @@
-"""What one entry does to tasks is bounded, and the same however entries are batched."""
+"""The work that one entry does on tasks is bounded, and does not depend on how entries are batched."""
 
 import pytest
 
@@ -43,7 +43,7 @@ async def test_the_rows_of_queues_do_not_depend_on_batching(tmp_path) -> None:
     together.close()
 
 
-async def test_raising_the_level_removes_the_empty_rows_of_earlier_versions(tmp_path) -> None:
+async def test_raising_the_feature_level_removes_empty_queue_rows_of_earlier_versions(tmp_path) -> None:
     state = State(tmp_path / "state")
     batch = state.store.engine.batch()
     batch.put(schema.TASK + b"qalbums", b"")
@@ -57,7 +57,7 @@ async def test_raising_the_level_removes_the_empty_rows_of_earlier_versions(tmp_
     state.close()
 
 
-async def test_what_an_entry_may_not_start_is_started_by_the_next_ones(guarded, monkeypatch) -> None:
+async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(guarded, monkeypatch) -> None:
     monkeypatch.setattr(tasks, "STARTS_MAX", 4)
     monkeypatch.setattr(tasks, "RUNNING_MAX", 9)
     monkeypatch.setattr("kvstore.state.queues.assignment.SHARE", 2)
@@ -75,7 +75,7 @@ async def test_what_an_entry_may_not_start_is_started_by_the_next_ones(guarded, 
     assert ledger.queues["other"].running == 2
 
 
-async def test_schedules_with_large_payloads_are_made_a_few_at_a_time(guarded) -> None:
+async def test_schedules_with_large_payloads_fire_a_few_at_a_time(guarded) -> None:
     due = guarded.state.time // MILLISECOND + 1
     for number in range(12):
         task = Task(queue="q", payload=bytes(1_400_000))
@@ -89,7 +89,7 @@ async def test_schedules_with_large_payloads_are_made_a_few_at_a_time(guarded) -
     assert len(list_tasks(guarded.state.store, "", 100)) == len(list_schedules(guarded.state.store, "", 100)) == 1
 
 
-async def test_a_lost_worker_costs_no_reading_of_payloads(guarded) -> None:
+async def test_losing_a_worker_reads_no_task_payloads(guarded) -> None:
     await guarded.submit(Task(id="a", queue="q", payload=bytes(1_000_000), retries=0))
     await guarded.work()
     rows = guarded.state.applier.tasks._rows
@@ -100,7 +100,7 @@ async def test_a_lost_worker_costs_no_reading_of_payloads(guarded) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "n" * 9000])
-async def test_options_are_read_wherever_the_pieces_end(guarded, name) -> None:
+async def test_task_options_are_read_correctly_across_row_boundaries(guarded, name) -> None:
     for size in [*range(2 * PIECE_BYTES - 50, 2 * PIECE_BYTES + 5), 0]:
         for options in ({}, {"retries": 7, "keep_ms": 5}):
             task = Task(id=f"{size} {len(options)}", queue="q", name=name, payload=bytes(size), **options)
@@ -112,7 +112,7 @@ async def test_options_are_read_wherever_the_pieces_end(guarded, name) -> None:
 
 async def test_apply_limits_the_number_of_queues(guarded, monkeypatch) -> None:
     monkeypatch.setattr(limits, "QUEUES_ALL_MAX", 2)
-    for name in "abcde":  # the last task of a group is in no queue until it may start
+    for name in "abcde":  # the final task of a group joins its queue only when it can start
         await guarded.submit(Task(id=name, queue=name, waits_for=1))
     await guarded.submit(*[Task(id=f"of {name}", queue="q", then=name) for name in "abcde"])
     refused = await guarded.ask(submit={"tasks": [Task(id="x", queue="x"), Task(id="y", queue="y")]})
@@ -131,14 +131,14 @@ async def test_apply_limits_the_number_of_queues(guarded, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("rate", [1e-300, -1.0, float("nan"), float("inf")])
-async def test_a_rate_that_an_earlier_version_has_logged_is_applied(cluster, rate) -> None:  # noqa: F811
+async def test_invalid_rate_logged_by_an_earlier_version_does_not_break_apply(cluster, rate) -> None:  # noqa: F811
     await cluster.ask(set_queue={"name": "q", "rate": rate})
     await cluster.submit(Task(id="a", queue="q"), Task(id="b", queue="q"))
     assert isinstance(await cluster.work(2), AppliedResult)
     assert cluster.assigned[0].item == "a"
 
 
-async def test_a_count_that_an_earlier_version_has_logged_does_not_overflow(cluster) -> None:  # noqa: F811
+async def test_skip_count_logged_by_an_earlier_version_does_not_overflow(cluster) -> None:  # noqa: F811
     schedule = {"name": "s", "next_ms": 1, "skipped": 2**64 - 1, "task": {"queue": "q"}}
     await cluster.ask(set_schedule={"schedule": schedule})
     for _ in range(2):

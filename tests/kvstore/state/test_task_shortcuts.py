@@ -1,4 +1,4 @@
-"""The fast path and the rows in memory only save time: with or without them, apply computes the same."""
+"""The task fast path and the row cache only save time: apply computes the same state with or without them."""
 
 from pathlib import Path
 from random import Random
@@ -39,7 +39,9 @@ async def run(path: Path) -> list[object]:
     return seen
 
 
-async def test_the_shortcuts_change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fast_path_and_row_cache_do_not_change_results_or_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(rows, "RECENT_BYTES", 2000)
     short = await run(tmp_path / "short")
     monkeypatch.setattr(rows, "RECENT_BYTES", 0)

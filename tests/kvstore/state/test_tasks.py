@@ -1,4 +1,4 @@
-"""Tasks as apply makes them: each attempt under its token, keys and tasks in one change, time only from entries."""
+"""Tests how tasks are applied: attempts are fenced, tasks and keys change atomically, and time comes from entries."""
 
 import tarfile
 from collections.abc import Iterator
@@ -55,7 +55,7 @@ WORKER = 5
 
 
 class Cluster:
-    """One store, and what the leader's clock would ask for."""
+    """A single store with helpers that apply task commands. `wait` fires timers as the leader's clock would."""
 
     def __init__(self, path: Path) -> None:
         self.state = State(path)
@@ -120,7 +120,7 @@ def put_once(key: bytes) -> pb.TxnRequest:
     return wanted
 
 
-async def test_a_task_and_its_keys_are_one_change(cluster: Cluster) -> None:
+async def test_task_changes_and_their_txn_are_applied_atomically(cluster: Cluster) -> None:
     assert (await cluster.submit(Task(id="a", queue="q"), txn=put_once(b"order"))).ids == ["a"]
     refused = await cluster.submit(Task(id="b", queue="q"), txn=put_once(b"order"))
     assert (refused.ids, refused.txn.succeeded) == ([], False)
@@ -139,7 +139,7 @@ async def test_a_task_and_its_keys_are_one_change(cluster: Cluster) -> None:
     assert [one.item for one in cluster.assigned] == ["a", "c"]
 
 
-async def test_only_the_newest_attempt_counts(cluster: Cluster) -> None:
+async def test_stale_attempt_cannot_complete_or_fail_a_task(cluster: Cluster) -> None:
     await cluster.work()
     await cluster.work(worker=6)
     await cluster.submit(Task(id="a", queue="q"))
@@ -167,8 +167,8 @@ async def test_a_repeated_submit_does_nothing(cluster: Cluster) -> None:
     assert cluster.state.store.current_revision == 2
 
 
-async def test_a_taken_unique_key_leaves_the_keys_alone(cluster: Cluster) -> None:
-    """Else a client that has got no answer, and asks again, would write them twice."""
+async def test_submit_with_a_taken_unique_key_does_not_run_its_txn(cluster: Cluster) -> None:
+    """Otherwise a client that got no response and retries would write the txn's keys twice."""
     await cluster.submit(Task(id="a", queue="q", unique_key="k"))
     for _ in range(2):
         refused = await cluster.submit(Task(id="b", queue="q", unique_key="k"), txn=put(b"n"))
@@ -176,7 +176,7 @@ async def test_a_taken_unique_key_leaves_the_keys_alone(cluster: Cluster) -> Non
     assert cluster.state.store.current_revision == 1
 
 
-async def test_a_task_that_fails_is_tried_again_and_then_dead(cluster: Cluster) -> None:
+async def test_failing_task_is_retried_and_then_dead_lettered(cluster: Cluster) -> None:
     await cluster.work()
     await cluster.submit(Task(id="a", queue="q", retries=1, backoff_ms=4000))
     assert await cluster.fail(cluster.assigned[-1]) == TaskState.DELAYED
@@ -194,7 +194,7 @@ async def test_a_task_that_fails_is_tried_again_and_then_dead(cluster: Cluster) 
     assert await cluster.fail(cluster.assigned[-1], is_final=True) == TaskState.FAILED
 
 
-async def test_times_are_kept(cluster: Cluster) -> None:
+async def test_delays_start_times_and_timeouts_fire_on_time(cluster: Cluster) -> None:
     await cluster.work(capacity=9)
     late = Task(id="late", queue="nobody", start_timeout_ms=3000)
     slow = Task(id="slow", queue="q", run_timeout_ms=2000, retries=0)
@@ -213,7 +213,7 @@ async def test_times_are_kept(cluster: Cluster) -> None:
     assert [one.item for one in cluster.assigned] == ["slow", "delayed", "at"]
 
 
-async def test_a_retried_task_has_all_its_time_to_start(cluster: Cluster) -> None:
+async def test_retry_resets_the_start_timeout(cluster: Cluster) -> None:
     await cluster.submit(Task(id="a", queue="q", start_timeout_ms=3000))
     await cluster.wait(2)
     await cluster.ask(cancel=TaskCancelRequest(id="a"))
@@ -224,7 +224,7 @@ async def test_a_retried_task_has_all_its_time_to_start(cluster: Cluster) -> Non
     assert cluster.status("a").state == TaskState.FAILED
 
 
-async def test_cancelled_where_it_waits_and_told_where_it_runs(cluster: Cluster) -> None:
+async def test_cancel_stops_a_waiting_task_at_once_and_a_running_task_after_its_attempt(cluster: Cluster) -> None:
     async def cancel(id_: str) -> "TaskState.ValueType":
         result = await cluster.ask(cancel=TaskCancelRequest(id=id_))
         assert isinstance(result, AppliedResult)
@@ -239,7 +239,7 @@ async def test_cancelled_where_it_waits_and_told_where_it_runs(cluster: Cluster)
     assert len(cluster.assigned) == 1
 
 
-async def test_a_unique_key_has_one_task_at_a_time(cluster: Cluster) -> None:
+async def test_unique_key_admits_one_unfinished_task_per_queue(cluster: Cluster) -> None:
     assert (await cluster.submit(Task(id="a", queue="q", unique_key="k"))).ids == ["a"]
     assert (await cluster.submit(Task(id="b", queue="q", unique_key="k"))).ids == ["a"]
     assert (await cluster.submit(Task(id="c", queue="r", unique_key="k"))).ids == ["c"]
@@ -248,7 +248,7 @@ async def test_a_unique_key_has_one_task_at_a_time(cluster: Cluster) -> None:
     assert (await cluster.submit(Task(id="d", queue="q", unique_key="k"))).ids == ["d"]
 
 
-async def test_what_has_ended_is_forgotten_whole(cluster: Cluster) -> None:
+async def test_finished_tasks_leave_no_rows_after_their_retention(cluster: Cluster) -> None:
     await cluster.work(capacity=9)
     size = cluster.state.store.size_bytes()
     big = b"x" * 20_000
@@ -265,7 +265,7 @@ async def test_what_has_ended_is_forgotten_whole(cluster: Cluster) -> None:
     assert [row for row, _ in cluster.state.store.scan(b"q", b"r").rest()] == [b"qn"], "only the totals stay"
 
 
-async def test_a_list_looks_at_few_others_than_it_shows(cluster: Cluster) -> None:
+async def test_listing_by_state_narrows_the_candidates_to_few_extra_tasks(cluster: Cluster) -> None:
     await cluster.submit(*[Task(id=f"{number:02}", queue="q", retries=0) for number in range(20)])
     await cluster.ask(cancel=TaskCancelRequest(id="03"))
     await cluster.submit(Task(id="last", queue="q", waits_for=1), Task(id="later", queue="q", delay_ms=10, then="last"))
@@ -303,7 +303,7 @@ def group(*ids: str) -> list[Task]:
     return [Task(id="last", queue="q", waits_for=len(ids)), *[Task(id=id_, queue="q", then="last") for id_ in ids]]
 
 
-async def test_the_last_task_of_a_group_starts_when_all_are_done(cluster: Cluster) -> None:
+async def test_final_task_of_a_group_starts_when_all_members_are_done(cluster: Cluster) -> None:
     await cluster.work(capacity=9)
     assert await cluster.ask(submit=TaskSubmitRequest(tasks=[Task(id="x", queue="q", then="last")])) == NO_GROUP
     await cluster.submit(*group("a", "b"))
@@ -316,7 +316,7 @@ async def test_the_last_task_of_a_group_starts_when_all_are_done(cluster: Cluste
     assert await cluster.ask(submit=TaskSubmitRequest(tasks=[Task(id="x", queue="q", then="last")])) == NO_GROUP
 
 
-async def test_a_dead_task_fails_its_group_until_it_is_retried(cluster: Cluster) -> None:
+async def test_dead_lettered_task_fails_its_group_until_it_is_retried(cluster: Cluster) -> None:
     await cluster.work(capacity=9)
     outer = Task(id="outer", queue="q", waits_for=1)
     wanted = group("a", "b")
@@ -336,7 +336,7 @@ async def test_a_dead_task_fails_its_group_until_it_is_retried(cluster: Cluster)
     assert cluster.state.applier.tasks.ledger.queues["q"].row.dead == 0
 
 
-async def test_results_stay_until_the_last_task_has_read_them(cluster: Cluster) -> None:
+async def test_results_of_a_group_are_kept_until_its_final_task_completes(cluster: Cluster) -> None:
     await cluster.work(capacity=9)
     wanted = group("a", "b")
     for task in wanted:
@@ -361,7 +361,7 @@ async def test_a_blocked_task_can_be_cancelled(cluster: Cluster) -> None:
     assert cluster.status("last").state == TaskState.CANCELLED
 
 
-async def test_a_schedule_makes_a_task_each_time_unless_the_last_one_goes_on(cluster: Cluster) -> None:
+async def test_schedule_skips_a_run_while_the_previous_run_is_unfinished(cluster: Cluster) -> None:
     async def set_schedule(**more: object) -> None:
         next_ms = cluster.state.time // MILLISECOND + 5000
         schedule = TaskSchedule(name="tidy", every_ms=10_000, next_ms=next_ms, task=Task(queue="q"), **more)
@@ -369,7 +369,7 @@ async def test_a_schedule_makes_a_task_each_time_unless_the_last_one_goes_on(clu
 
     size = cluster.state.store.size_bytes()
     await set_schedule()
-    await set_schedule()  # takes the place of the one before, with its timer
+    await set_schedule()  # replaces the previous schedule and its timer
     await cluster.work(capacity=9)
     await cluster.wait(4)
     assert cluster.assigned == []
@@ -396,7 +396,7 @@ async def test_a_schedule_makes_a_task_each_time_unless_the_last_one_goes_on(clu
     assert cluster.state.store.size_bytes() == size
 
 
-async def test_progress_is_seen_by_whoever_asks(cluster: Cluster) -> None:
+async def test_reported_progress_appears_in_the_task_status(cluster: Cluster) -> None:
     await cluster.work()
     await cluster.submit(Task(id="a", queue="q"))
     beat = TaskBeat(token=cluster.assigned[0].number, progress="3/4")
@@ -404,12 +404,12 @@ async def test_progress_is_seen_by_whoever_asks(cluster: Cluster) -> None:
     assert cluster.status("a").progress == "3/4"
 
 
-async def test_a_worker_needs_its_lease(cluster: Cluster) -> None:
+async def test_worker_without_a_lease_is_refused(cluster: Cluster) -> None:
     assert await cluster.ask(work=TaskWorkRequest(worker=77, queues=["q"], capacity=1)) == errors.LEASE_NOT_FOUND
 
 
 def a_command(rng: Random, ledger: Ledger, number: int) -> Message:  # noqa: PLR0911 -- a table would be longer
-    """Of a cluster whose ledger is this one."""
+    """Return a random command that fits the current state of `ledger`."""
     chance, held = rng.random(), sorted(ledger.held)
     token = rng.choice(held) if held else 1
     item = ledger.held[token].item if held else ""
@@ -448,7 +448,7 @@ def a_command(rng: Random, ledger: Ledger, number: int) -> Message:  # noqa: PLR
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_members_agree_however_they_group_and_restart(tmp_path: Path, seed: int) -> None:
+async def test_members_agree_regardless_of_entry_grouping_and_restarts(tmp_path: Path, seed: int) -> None:
     rng, entries = Random(seed), []
     first, states = State(tmp_path / "first"), []
     ledger = first.applier.tasks.ledger
@@ -478,7 +478,7 @@ async def test_members_agree_however_they_group_and_restart(tmp_path: Path, seed
     together.close()
 
 
-def test_retries_wait_longer_each_time_and_not_all_alike() -> None:
+def test_retry_backoff_is_exponential_with_jitter() -> None:
     task = Task(id="a", backoff_ms=1000, backoff_max_ms=8000)
     waits = [backoff_ms(task, attempt) for attempt in range(1, 60)]
     for attempt, wait in enumerate(waits[:3]):
@@ -487,12 +487,12 @@ def test_retries_wait_longer_each_time_and_not_all_alike() -> None:
     assert len({backoff_ms(Task(id=str(number)), 1) for number in range(50)}) > 40
 
 
-async def test_a_store_of_an_earlier_version_goes_on(tmp_path: Path) -> None:
-    """Commit c3415be has written it, with a task that a worker has, one that waits, and one that is delayed."""
+async def test_tasks_in_a_store_of_an_earlier_version_keep_working(tmp_path: Path) -> None:
+    """Commit c3415be wrote this store. It has one running, one waiting and one delayed task."""
     with tarfile.open(Path(__file__).with_name("store-c3415be.tar.xz")) as archive:
         archive.extractall(tmp_path)
     cluster = Cluster(tmp_path / "store-c3415be")
-    cluster.state.sequence = 100  # of its requests
+    cluster.state.sequence = 100  # above the sequence numbers that the store has already seen
     store = cluster.state.store
     assert (store.format, store.current_revision, store.first_revision) == (schema.FORMAT_RETENTION, 7, 3)
     states = {id_: cluster.status(id_).state for id_ in ("running", "waiting", "later")}
@@ -512,7 +512,7 @@ MAIL = "kvstore/subscription/mail"
 
 
 async def feed_of_two(cluster: Cluster) -> TaskCommand:
-    """For a subscription with a reader. The second change has to wait for the first."""
+    """Create a consumer group with a consumer, and return a command that dispatches two changes with the same key."""
     await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=Subscription(name="mail", key=b"k")))
     await cluster.work(5, queues=(MAIL, "q"))
     source = cluster.state.applier.tasks.ledger.sources[MAIL]
@@ -524,7 +524,7 @@ def ack(*deliveries: Delivery) -> TaskCompleteManyRequest:
     return TaskCompleteManyRequest(attempts=[{"id": one.item, "token": one.number} for one in deliveries], is_ack=True)
 
 
-async def test_nothing_stays_of_acknowledged_messages(cluster: Cluster) -> None:
+async def test_acknowledged_messages_leave_no_rows(cluster: Cluster) -> None:
     await cluster.state.apply(await feed_of_two(cluster))
     [first] = cluster.assigned
     await cluster.state.apply(ack(Delivery(item="other", number=first.number), Delivery(item=first.item, number=99)))
@@ -542,7 +542,9 @@ async def test_an_acknowledged_task_is_done_and_kept(cluster: Cluster) -> None:
     assert cluster.status("a").state == TaskState.DONE
 
 
-async def test_a_member_that_is_behind_does_not_hand_out_what_is_gone(cluster: Cluster, tmp_path: Path) -> None:
+async def test_lagging_member_does_not_deliver_an_already_acknowledged_message(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     await cluster.state.apply(await feed_of_two(cluster))
     behind = Cluster(tmp_path / "behind")
     await behind.state.apply(await feed_of_two(behind), ack(*cluster.assigned))

@@ -1,4 +1,4 @@
-"""Requests that no sensible program makes: few ids used again and again, groups that wait for themselves.
+"""Fuzzes tasks with senseless requests, such as constantly reused IDs and groups that wait for themselves.
 
 Apply must never raise, since that would stop every member.
 """
@@ -67,7 +67,7 @@ def steps(cluster: Cluster, rng):  # noqa: F811
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("WILD", "4"))))
-async def test_the_counts_stay_right(cluster: Cluster, seed):  # noqa: F811
+async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Cluster, seed):  # noqa: F811
     rng = Random(seed)
     await feed_of_two(cluster)
     await cluster.state.apply(FeatureLevel(level=seed % 2 * schema.LEVEL_NEWEST))

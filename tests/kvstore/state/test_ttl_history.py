@@ -50,7 +50,7 @@ def records(state: State) -> list[bytes]:
     [KeysExpiry(limit=9), txn.put("a", "2"), op(txn.increment("a")), txn.delete("a", "b"), txn.delete("a", "z")],
     ids=["leader", "put", "increment", "delete", "big delete"],
 )
-async def test_an_expiry_names_who_set_the_ttl_whatever_removes_the_key(state: State, remover, monkeypatch) -> None:
+async def test_expiry_is_attributed_to_the_user_who_set_the_ttl(state: State, remover, monkeypatch) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", 1)
     await apply_as(state, "ann", txn.put("a", "1", ttl=60))
     await apply_as(state, "ann", txn.put("b", "1", ttl=60))
@@ -63,7 +63,7 @@ async def test_an_expiry_names_who_set_the_ttl_whatever_removes_the_key(state: S
     assert [one.event.expired for one in await changes(state, b"b")] == [False, False]
 
 
-async def test_renewals_do_not_fill_the_history(state: State) -> None:
+async def test_ttl_renewals_add_a_bounded_number_of_history_records(state: State) -> None:
     await apply_as(state, "ann", txn.put("a", "1", ttl=60))
     hashed = await digest(state.store, 2, 2)
     for user, ttl in [("ann", 60), ("bob", 60), ("bob", 60), ("eve", None), ("ann", None)]:
@@ -77,7 +77,7 @@ async def test_renewals_do_not_fill_the_history(state: State) -> None:
     assert (state.store.current_revision, await digest(state.store, 2, 2)) == (2, hashed)
 
 
-async def test_a_past_ttl_is_the_last_one_set_by_then(state: State) -> None:
+async def test_ttl_at_a_past_point_is_the_last_ttl_set_before_it(state: State) -> None:
     await state.apply(txn.put("a", "1"), txn.put("b", "1"))
     state.time += SECOND
     await state.apply(op(txn.expire("a", 5)), txn.put("b", "2"), op(txn.expire("a", None)))
@@ -95,7 +95,7 @@ async def test_ttls_from_before_the_feature_level_are_unknown(state: State) -> N
     assert [ttl_at(state.store, KeyValue(key=b"a", mod_revision=at), at, 0) for at in (2, 4)] == [None, 0]
 
 
-async def test_pruning_keeps_only_the_records_of_live_keys(state: State) -> None:
+async def test_pruning_keeps_only_the_ttl_records_of_live_keys(state: State) -> None:
     await state.apply(op(txn.put("a", "1", ttl=1)), op(txn.put("b", "1", ttl=9)))
     state.time += SECOND
     await state.apply(KeysExpiry(limit=9), op(txn.txn(then=[txn.delete("b", b"\0"), txn.put("b", "2", ttl=9)])))

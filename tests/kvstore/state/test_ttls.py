@@ -1,4 +1,4 @@
-"""TTLs and increments in apply, under a clock that the tests set."""
+"""Tests how TTLs and increments are applied, under a clock that the tests set."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -81,7 +81,7 @@ def _request(rng: Random):
 
 
 @pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20)]])
-async def test_random_requests_equal_the_model_however_entries_are_grouped(tmp_path, monkeypatch, seed) -> None:
+async def test_random_requests_match_the_model_however_entries_are_grouped(tmp_path, monkeypatch, seed) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", [10_000, 1][seed % 2])
     rng, model = Random(seed), TtlModel()
     single, grouped = State(tmp_path / "single"), State(tmp_path / "grouped", member=8)
@@ -124,7 +124,9 @@ def _check_answer(model: TtlModel, request, result) -> None:
     assert found == expected, request
 
 
-async def test_all_expired_keys_are_absent_at_once_although_an_entry_deletes_few(state: State, monkeypatch) -> None:
+async def test_all_expired_keys_are_hidden_at_once_although_each_entry_deletes_only_a_few(
+    state: State, monkeypatch
+) -> None:
     monkeypatch.setattr(expiry, "EXPIRED_KEYS_MAX", 10)
     await state.apply(*[op(txn.put(f"k{number}", "v", ttl=1)) for number in range(300)], txn.put("k5+", "stays"))
     with state.store.view() as earlier:
@@ -143,7 +145,7 @@ async def test_all_expired_keys_are_absent_at_once_although_an_entry_deletes_few
     assert (await range_(store, txn.get("k", prefix=True, revision=store.current_revision))).count == 291
 
 
-async def test_reads_go_by_the_members_clock_when_no_entry_comes(state: State, tmp_path: Path) -> None:
+async def test_reads_expire_keys_by_the_local_clock_when_no_entry_arrives(state: State, tmp_path: Path) -> None:
     await state.apply(op(txn.put("k", "v", ttl=1)))
     await state.store.flush()
     state.close()
@@ -154,7 +156,7 @@ async def test_reads_go_by_the_members_clock_when_no_entry_comes(state: State, t
     assert state.store.get_unexpired(b"k") is None
 
 
-async def test_etcds_requests_ignore_the_fields_of_ours(state: State) -> None:
+async def test_etcd_requests_ignore_the_ttl_and_increment_fields(state: State) -> None:
     await state.apply(pb.PutRequest.FromString(txn.put("a", "v", ttl=1).SerializeToString()))
     await state.apply(pb.TxnRequest.FromString(txn.txn(then=[txn.put("b", "v", ttl=1)]).SerializeToString()))
     assert state.store.current_revision == 3
@@ -174,7 +176,7 @@ async def test_a_full_store_refuses_writes_but_expires_keys(state: State) -> Non
     assert state.store.live.keys == live_bytes(state.store) == 64  # only the lease is left
 
 
-async def test_a_corrupt_cluster_changes_no_key(state: State) -> None:
+async def test_corrupt_alarm_refuses_ttl_changes_and_expiries(state: State) -> None:
     await state.apply(pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.CORRUPT))
     assert await state.apply(op(txn.expire("a", 1)), KeysExpiry(limit=1)) == [errors.CORRUPT] * 2
 

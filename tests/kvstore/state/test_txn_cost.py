@@ -41,7 +41,7 @@ def state(tmp_path: Path) -> Iterator[State]:
 
 @pytest.fixture
 def rows_read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The size of each chunk that is read from the database."""
+    """Records the number of rows in each chunk that is read from the database."""
     sizes: list[int] = []
     read = Scan.rows
 
@@ -81,14 +81,14 @@ async def test_a_write_whose_response_is_too_large_is_applied_as_on_other_member
     other.close()
 
 
-async def test_the_responses_of_one_entry_share_the_budget(state: State) -> None:
+async def test_responses_of_one_entry_share_the_memory_budget(state: State) -> None:
     await state.apply(*puts(30, MB))
     small = pb.PutRequest(key=b"k00000", prev_kv=True)
     results = await state.apply(*[pb.PutRequest(key=b"k%05d" % at, prev_kv=True) for at in range(30)], small)
     assert [isinstance(result, AppliedResult) for result in results] == [True] * 8 + [False] * 22 + [True]
 
 
-async def test_counts_for_a_response_are_limited(state: State) -> None:
+async def test_response_is_dropped_if_its_ranges_examine_too_many_keys(state: State) -> None:
     await state.apply(*puts(10_000))
     (result,) = await state.apply(pb.TxnRequest(success=[*[COUNT] * 128, PUT]))
     assert isinstance(result, KvError)
@@ -97,7 +97,7 @@ async def test_counts_for_a_response_are_limited(state: State) -> None:
 
 
 @pytest.mark.parametrize("compare", [EXISTS, pb.Compare(key=b"k00000", result=pb.Compare.GREATER)])
-async def test_costly_compares_are_refused_from_the_level_on(state: State, compare: pb.Compare) -> None:
+async def test_costly_compares_are_refused_only_from_their_feature_level(state: State, compare: pb.Compare) -> None:
     await state.apply(*puts(1, MB))
     costly = pb.TxnRequest(compare=[compare] * 100, success=[PUT])
     ordinary = pb.TxnRequest(compare=[compare], success=[PUT])
@@ -123,7 +123,7 @@ async def test_the_limit_on_compares_does_not_depend_on_grouping(
     assert [state.sinks.answers[2000 + at] == COMPARES_TOO_COSTLY for at in (0, 2, 4)] == [False, True, False]
 
 
-async def test_copies_by_ignore_value_are_limited(state: State) -> None:
+async def test_bytes_copied_by_ignore_value_puts_are_limited_per_entry(state: State) -> None:
     await state.apply(GUARD, *puts(1, MB), pb.PutRequest(key=b"small"))
     touch = pb.PutRequest(key=b"k00000", ignore_value=True)
     in_txn = pb.TxnRequest(success=[PUT, pb.RequestOp(request_put=touch)])
@@ -133,7 +133,7 @@ async def test_copies_by_ignore_value_are_limited(state: State) -> None:
 
 
 @pytest.mark.parametrize("how", ["range", "single", "revoke"])
-async def test_deleted_keys_are_not_read_again_and_again(state: State, rows_read: list[int], how: str) -> None:
+async def test_keys_deleted_earlier_in_an_entry_are_not_rescanned(state: State, rows_read: list[int], how: str) -> None:
     count = deletes.BIG_DELETE + 1 if how == "revoke" else 2000
     await state.apply(pb.LeaseGrantRequest(ID=1, TTL=100), *puts(count, lease=1))
     requests: dict[str, list[Message]] = {
@@ -146,12 +146,12 @@ async def test_deleted_keys_are_not_read_again_and_again(state: State, rows_read
     assert sum(rows_read) <= 2 * count
 
 
-async def test_previous_values_are_not_kept_for_watchers_without_limit(state: State) -> None:
+async def test_previous_values_buffered_for_watchers_are_limited(state: State) -> None:
     for request in (pb.PutRequest, pb.DeleteRangeRequest):
         await state.apply(*puts(50, MB))
         state.sinks.revisions.clear()
         await state.apply(*[request(key=b"k%05d" % at) for at in range(50)])
-        assert not state.sinks.revisions  # the watch hub then reads them from the store
+        assert not state.sinks.revisions  # the watch hub reads the events from the store instead
 
 
 async def test_many_small_deletes_in_one_entry_count_as_a_big_one(state: State) -> None:
@@ -163,7 +163,9 @@ async def test_many_small_deletes_in_one_entry_count_as_a_big_one(state: State) 
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_scans_of_a_group_match_a_dictionary(state: State, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+async def test_scans_of_a_write_group_match_a_dictionary(
+    state: State, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", 25)
     rng = random.Random(seed)
     await state.apply(*puts(60))
@@ -191,8 +193,8 @@ async def test_scans_of_a_group_match_a_dictionary(state: State, monkeypatch: py
         assert found == [(schema.LATEST + one, group.get_latest(one)) for one in expected]
 
 
-async def test_an_entry_steps_over_rows_that_were_deleted_earlier_only_twice(tmp_path: Path, monkeypatch) -> None:
-    """RocksDB's tombstones cannot be counted, so here every step takes a millisecond by the store's clock."""
+async def test_entry_scans_a_range_of_old_tombstones_only_twice(tmp_path: Path, monkeypatch) -> None:
+    """RocksDB's tombstones cannot be counted, so the test simulates them: each scan step takes a millisecond."""
     state = State(tmp_path / "slow", options=StoreOptions(clock=itertools.count(step=10**6).__next__))
     await state.apply(*[pb.PutRequest(key=key) for key in (b"a", b"m", b"z")])
     scanned = []

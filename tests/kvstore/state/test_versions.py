@@ -1,4 +1,4 @@
-"""The cluster version and downgrades: rules and texts are those of an etcd 3.5.1, one version higher."""
+"""Tests the cluster version and downgrades. Rules and messages are etcd 3.5.1's, with versions one minor higher."""
 
 from pathlib import Path
 
@@ -32,7 +32,7 @@ async def ask(state: State, action: int, version: str = "") -> str | KvError:
 
 
 @pytest.mark.parametrize("version", ["3.5", "3.5.0", "3.5.9", "03.5", "3.5.0-rc.1", "3.5.0+x", "3.5.0-rc.1+x"])
-async def test_versions_to_go_to(state: State, version: str) -> None:
+async def test_downgrade_target_is_accepted_in_several_version_formats(state: State, version: str) -> None:
     assert await ask(state, VALIDATE, version) == "3.6"
     state.close()
 
@@ -40,12 +40,12 @@ async def test_versions_to_go_to(state: State, version: str) -> None:
 @pytest.mark.parametrize(
     "version", ["", "3", "x", "v3.5", "3.5.0.0", " 3.5", "3.5+x", "3.5-rc", "3.5.", "3.५", "9" * 30]
 )
-async def test_what_is_no_version(state: State, version: str) -> None:
+async def test_malformed_downgrade_target_is_refused(state: State, version: str) -> None:
     assert await ask(state, VALIDATE, version) == errors.WRONG_DOWNGRADE_FORMAT
     state.close()
 
 
-async def test_a_downgrade_from_its_beginning_to_its_end(state: State) -> None:
+async def test_downgrade_is_validated_enabled_applied_and_cancelled(state: State) -> None:
     for version in ("3.6", "3.4", "3.7", "2.5"):
         assert await ask(state, VALIDATE, version) == errors.INVALID_DOWNGRADE_TARGET
         assert await ask(state, ENABLE, version) == errors.INVALID_DOWNGRADE_TARGET
@@ -67,7 +67,7 @@ async def test_a_downgrade_from_its_beginning_to_its_end(state: State) -> None:
     state.close()
 
 
-async def test_the_cluster_version_only_grows(tmp_path: Path) -> None:
+async def test_cluster_version_only_grows_without_a_downgrade(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     assert await ask(state, VALIDATE, "3.5") == errors.CLUSTER_VERSION_UNAVAILABLE
     for wanted, becomes in (
@@ -82,6 +82,6 @@ async def test_the_cluster_version_only_grows(tmp_path: Path) -> None:
     state.close()
 
 
-def test_minor() -> None:
+def test_parse_minor_returns_major_and_minor_or_none() -> None:
     assert parse_minor("3.6.12") == (3, 6)
     assert parse_minor("3.6.x") is None

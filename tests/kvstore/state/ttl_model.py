@@ -1,4 +1,4 @@
-"""The model of the store with TTLs and increments. Unlike the product, it cancels a TTL when its key changes."""
+"""A model of the store with TTLs and increments. Unlike the store, it cancels a TTL as soon as its key changes."""
 
 import re
 from collections.abc import Iterator
@@ -17,8 +17,9 @@ class TtlModel(Model):
         super().__init__()
         self.now = 0
         self.deadlines: dict[bytes, int] = {}
-        self.queued: dict[bytes, int] = {}  # what the leader's requests will handle, cancelled TTLs included
-        self.replaced = 0  # how often a write met a key that had expired
+        # The deadlines that the leader's expiry requests will process, including cancelled TTLs
+        self.queued: dict[bytes, int] = {}
+        self.replaced = 0  # how many writes found their key expired
         self._written: list[bytes] = []  # the keys that the request is about to put
 
     def has_expired(self, key: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""Random requests from a seed, with all options, nested txns and old revisions, on few keys so that they interact."""
+"""Generates random requests with all options, nested txns and old revisions, on few keys so that they interact."""
 
 from random import Random
 
