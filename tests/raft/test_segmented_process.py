@@ -1,4 +1,4 @@
-"""SegmentedStorage on a real file system and with real processes: kill -9, two at once, permissions."""
+"""Tests SegmentedStorage on a real file system and with real processes: kill -9, locking and permissions."""
 
 import gc
 import os
@@ -41,7 +41,7 @@ while True:
 """
 
 
-def test_what_was_acknowledged_survives_kill_9(tmp_path: Path) -> None:
+def test_acknowledged_entries_survive_kill_9(tmp_path: Path) -> None:
     acknowledged, term = 0, 0
     for lines in (1, 2, 30, 100, 60):
         writer = subprocess.Popen(
@@ -54,7 +54,7 @@ def test_what_was_acknowledged_survives_kill_9(tmp_path: Path) -> None:
                 acknowledged, term = map(int, writer.stdout.readline().split())
         finally:
             os.kill(writer.pid, signal.SIGKILL)
-            whole, _, _ = writer.stdout.read().rpartition("\n")  # what is behind it was cut by the kill
+            whole, _, _ = writer.stdout.read().rpartition("\n")  # drop a last line that the kill cut short
             writer.wait()
         if whole:
             acknowledged, term = map(int, whole.splitlines()[-1].split())
@@ -68,7 +68,7 @@ def test_what_was_acknowledged_survives_kill_9(tmp_path: Path) -> None:
         storage.close()
 
 
-def test_a_directory_is_open_once(tmp_path: Path) -> None:
+def test_log_directory_can_be_opened_only_once_at_a_time(tmp_path: Path) -> None:
     first = SegmentedStorage(tmp_path / "log")
     first.load()
     with pytest.raises(InUse, match="open in another process"):
@@ -83,7 +83,7 @@ def test_a_directory_is_open_once(tmp_path: Path) -> None:
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == ""
 
 
-def test_nobody_else_may_read_the_log(tmp_path: Path) -> None:
+def test_log_files_are_readable_only_by_their_owner(tmp_path: Path) -> None:
     umask = os.umask(0)
     try:
         storage = SegmentedStorage(tmp_path / "data" / "log")
@@ -99,8 +99,8 @@ def test_nobody_else_may_read_the_log(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_closing_gives_back_all_descriptors(tmp_path: Path) -> None:
-    gc.collect()  # files of earlier tests
+def test_close_releases_all_file_descriptors(tmp_path: Path) -> None:
+    gc.collect()  # close the files that earlier tests left open
     before = len(os.listdir("/proc/self/fd"))
     storage = SegmentedStorage(tmp_path / "log", segment_bytes=300)
     storage.load()
@@ -113,7 +113,7 @@ def test_closing_gives_back_all_descriptors(tmp_path: Path) -> None:
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_more_buffers_than_one_call_takes(tmp_path: Path) -> None:
+def test_pwritev_handles_more_buffers_than_one_system_call_accepts(tmp_path: Path) -> None:
     file = OsFileSystem().create(tmp_path / "file")
     parts = [b"%05d" % i for i in range(3 * BUFFERS_MAX + 7)]
     file.pwritev(list(parts), 11)
@@ -146,8 +146,8 @@ def eager_threads() -> Iterator[None]:
 
 @pytest.mark.parametrize("cache_bytes", [0, 20_000])
 @pytest.mark.usefixtures("eager_threads")
-def test_reads_beside_a_writing_thread(tmp_path: Path, cache_bytes: int) -> None:
-    """The loop reads stored entries while other threads save, truncate and compact."""
+def test_reads_are_correct_while_another_thread_writes(tmp_path: Path, cache_bytes: int) -> None:
+    """In production, the event loop reads stored entries while other threads save, truncate and compact."""
     storage = SegmentedStorage(tmp_path / "log", segment_bytes=5000, cache_bytes=cache_bytes)
     storage.load()
     storage.reset(0, 0, Configuration((1,)))

@@ -1,4 +1,4 @@
-"""Compacted segments are overwritten by later ones. test_segmented_crash.py has the crashes meanwhile."""
+"""Tests that compacted segments are kept as spares and reused. test_segmented_crash.py covers crashes during reuse."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from raft.types import Configuration, Entry, HardState
 from tests.raft.segmented_model import PATH, SeededRng
 
 ALONE = Configuration((1,))
-SEGMENT = 1 << 20  # more than the zeros behind a save
+SEGMENT = 1 << 20  # larger than the zeros that a save preallocates
 LARGE = b"x" * 300_000
 
 
@@ -30,7 +30,7 @@ def save(storage: SegmentedStorage, count: int, data: bytes = LARGE) -> None:
         storage.save(HardState(1, 1, 0), [Entry(storage.last_index + 1, 1, data)], True)
 
 
-def test_a_few_files_are_kept_and_reused(tmp_path: Path) -> None:
+def test_compacted_segments_are_kept_as_spares_and_reused(tmp_path: Path) -> None:
     storage = opened(tmp_path)
     save(storage, 45)
     storage.compact(45, ALONE)
@@ -41,7 +41,7 @@ def test_a_few_files_are_kept_and_reused(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_old_records_are_no_damage_but_a_torn_write_is_told(tmp_path: Path) -> None:
+def test_stale_records_in_a_reused_segment_are_not_reported_but_a_torn_write_is(tmp_path: Path) -> None:
     storage = opened(tmp_path)
     save(storage, 6)
     storage.compact(6, ALONE)
@@ -55,7 +55,7 @@ def test_old_records_are_no_damage_but_a_torn_write_is_told(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("fate", list(Fate))
-def test_old_records_do_not_come_back(fate: Fate) -> None:
+def test_stale_records_of_a_reused_segment_do_not_reappear_after_a_power_cut(fate: Fate) -> None:
     disk = SimFileSystem(SeededRng(1))
     storage = opened(PATH, disk)
     save(storage, 9)
@@ -69,7 +69,7 @@ def test_old_records_do_not_come_back(fate: Fate) -> None:
     assert found in ([new, new], [new, new, b"not synced"])
 
 
-def test_a_read_whose_file_is_reused_meanwhile_is_no_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_raises_compacted_if_its_segment_is_reused_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = opened(PATH, SimFileSystem(SeededRng(1)))
     save(storage, 6)
 

@@ -1,4 +1,4 @@
-"""Snapshots over every transport. Then, over gRPC only, damaged and untrue messages, and wrong identities."""
+"""Tests snapshot transfer over every transport, and over gRPC also with invalid messages and wrong identities."""
 
 import asyncio
 import hashlib
@@ -57,7 +57,7 @@ def header_of(reader: SnapshotReader, sender: NodeId = 1) -> SnapshotHeader:
 
 
 class Receiver(SnapshotReceiver):
-    """Stores a snapshot, or refuses it if the test wants that."""
+    """Stores a snapshot in memory, or refuses it if `refuses` is set."""
 
     def __init__(self) -> None:
         self.headers: list[SnapshotHeader] = []
@@ -101,14 +101,14 @@ class Arrival(SnapshotArrival):
 
 @pytest.fixture(params=[MemoryWorld, GrpcWorld], ids=["memory", "grpc"])
 async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    """Nodes 1 and 2 are connected, and 2 accepts snapshots."""
+    """Two connected nodes, of which node 2 accepts snapshots."""
     made: World = request.param()
     made.receivers[2] = Receiver()
     await made.connect(1, 2)
     yield made
     for node_id in list(made.transports):
         await made.stop(node_id)
-    await until(lambda: len(asyncio.all_tasks()) == 1)  # gRPC's own end with their calls, a little later
+    await until(lambda: len(asyncio.all_tasks()) == 1)  # gRPC's own tasks finish shortly after their calls
 
 
 def receiver_of(world: World) -> Receiver:
@@ -132,7 +132,7 @@ async def test_all_files_arrive_and_the_sender_returns_after_finish(world: World
     assert receiver.finished == 1
 
 
-async def test_a_transfer_that_was_cut_off_goes_on_where_it_was(world: World) -> None:
+async def test_interrupted_transfer_resumes_at_its_offset(world: World) -> None:
     receiver = receiver_of(world)
 
     def fail() -> None:
@@ -152,7 +152,7 @@ async def test_a_transfer_that_was_cut_off_goes_on_where_it_was(world: World) ->
     assert reader.bytes_read == sum(map(len, CONTENT.values())) - before, "nothing is sent twice"
 
 
-async def test_a_transfer_of_what_is_all_here_only_finishes_it(world: World) -> None:
+async def test_transfer_sends_no_data_if_the_receiver_already_has_it_all(world: World) -> None:
     receiver = receiver_of(world)
     receiver.here = [bytearray(data) for data in CONTENT.values()]
     reader = Files()
@@ -160,13 +160,13 @@ async def test_a_transfer_of_what_is_all_here_only_finishes_it(world: World) -> 
     assert (reader.bytes_read, receiver.finished) == (0, 1)
 
 
-async def test_a_refusal_names_its_reason(world: World) -> None:
+async def test_sender_gets_the_reason_for_a_refusal(world: World) -> None:
     receiver_of(world).refuses = "term 5 is over"
     with pytest.raises(SnapshotFailed, match="term 5 is over"):
         await send(world, Files())
 
 
-async def test_nobody_is_there_or_takes_snapshots(world: World) -> None:
+async def test_transfer_fails_if_the_peer_is_unknown_down_or_accepts_no_snapshots(world: World) -> None:
     with pytest.raises(SnapshotFailed):
         await send(world, Files(), to=9)
     with pytest.raises(SnapshotFailed):
@@ -176,7 +176,7 @@ async def test_nobody_is_there_or_takes_snapshots(world: World) -> None:
         await send(world, Files())
 
 
-async def test_a_slow_receiver_slows_the_reading_and_no_message(world: World) -> None:
+async def test_slow_receiver_throttles_the_snapshot_but_not_other_messages(world: World) -> None:
     receiver = receiver_of(world)
     receiver.gate.clear()
     reader = Files()
@@ -192,7 +192,7 @@ async def test_a_slow_receiver_slows_the_reading_and_no_message(world: World) ->
     assert receiver.finished == 1
 
 
-async def test_an_error_of_the_reader_passes_through(world: World) -> None:
+async def test_read_error_propagates_to_the_sender(world: World) -> None:
     reader = Files()
     reader.fails_after = 1_000_000
     with pytest.raises(OSError, match="Input/output error"):
@@ -201,7 +201,7 @@ async def test_an_error_of_the_reader_passes_through(world: World) -> None:
     assert receiver_of(world).finished == 0
 
 
-async def test_a_sender_that_gives_up_leaves_what_has_arrived(world: World) -> None:
+async def test_cancelled_transfer_keeps_the_received_data(world: World) -> None:
     receiver = receiver_of(world)
     sending = asyncio.create_task(send(world, Files()))
     receiver.on_write = lambda: receiver.gate.clear() if receiver.written > 500_000 else None
@@ -217,7 +217,7 @@ async def test_a_sender_that_gives_up_leaves_what_has_arrived(world: World) -> N
     assert [bytes(data) for data in receiver.here] == list(CONTENT.values())
 
 
-async def test_a_receiver_that_dies_ends_the_transfer(world: World) -> None:
+async def test_transfer_fails_if_the_receiver_stops(world: World) -> None:
     receiver = receiver_of(world)
     receiver.on_write = lambda: receiver.gate.clear() if receiver.written > 500_000 else None
     sending = asyncio.create_task(send(world, Files()))
@@ -230,23 +230,23 @@ async def test_a_receiver_that_dies_ends_the_transfer(world: World) -> None:
         await sending
 
 
-async def test_a_peer_whose_process_is_gone_is_reported_once(world: World) -> None:
+async def test_stopped_peer_is_reported_unreachable_once(world: World) -> None:
     gone: list[NodeId] = []
     world.transports[1].on_unreachable = gone.append
     await world.stop(2)
     await until(lambda: bool(gone))
-    await asyncio.sleep(0.2)  # it goes on trying to connect
+    await asyncio.sleep(0.2)  # the transport keeps trying to reconnect meanwhile
     assert gone == [2]
 
 
-def test_the_larger_pieces_of_older_versions_are_taken() -> None:
+def test_larger_pieces_of_older_versions_are_accepted() -> None:
     piece = Piece(0, 0, bytes(PIECE_BYTES_MAX))
     assert decode_piece(encode_piece(piece)) == piece
 
 
 @final
 class Clock:
-    """In the place of asyncio for a Pace: a loop whose sleeps end `late` seconds after their time."""
+    """A fake `asyncio` module for Pace, with virtual time. Each sleep overshoots by `late` seconds."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now, self.late = 100.0, 0.0
@@ -262,14 +262,14 @@ class Clock:
         self.now += seconds + self.late if seconds > 0 else 0.0
 
     async def speed(self, pace: Pace, pieces: int) -> float:
-        """Bytes per second, of so many pieces."""
+        """Send `pieces` pieces through the Pace, and return the achieved bytes per second."""
         began = self.now
         for _ in range(pieces):
             await pace.spend(PIECE_BYTES)
         return pieces * PIECE_BYTES / (self.now - began)
 
 
-async def test_a_pace_spreads_what_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pace_keeps_the_transfer_rate_within_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     for limit in (1000, 10 * SPEED_MAX):
         pace = Pace(limit)
@@ -277,14 +277,14 @@ async def test_a_pace_spreads_what_is_sent(monkeypatch: pytest.MonkeyPatch) -> N
         assert await clock.speed(pace, 1000) <= 1.001 * limit
 
 
-async def test_a_pace_has_a_least_speed_even_if_every_sleep_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pace_keeps_a_minimum_rate_even_if_every_sleep_overshoots(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, pace = Clock(monkeypatch), Pace()
     clock.late = 0.05
     await clock.speed(pace, 1000)
     assert await clock.speed(pace, 1000) == pytest.approx(SPEED_MIN, rel=0.05)
 
 
-async def test_a_pace_gives_way_where_the_loop_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pace_slows_down_while_the_event_loop_lags(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, pace = Clock(monkeypatch), Pace()
     await clock.speed(pace, 1000)
     assert await clock.speed(pace, 100) == pytest.approx(SPEED_MAX, rel=0.01)
@@ -304,7 +304,7 @@ def metadata(**changes: str) -> tuple[tuple[str, str], ...]:
 
 
 async def dial(world: GrpcWorld, frames: list[bytes], **changes: str) -> grpc.aio.AioRpcError:
-    """Send these bytes as node 1. Returns the error that ends the call."""
+    """Send these frames as node 1, and return the error that ends the call."""
     async with grpc.aio.insecure_channel(world.urls(2)[0].removeprefix("http://")) as channel:
         call = channel.stream_stream(METHOD, None, None)(metadata=metadata(**changes))
 
@@ -316,7 +316,7 @@ async def dial(world: GrpcWorld, frames: list[bytes], **changes: str) -> grpc.ai
             await read_all(call)
 
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await speak()  # a write may end it too, where the answer is quicker
+            await speak()  # the error may surface in a write, if the server responds quickly
         return caught.value
 
 
@@ -370,21 +370,21 @@ def escape(header: pb.SnapshotHeader) -> None:
         ),
     ],
 )
-async def test_grpc_what_cannot_be_is_refused_before_it_is_stored(pair: GrpcWorld, frames: list[bytes]) -> None:
+async def test_grpc_invalid_snapshot_is_refused_before_anything_is_stored(pair: GrpcWorld, frames: list[bytes]) -> None:
     error = await dial(pair, frames)
     assert error.code() is grpc.StatusCode.INVALID_ARGUMENT, error.details()
     assert receiver_of(pair).written == 0
-    await send(pair, Files())  # and harms nobody
+    await send(pair, Files())  # a valid transfer still works afterwards
 
 
 @pytest.mark.parametrize("changes", [{"cluster": "bad"}, {"to": "7"}, {"from": "2"}, {"format": "63"}])
-async def test_grpc_a_stranger_is_refused(pair: GrpcWorld, changes: dict[str, str]) -> None:
+async def test_grpc_sender_with_a_wrong_identity_is_refused(pair: GrpcWorld, changes: dict[str, str]) -> None:
     error = await dial(pair, [HEADER], **changes)
     assert error.code() is grpc.StatusCode.FAILED_PRECONDITION
     assert receiver_of(pair).headers == []
 
 
-async def test_grpc_the_sender_checks_whom_it_found(pair: GrpcWorld) -> None:
+async def test_grpc_sender_verifies_the_receivers_identity(pair: GrpcWorld) -> None:
     transport = pair.transports[1]
     transport.check_peer = lambda peer: "its disk is new"  # type: ignore[attr-defined]
     with pytest.raises(SnapshotFailed, match="its disk is new"):
@@ -392,7 +392,7 @@ async def test_grpc_the_sender_checks_whom_it_found(pair: GrpcWorld) -> None:
     assert receiver_of(pair).written == 0
 
 
-async def test_grpc_an_early_end_of_the_call_keeps_what_arrived(pair: GrpcWorld) -> None:
+async def test_grpc_call_that_closes_early_keeps_the_received_data(pair: GrpcWorld) -> None:
     async with grpc.aio.insecure_channel(pair.urls(2)[0].removeprefix("http://")) as channel:
         call = channel.stream_stream(METHOD, None, None)(metadata=metadata())
         await call.write(HEADER)

@@ -1,4 +1,4 @@
-"""SmallStateMachine: its file, and a cluster of them whose logs are compacted."""
+"""Tests SmallStateMachine: its state file, its snapshots, and its use in a cluster that compacts its logs."""
 
 from pathlib import Path
 
@@ -34,7 +34,7 @@ def entry(index: int, data: bytes, kind: EntryKind = EntryKind.COMMAND) -> Entry
     return Entry(index, 1, data, kind)
 
 
-async def test_it_starts_from_what_was_saved(tmp_path: Path) -> None:
+async def test_state_machine_restarts_from_its_saved_state(tmp_path: Path) -> None:
     machine = Words(tmp_path / "state")
     await machine.apply([entry(1, b"", EntryKind.NOOP), entry(2, b"a"), entry(3, b"x", EntryKind.CONFIGURATION)])
     assert machine.save() == 3
@@ -45,7 +45,7 @@ async def test_it_starts_from_what_was_saved(tmp_path: Path) -> None:
     assert (again.words, again.save()) == (b"ab", 4)
 
 
-async def test_a_snapshot_passes_from_one_to_another_and_survives(tmp_path: Path) -> None:
+async def test_snapshot_is_installed_on_another_state_machine_and_survives_a_restart(tmp_path: Path) -> None:
     machine = Words(tmp_path / "one")
     await machine.apply([entry(1, b"all of it")])
     reader = await machine.take_snapshot()
@@ -62,7 +62,7 @@ async def test_a_snapshot_passes_from_one_to_another_and_survives(tmp_path: Path
         assert (found.applied_index, found.words, found.installed) == (7, b"all of it", META)
 
 
-async def test_what_is_not_a_small_state_is_refused(tmp_path: Path) -> None:
+async def test_oversized_empty_or_corrupt_snapshot_is_refused(tmp_path: Path) -> None:
     writer = Words(tmp_path / "state", state_bytes_max=10).incoming()
     with pytest.raises(SnapshotFailed):
         writer.begin(META, MemorySnapshot(7, 2, bytes(11)).files)
@@ -76,7 +76,7 @@ async def test_what_is_not_a_small_state_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("offset", [0, 9, 20, 50, -1])
-def test_damage_is_found(tmp_path: Path, offset: int) -> None:
+def test_corrupt_state_file_is_detected(tmp_path: Path, offset: int) -> None:
     path = tmp_path / "state"
     Words(path).save()
     data = bytearray(path.read_bytes())
@@ -86,7 +86,7 @@ def test_damage_is_found(tmp_path: Path, offset: int) -> None:
         Words(path)
 
 
-def test_a_later_format_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_file_format_is_reported_with_its_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft.state_machine.FORMAT", FORMAT + 1)
     Words(tmp_path / "state").save()
     monkeypatch.undo()
@@ -94,7 +94,7 @@ def test_a_later_format_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         Words(tmp_path / "state")
 
 
-def test_an_unfinished_save_leaves_the_one_before(tmp_path: Path) -> None:
+def test_unfinished_save_keeps_the_previous_state(tmp_path: Path) -> None:
     machine = Words(tmp_path / "state")
     machine.words = b"old"
     machine.save()
@@ -125,7 +125,7 @@ class Member:
         self.node = Node(config, storage, self.words, transport, loaded=loaded)
 
 
-async def test_a_cluster_of_them_compacts_restarts_and_brings_back_the_one_that_was_away(tmp_path: Path) -> None:
+async def test_cluster_compacts_restarts_and_sends_a_snapshot_to_a_lagging_member(tmp_path: Path) -> None:
     network = MemoryNetwork()
     paths = {node_id: tmp_path / str(node_id) for node_id in (1, 2, 3)}
     members = {node_id: Member(network, node_id, path) for node_id, path in paths.items()}

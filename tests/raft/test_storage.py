@@ -61,7 +61,7 @@ def test_a_new_log_is_empty(log: Log) -> None:
         assert log.restart() == Loaded(HardState(0, 0, 0), THREE)
 
 
-def test_entries_and_hard_state_survive(log: Log) -> None:
+def test_entries_and_hard_state_survive_a_restart(log: Log) -> None:
     entries = [*make(1, [1, 1, 2]), Entry(4, 2, b"", EntryKind.NOOP), Entry(5, 3, b"c", EntryKind.CONFIGURATION)]
     log.storage.save(HardState(3, 2, 4), entries[:3], True)
     log.storage.save(None, entries[3:], True)
@@ -72,20 +72,20 @@ def test_entries_and_hard_state_survive(log: Log) -> None:
         assert (log.storage.first_index, log.storage.last_index) == (1, 5)
 
 
-def test_only_a_hard_state(log: Log) -> None:
+def test_hard_state_can_be_saved_without_entries(log: Log) -> None:
     log.storage.save(HardState(7, 3, 0), [], True)
     log.storage.save(HardState(8, 0, 0), [], False)
     assert log.restart().hard_state == HardState(8, 0, 0)
 
 
-def test_nothing_to_save(log: Log) -> None:
+def test_empty_save_changes_nothing(log: Log) -> None:
     log.storage.save(None, [], True)
     log.storage.save(None, [], False)
     assert log.restart() == Loaded(HardState(0, 0, 0), THREE)
 
 
 @pytest.mark.parametrize("first", range(1, 13))
-def test_an_append_replaces_what_stands_there(log: Log, first: int) -> None:
+def test_append_replaces_existing_entries_from_its_first_index(log: Log, first: int) -> None:
     old = make(1, [1] * 12)
     for entry in old:
         log.storage.save(HardState(1, 1, 0), [entry], True)
@@ -101,7 +101,7 @@ def test_an_append_replaces_what_stands_there(log: Log, first: int) -> None:
     assert content(log.storage) == old[: first - 1] + new + more
 
 
-def test_entries_are_cut_at_bytes_max_but_never_empty(log: Log) -> None:
+def test_read_stops_at_bytes_max_but_returns_at_least_one_entry(log: Log) -> None:
     log.storage.save(None, make(1, [1] * 10, size=100), True)
     for _ in range(2):
         for bytes_max, count in [(0, 1), (99, 1), (100, 1), (199, 1), (200, 2), (350, 3), (1000, 8), (10**9, 8)]:
@@ -109,7 +109,7 @@ def test_entries_are_cut_at_bytes_max_but_never_empty(log: Log) -> None:
         log.restart()
 
 
-def test_a_save_larger_than_a_segment(log: Log) -> None:
+def test_save_larger_than_a_segment_survives_a_restart(log: Log) -> None:
     entries = [*make(1, [1], size=5), *make(2, [1, 1], size=3000), *make(4, [1], size=5)]
     for entry in entries[:2]:
         log.storage.save(None, [entry], True)
@@ -118,14 +118,14 @@ def test_a_save_larger_than_a_segment(log: Log) -> None:
     assert content(log.storage) == entries
 
 
-def test_thousands_of_entries_in_one_save(log: Log) -> None:
+def test_save_with_thousands_of_entries_survives_a_restart(log: Log) -> None:
     entries = make(1, [1] * 3000, size=7)
     log.storage.save(HardState(1, 1, 0), entries, True)
     log.restart()
     assert content(log.storage) == entries
 
 
-def test_compaction_keeps_what_comes_after(log: Log) -> None:
+def test_compaction_keeps_the_later_entries(log: Log) -> None:
     entries = make(1, [1] * 5 + [2] * 15)
     for entry in entries:
         log.storage.save(HardState(2, 1, entry.index), [entry], True)
@@ -149,11 +149,11 @@ def test_compaction_keeps_what_comes_after(log: Log) -> None:
     assert content(log.storage) == entries[first - 1 : 14] + make(15, [3, 3])
 
 
-def test_compaction_of_everything(log: Log) -> None:
+def test_log_accepts_appends_after_all_entries_are_compacted(log: Log) -> None:
     for entry in make(1, [1] * 12):
         log.storage.save(HardState(1, 1, entry.index), [entry], True)
     log.storage.compact(12, FOUR)
-    log.storage.compact(5, THREE)  # already gone
+    log.storage.compact(5, THREE)  # compacting to an earlier index does nothing
     log.restart()
     assert log.storage.last_index == 12
     assert log.storage.term_at(12) == 1
@@ -162,7 +162,7 @@ def test_compaction_of_everything(log: Log) -> None:
     assert log.storage.entries(13, 13, 0) == make(13, [2])
 
 
-def test_reset_forgets_the_log_and_keeps_the_vote(log: Log) -> None:
+def test_reset_discards_the_entries_and_keeps_the_vote(log: Log) -> None:
     for entry in make(1, [1] * 12):
         log.storage.save(HardState(5, 2, 3), [entry], True)
     log.storage.reset(100, 4, FOUR)
@@ -177,8 +177,8 @@ def test_reset_forgets_the_log_and_keeps_the_vote(log: Log) -> None:
     assert content(log.storage) == make(101, [5])
 
 
-def test_no_ghost_of_an_overwritten_entry_after_a_reset(log: Log) -> None:
-    """S-23: 1/1..5/1, then 3/2 4/2, then a snapshot at 4/2: the tail is empty, 5/1 does not come back."""
+def test_overwritten_entry_does_not_reappear_after_a_reset(log: Log) -> None:
+    """S-23: entries 3 and 4 of term 2 replace entries 3 to 5 of term 1. A snapshot at 4 must not revive entry 5."""
     log.storage.save(HardState(1, 1, 0), make(1, [1] * 5), True)
     log.storage.save(HardState(2, 1, 2), make(3, [2, 2]), True)
     log.restart()
@@ -188,7 +188,7 @@ def test_no_ghost_of_an_overwritten_entry_after_a_reset(log: Log) -> None:
     assert (log.storage.first_index, log.storage.last_index, log.storage.term_at(4)) == (5, 4, 2)
 
 
-def test_no_ghost_of_an_overwritten_entry_after_a_compaction(log: Log) -> None:
+def test_overwritten_entry_does_not_reappear_after_a_compaction(log: Log) -> None:
     old = make(1, [1] * 30)
     for entry in old:
         log.storage.save(HardState(1, 1, 0), [entry], True)
@@ -203,14 +203,14 @@ def test_no_ghost_of_an_overwritten_entry_after_a_compaction(log: Log) -> None:
     assert log.storage.entries(5, 5, 0) == make(5, [2])
 
 
-# Configurations, and what snapshots need
+# Configurations, and support for snapshots
 
 
 def change(index: int, term: int, data: bytes) -> Entry:
     return Entry(index, term, data, EntryKind.CONFIGURATION)
 
 
-def test_configuration_entries_are_found_again_but_not_those_that_were_cut_off(log: Log) -> None:
+def test_load_returns_the_configuration_entries_that_were_not_truncated(log: Log) -> None:
     first, second = change(2, 1, b"first"), change(4, 1, b"second")
     log.storage.save(HardState(1, 1, 0), [*make(1, [1]), first, *make(3, [1]), second, *make(5, [1])], True)
     assert log.restart().configuration_entries == [first, second]
@@ -223,7 +223,7 @@ def test_configuration_entries_are_found_again_but_not_those_that_were_cut_off(l
     assert log.restart().configuration_entries == []
 
 
-def test_a_compacted_configuration_is_the_base_with_its_context(log: Log) -> None:
+def test_compaction_stores_the_configuration_and_its_context(log: Log) -> None:
     entries = [change(i, 1, b"%d" % i) if i in (3, 15) else make(i, [1])[0] for i in range(1, 21)]
     for entry in entries:
         log.storage.save(HardState(1, 1, entry.index), [entry], True)
@@ -236,7 +236,7 @@ def test_a_compacted_configuration_is_the_base_with_its_context(log: Log) -> Non
         else:
             assert (loaded.configuration, loaded.context) == (THREE, b"")
             assert loaded.configuration_entries == [entries[2], entries[14]]
-        log.storage.save(None, make(log.storage.last_index + 1, [1] * 40), True)  # in a segment of its own
+        log.storage.save(None, make(log.storage.last_index + 1, [1] * 40), True)  # forces a new segment
 
 
 def test_a_reset_keeps_configuration_and_context(log: Log) -> None:
@@ -247,14 +247,14 @@ def test_a_reset_keeps_configuration_and_context(log: Log) -> None:
         log.storage.save(None, make(log.storage.last_index + 1, [1] * 40), True)
 
 
-def test_a_log_is_never_newer_than_its_term(log: Log) -> None:
+def test_reset_raises_the_term_to_that_of_the_snapshot(log: Log) -> None:
     """A node that has an entry of term 7 must not vote in term 6."""
     log.storage.save(HardState(5, 2, 3), make(1, [5] * 3), True)
     log.storage.reset(100, 7, FOUR)
     assert log.restart().hard_state == HardState(7, 0, 100)
 
 
-def test_bytes_after(log: Log) -> None:
+def test_bytes_after_returns_the_size_of_the_entries_after_an_index(log: Log) -> None:
     for entry in make(1, [1] * 30, size=100):
         log.storage.save(None, [entry], True)
     for _ in range(2):
@@ -285,7 +285,7 @@ def repaired(log: Log, installed: SnapshotMeta) -> Loaded:
         pytest.param([1] * 7 + [4] * 5, True, id="the log holds it"),
     ],
 )
-def test_a_start_finishes_what_the_installation_of_a_snapshot_began(log: Log, terms: list[int], is_kept: bool) -> None:
+def test_repair_log_completes_an_interrupted_snapshot_installation(log: Log, terms: list[int], is_kept: bool) -> None:
     log.storage.save(HardState(4, 2, 3), make(1, terms), True)
     installed = SnapshotMeta(9, 4, FOUR, b"context")
     expected = Loaded(HardState(4, 2, 3), THREE) if is_kept else Loaded(HardState(4, 2, 9), FOUR, [], b"context")
@@ -299,7 +299,7 @@ def test_a_start_finishes_what_the_installation_of_a_snapshot_began(log: Log, te
     assert log.storage.last_index == last_index, "what came after the snapshot stays"
 
 
-def test_a_snapshot_that_the_log_has_long_left_behind_is_not_looked_at(log: Log) -> None:
+def test_repair_log_ignores_a_snapshot_that_is_older_than_the_log(log: Log) -> None:
     log.storage.reset(50, 4, FOUR)
     loaded = log.restart()
     assert repair_log(log.storage, loaded, SnapshotMeta(9, 2, THREE)) is loaded

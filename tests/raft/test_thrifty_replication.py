@@ -1,4 +1,6 @@
-"""Only the quickest majority is told at once, and nobody is left waiting for longer than the timer."""
+"""Tests thrifty replication: only the fastest majority is sent entries at once, and the other followers after
+a timer.
+"""
 
 import pytest
 
@@ -8,7 +10,7 @@ from tests.raft.test_commit_notifier import World
 
 
 class Leader:
-    """Node 1, whose followers have its first entry."""
+    """A leader (node 1) whose followers have acknowledged its first entry."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
         self.world = World()
@@ -19,7 +21,7 @@ class Leader:
         self.thrift = ThriftyReplication(0.005, lambda: None)
 
     def sent(self, *proposals: bytes, tick: int = 1) -> dict[int, int]:
-        """Who gets a message in the next turn, with how many entries."""
+        """Propose, run one turn, and return how many entries each follower that gets a message is sent."""
         self.bench.raw.propose(list(proposals))
         self.thrift.turn(self.bench.raw, tick)
         return {one.to: len(getattr(one, "entries", ())) for one in self.bench.work()}
@@ -31,14 +33,16 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Leader:
 
 
 @pytest.mark.parametrize(("size", "needed"), [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2)])
-def test_those_who_are_told_make_a_majority(monkeypatch: pytest.MonkeyPatch, size: int, needed: int) -> None:
+def test_entries_are_sent_at_once_to_just_enough_followers_for_a_majority(
+    monkeypatch: pytest.MonkeyPatch, size: int, needed: int
+) -> None:
     node = Leader(monkeypatch, size)
     told = node.sent(b"x")
     node.bench.step(*[ack(one, 1, 2) for one in told])
     assert (len(told), node.bench.raw.commit_index) == (needed, 2)
 
 
-def test_the_other_one_gets_all_in_one_message(node: Leader) -> None:
+def test_deferred_follower_gets_all_entries_in_one_message(node: Leader) -> None:
     for index in (2, 3, 4):
         assert node.sent(b"x") == {3: 1}
         node.bench.step(ack(3, 1, index))
@@ -47,7 +51,7 @@ def test_the_other_one_gets_all_in_one_message(node: Leader) -> None:
     assert node.world.timer is None
 
 
-def test_a_silent_follower_is_waited_for_once(node: Leader) -> None:
+def test_leader_switches_to_another_follower_if_the_preferred_one_does_not_respond(node: Leader) -> None:
     assert node.sent(b"x") == {3: 1}
     node.world.pass_time()
     assert node.sent() == {2: 1}
@@ -55,7 +59,7 @@ def test_a_silent_follower_is_waited_for_once(node: Leader) -> None:
     assert node.sent(b"y") == {2: 1}
 
 
-def test_reads_do_the_same(node: Leader) -> None:
+def test_read_rounds_switch_to_another_follower_if_the_preferred_one_does_not_respond(node: Leader) -> None:
     context = node.bench.raw.read_index()
     assert node.sent() == {3: 0}
     node.world.pass_time()
@@ -66,7 +70,7 @@ def test_reads_do_the_same(node: Leader) -> None:
     assert node.bench.reads == {context: 1}
 
 
-def test_clients_of_a_follower_heartbeats_and_races_do_not_wait(node: Leader) -> None:
+def test_follower_is_not_deferred_if_it_has_clients_or_a_heartbeat_or_race_is_due(node: Leader) -> None:
     node.thrift.asked(2, 1)
     assert node.sent(b"x") == {2: 1, 3: 1}
     assert node.sent(b"x", tick=3) == {3: 1}
@@ -75,7 +79,7 @@ def test_clients_of_a_follower_heartbeats_and_races_do_not_wait(node: Leader) ->
     assert node.sent(b"x", tick=RACE_TICKS) == {2: 1, 3: 1}
 
 
-def test_the_other_one_hears_only_of_a_read_round_that_has_waited(node: Leader) -> None:
+def test_deferred_follower_is_sent_a_read_round_only_after_the_full_delay(node: Leader) -> None:
     node.bench.raw.read_index()
     assert node.sent() == {3: 0}
     node.bench.step(beat(3, 1, 1))

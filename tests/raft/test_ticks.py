@@ -1,4 +1,4 @@
-"""The ticks of nodes."""
+"""Tests the jitter of the nodes' ticks."""
 
 import statistics
 from collections.abc import Callable
@@ -10,7 +10,7 @@ import pytest
 from raft.core.raw_node import RawNode
 from tests.raft.nodes import Cluster, turns
 
-TICK_NS = 20_000_000  # of Cluster's nodes
+TICK_NS = 20_000_000  # the tick interval of Cluster's nodes
 
 
 def watched(raw: RawNode, clock: Any, times: list[int]) -> Callable[[int], None]:
@@ -25,8 +25,8 @@ def watched(raw: RawNode, clock: Any, times: list[int]) -> Callable[[int], None]
 
 
 @pytest.mark.plain_only("it replaces a method of a compiled class")
-async def test_ticks_of_nodes_that_start_together_do_not_stay_together() -> None:
-    """Otherwise two of them could campaign at the same moment again and again, and split the votes."""
+async def test_ticks_of_nodes_that_start_together_drift_apart() -> None:
+    """Otherwise two nodes could campaign at the same moment again and again, and split the votes."""
     times: dict[int, list[int]] = {1: [], 2: []}
     async with Cluster(2, clock=True) as cluster:
         for node_id, member in cluster.members.items():

@@ -1,11 +1,11 @@
-"""The three tracers report the same facts."""
+"""Tests that the three tracers report the same facts."""
 
 import json
 
 from raft.trace import JsonlTracer, ListTracer, LogTracer
 
 
-def test_each_tracer_tells_node_term_and_fact() -> None:
+def test_each_tracer_reports_node_term_and_fact() -> None:
     lines: list[str] = []
     logged: list[tuple[str, str, int]] = []
 

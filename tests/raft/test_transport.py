@@ -1,4 +1,4 @@
-"""Tests that every Transport must pass. Then, for gRPC only, identities, damaged messages and ports."""
+"""Tests that every Transport must pass, followed by gRPC's handling of identities, corrupt messages and ports."""
 
 import asyncio
 import socket
@@ -24,7 +24,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     yield made
     for node_id in list(made.transports):
         await made.stop(node_id)
-    await until(lambda: len(asyncio.all_tasks()) == 1)  # gRPC's own end with their calls, a little later
+    await until(lambda: len(asyncio.all_tasks()) == 1)  # gRPC's own tasks finish shortly after their calls
 
 
 # Every transport
@@ -40,7 +40,7 @@ async def test_messages_arrive_in_order(world: World) -> None:
     assert world.commits(2) == list(range(1000))
 
 
-async def test_one_send_reaches_each_peer_named(world: World) -> None:
+async def test_one_send_delivers_each_message_to_its_addressee(world: World) -> None:
     await world.connect(1, 2, 3)
     world.transports[1].send([beat(2, 1, 20), beat(3, 1, 30), beat(2, 1, 21)])
     await until(lambda: len(world.received[2]) == 2 and len(world.received[3]) == 1)
@@ -49,19 +49,19 @@ async def test_one_send_reaches_each_peer_named(world: World) -> None:
     assert world.received[1] == []
 
 
-async def test_nobody_receives_during_send(world: World) -> None:
-    """If `send` called the receiver directly, that could call the sending node again."""
+async def test_send_does_not_deliver_synchronously(world: World) -> None:
+    """If `send` called the receiver directly, the receiver could re-enter the sending node."""
     await world.connect(1, 2)
     world.transports[1].send([beat(2, 1, 1)])
     assert world.received[2] == []
     await until(lambda: len(world.received[2]) == 1)
 
 
-async def test_a_restarted_peer_is_found_again(world: World) -> None:
+async def test_transport_reconnects_to_a_restarted_peer(world: World) -> None:
     await world.connect(1, 2)
     await world.stop(2)
     await until(lambda: world.transports[1].connected() == frozenset())
-    world.transports[1].send([beat(2, 1, 1)])  # lost, and that is all
+    world.transports[1].send([beat(2, 1, 1)])  # dropped without an error
     if isinstance(world.transports[1], GrpcTransport):
         assert world.transports[1].unsent[2] == 1
     world.received[2].clear()
@@ -75,7 +75,7 @@ async def test_a_restarted_peer_is_found_again(world: World) -> None:
     assert world.commits(1) == [3]
 
 
-async def test_a_dead_peer_delays_nobody(world: World) -> None:
+async def test_dead_peer_does_not_delay_messages_to_other_peers(world: World) -> None:
     await world.connect(1, 2, 3)
     await world.stop(3)
     for number in range(200):
@@ -97,7 +97,7 @@ async def test_unknown_peers_and_removed_peers_get_nothing(world: World) -> None
     assert world.commits(2) == [3]
 
 
-async def test_a_large_message_passes_between_small_ones(world: World) -> None:
+async def test_large_message_is_delivered_in_order_between_small_ones(world: World) -> None:
     await world.connect(1, 2)
     data = bytes(range(256)) * 2000  # 512 KB, half of the queue
     world.transports[1].send([beat(2, 1, 1), Forward(2, 1, 1, [data]), beat(2, 1, 2)])
@@ -108,10 +108,10 @@ async def test_a_large_message_passes_between_small_ones(world: World) -> None:
     assert forward.data == [data]
 
 
-# Memory: its faults
+# Fault injection in the memory transport
 
 
-async def test_memory_cut_hold_and_delay() -> None:
+async def test_memory_network_cuts_holds_and_drops_messages() -> None:
     world = MemoryWorld()
     await world.connect(1, 2)
     network = world.network
@@ -126,7 +126,7 @@ async def test_memory_cut_hold_and_delay() -> None:
     network.heal()
     network.hold(1, 2)
     world.transports[1].send([beat(2, 1, 3)])
-    world.transports[1].send([Forward(2, 1, 1, [bytes(1 << 20)])])  # does not fit beside the first
+    world.transports[1].send([Forward(2, 1, 1, [bytes(1 << 20)])])  # dropped: the held queue would overflow
     network.heal()
     await until(lambda: bool(world.received[2]))
     assert world.commits(2) == [3]
@@ -182,7 +182,7 @@ class Pair:
         pytest.param(identity(2, instance=8), 1, "lost its disk", id="instance"),
     ],
 )
-async def test_grpc_who_does_not_belong_is_refused_with_the_reason(
+async def test_grpc_caller_with_a_wrong_identity_is_refused_with_the_reason(
     caller: PeerIdentity, expected: NodeId, reason: str
 ) -> None:
     def check(peer: PeerIdentity) -> str | None:
@@ -197,7 +197,7 @@ async def test_grpc_who_does_not_belong_is_refused_with_the_reason(
     assert pair.received == []
 
 
-async def test_grpc_the_caller_checks_whom_it_found() -> None:
+async def test_grpc_caller_verifies_the_listeners_identity() -> None:
     asked: list[PeerIdentity] = []
 
     def check(peer: PeerIdentity) -> str | None:
@@ -205,14 +205,14 @@ async def test_grpc_the_caller_checks_whom_it_found() -> None:
         return "its disk is new"
 
     async with Pair(identity(2), check_listener=check) as pair:
-        await until(lambda: len(asked) >= 2)  # it tries again
+        await until(lambda: len(asked) >= 2)  # the caller retries
         assert pair.caller.connected() == frozenset()
     assert asked[0] == identity(1)
     assert pair.refusals == [], "nobody refused us"
 
 
 async def dial(pair: Pair, metadata: dict[str, str], frames: list[bytes]) -> grpc.aio.AioRpcError:
-    """Send these frames. Returns the error that ends the stream."""
+    """Send these frames, and return the error that closes the stream."""
     async with grpc.aio.insecure_channel(pair.listener.listening[0].removeprefix("http://")) as channel:
         call = channel.stream_stream(METHOD, None, None)(metadata=tuple(metadata.items()))
         if frames:
@@ -240,7 +240,7 @@ def metadata_of(**changes: str) -> dict[str, str]:
     ],
     ids=["format", "not a number", "from nobody", "from ourselves", "no identity"],
 )
-async def test_grpc_a_wrong_greeting_is_refused(metadata: dict[str, str]) -> None:
+async def test_grpc_invalid_identity_metadata_is_refused(metadata: dict[str, str]) -> None:
     async with Pair(identity(2)) as pair:
         error = await dial(pair, metadata, [])
         assert error.code() is grpc.StatusCode.FAILED_PRECONDITION
@@ -251,11 +251,11 @@ async def test_grpc_a_wrong_greeting_is_refused(metadata: dict[str, str]) -> Non
     [b"\xff\xff", encode_batch([beat(1, 4, 1)]), encode_batch([beat(5, 3, 1)])],
     ids=["garbage", "in another's name", "for another"],
 )
-async def test_grpc_a_malformed_frame_cuts_the_stream(frame: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_grpc_malformed_frame_closes_the_stream(frame: bytes, caplog: pytest.LogCaptureFixture) -> None:
     async with Pair(identity(2)) as pair:
         error = await dial(pair, metadata_of(), [encode_batch([beat(1, 3, 7)]), frame])
         assert error.code() is grpc.StatusCode.INVALID_ARGUMENT
-        await until(lambda: pair.caller.connected() == {1})  # others are not concerned
+        await until(lambda: pair.caller.connected() == {1})  # other peers are not affected
     assert [m.commit for m in pair.received if isinstance(m, Heartbeat)] == [7]
     assert len([record for record in caplog.records if "closed the stream" in record.message]) == 1
 
@@ -277,7 +277,7 @@ async def test_grpc_a_newer_stream_of_a_peer_replaces_the_older() -> None:
 
 
 async def test_grpc_a_peer_that_does_not_read_fills_a_bounded_queue() -> None:
-    """A slow peer loses messages, as the memory of the sender is bounded."""
+    """Messages to a slow peer are dropped, so that the sender's memory stays bounded."""
     release = asyncio.Event()
 
     async def serve(frames: AsyncIterator[bytes], context: object) -> AsyncIterator[bytes]:
@@ -309,14 +309,14 @@ async def test_grpc_a_peer_that_does_not_read_fills_a_bounded_queue() -> None:
         await server.stop(None)
 
 
-async def test_grpc_reconnects_at_once_to_a_peer_that_reached_us() -> None:
-    """A peer that connects to us is there, so there is no need to wait."""
+async def test_grpc_reconnects_immediately_when_the_peer_connects_first() -> None:
+    """An incoming connection shows that the peer is up, so the transport skips the rest of its backoff."""
 
     class Slow(SeededRng):
         def below(self, bound: int) -> int:
             return bound - 1
 
-    with socket.socket() as reserved:  # a port where nobody listens yet
+    with socket.socket() as reserved:  # find a port on which nothing listens yet
         reserved.bind(("127.0.0.1", 0))
         port = reserved.getsockname()[1]
     one = GrpcTransport(identity(1), ["http://127.0.0.1:0"], runtime=Runtime(rng=Slow()))
@@ -340,7 +340,7 @@ async def test_grpc_reconnects_at_once_to_a_peer_that_reached_us() -> None:
     await one.stop()
 
 
-async def test_grpc_a_taken_port_is_an_oserror_with_the_address() -> None:
+async def test_grpc_port_in_use_raises_an_oserror_with_the_address() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -365,18 +365,18 @@ def test_grpc_a_wrong_url_is_a_config_error(url: str) -> None:
 
 
 @pytest.mark.parametrize("urls", [["https://127.0.0.1:0"], ["http://127.0.0.1:0", "https://127.0.0.1:0"]])
-def test_grpc_a_port_that_would_not_speak_what_its_url_says_is_a_config_error(urls: list[str]) -> None:
+def test_grpc_https_listen_url_without_tls_support_is_a_config_error(urls: list[str]) -> None:
     with pytest.raises(ConfigError):
         GrpcTransport(identity(1), urls)
 
 
-async def test_grpc_over_tls_streams_stand_and_a_plain_caller_hears_nothing(
+async def test_grpc_tls_peers_connect_and_a_plaintext_peer_does_not(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     key, cert, ca = (path.read_bytes() for path in (certificates.server.key, certificates.server.cert, certificates.ca))
 
     class TlsServer:
-        """A server that speaks TLS on each port that is added to it."""
+        """A gRPC server that uses TLS on every port that is added to it."""
 
         def __init__(self, arguments: Arguments) -> None:
             self.server = grpc.aio.server(options=arguments)

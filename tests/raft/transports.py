@@ -1,4 +1,4 @@
-"""Transports of each kind, for the tests that all of them must pass."""
+"""Helpers that create memory and gRPC transports, for the tests that every transport must pass."""
 
 import asyncio
 from collections.abc import Callable
@@ -21,7 +21,7 @@ async def until(condition: Callable[[], bool], seconds: float = 20.0) -> None:
 
 
 class World:
-    """Creates transports of one kind, restarts them, and can let one of them stop reading."""
+    """Starts, connects and stops transports of one kind, and collects the messages that they receive."""
 
     def __init__(self) -> None:
         self.received: dict[NodeId, list[Message]] = {}

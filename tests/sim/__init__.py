@@ -1,1 +1,1 @@
-"""Simulations: tests of raft.testing.sim, and in `member` the simulation of whole members."""
+"""Deterministic simulations: the tests of raft.testing.sim, and simulations of whole members, gossip and backups."""

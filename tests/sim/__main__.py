@@ -1,4 +1,4 @@
-"""python -m tests.sim SEED | FIRST..LAST: the simulator of Raft."""
+"""Runs the Raft simulator: `python -m tests.sim SEED` or `python -m tests.sim FIRST..LAST`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The properties of backups. They are checked against the client's record of its writes and the store's files."""
+"""Checks the guarantees of backups against the client's record of its writes and the files in the object store."""
 
 import math
 import re
@@ -28,10 +28,10 @@ from tests.sim.member.clocks import WALL
 from tests.sim.member.environment import Environment
 from tests.sim.member.loop import SECOND
 
-PROMISE: Final = 10.0  # seconds of writes that may be lost
-AUDIT: Final = 5.0  # seconds
-CLOCK_ERROR: Final = 0.1  # seconds between the cluster's time and the true one
-KEEP: Final = 3  # backup files
+PROMISE: Final = 10.0  # the guarantee: at most this many seconds of writes may be lost
+AUDIT: Final = 5.0  # seconds between two audits of the shipped files
+CLOCK_ERROR: Final = 0.1  # the most seconds by which cluster time may differ from true time
+KEEP: Final = 3  # how many backup files retention must keep
 LATEST: Final = Target()
 _LOG_FILE: Final = re.compile(r"log/(?P<timeline>[^/]+)/(?P<kind>base|parts)/(?P<last>\d+)-(?P<first>\d+)-")
 
@@ -40,9 +40,9 @@ _LOG_FILE: Final = re.compile(r"log/(?P<timeline>[^/]+)/(?P<kind>base|parts)/(?P
 class File:
     cluster: Cluster
     kind: str  # "base", "parts" or "job"
-    backup: str  # what it is a copy of: the attempts of one job count as one backup
+    backup: str  # identifies the backup; all attempts of one job count as one backup
     stored: float
-    first: int = 0  # entry of a part
+    first: int = 0  # `first` and `last` are log indexes; only a part has a `first`
     last: int = 0
 
 
@@ -92,7 +92,10 @@ class Checker:
                 self.on_base()
 
     def _check_deletion(self, file: File, path: str, requested: float) -> None:
-        """A file that has vanished lately still counts, since it may have been there when the cluster listed it."""
+        """Check that retention leaves enough backups.
+
+        A file that vanished recently still counts, because it may have existed when the cluster listed its files.
+        """
         self._env.marks[f"pruned_{file.kind}"] += 1
         files = [*self._files.values(), *[one for time, one in self._vanished if time > requested - 60]]
         left = {one.backup for one in files if one.cluster is file.cluster and one.kind == file.kind}
@@ -100,7 +103,7 @@ class Checker:
             self._env.complain(f"retention leaves too few backups: {len(left)} after deleting {path}")
 
     def vanish(self) -> None:
-        """Delete one file, many or all, as a lifecycle rule or a person may."""
+        """Delete one file, many files or all files, as a bucket lifecycle rule or a person might."""
         rng, paths = self._rng, list(self._files)
         bases = [path for path in paths if self._files[path].kind == "base"]
         some = rng.sample(paths, len(paths) // 4)
@@ -118,7 +121,7 @@ class Checker:
         return [file for file in self._files.values() if file.cluster is cluster and file.kind in kinds]
 
     def shipped(self, before: float = math.inf) -> set[bytes]:
-        """Return the acknowledged writes that were in some file before this time."""
+        """Return the keys of the acknowledged writes that some file held before the time `before`."""
         found = set()
         for cluster in self.clusters:
             files = [file for file in self._files_of(cluster, "base", "parts", "job") if file.stored < before]
@@ -126,13 +129,13 @@ class Checker:
             found |= {write.key for write in cluster.writes if write.index <= last}
         return found
 
-    # Promises
+    # Guarantees
 
     def note_promises(self, cluster: Cluster) -> None:
-        """Raise the number of writes that are owed."""
+        """Update how many of the cluster's writes a restore must bring back (`cluster.owed`)."""
         now = self._now()
         troubled_until = max(cluster.troubled_until, self.store.troubled_until("list", "get"))
-        # A follower audits at its next check, and a listing takes some time.
+        # A follower starts its audit only at its next check, and listing the files takes some time.
         has_audited = now - max(troubled_until, cluster.vanished) > AUDIT + SHIP_SECONDS + 1
         cluster.has_unnoticed_loss &= not has_audited
         if now - max(troubled_until, self.store.troubled_until("put"), cluster.vanished + AUDIT) >= PROMISE:
@@ -146,12 +149,12 @@ class Checker:
                 continue
             lag, restorable = shipper.lag_seconds, (shipper.restorable_time - WALL) / SECOND
             _owe(cluster, restorable - CLOCK_ERROR, math.inf, f"{member.name} reported {restorable:.1f} as restorable")
-            if shipper.restorable_time or not lag:  # otherwise it says that it knows of nothing to restore
+            if shipper.restorable_time or not lag:  # otherwise the shipper reports that nothing is restorable
                 _owe(cluster, now - lag - CLOCK_ERROR, applied, f"{member.name} reported a lag of {lag:.1f} s")
         self._probe_gaps(cluster)
 
     def _probe_gaps(self, cluster: Cluster) -> None:
-        """Restore at once if the names of the files suggest that a promised write or moment is missing."""
+        """Try a restore immediately if the file names suggest that a guaranteed write or point in time is missing."""
         reached = {base.last for base in self._files_of(cluster, "base")}
         for part in sorted(self._files_of(cluster, "parts"), key=lambda part: part.first):
             for index in range(part.first, part.last + 1):
@@ -166,7 +169,10 @@ class Checker:
     # Restores
 
     def restore(self, config: ServerConfig, source: str, target: Target, timeline: str = "") -> tuple[State, str]:
-        """Run `kvstore restore`, and return the result with the last note. Blocks. Raises RestoreError, BackupError."""
+        """Run `kvstore restore`, and return the restored state and the last line of its notes.
+
+        This call blocks, and raises RestoreError or BackupError on failure.
+        """
         self.restores += 1
         kind = "backup" if source.endswith(".db") else "shipped log"
         _, notes = _from_store(config, source, kind, target, timeline, self.key_file, 0)
@@ -174,7 +180,7 @@ class Checker:
             return State.of(store), notes[-1]
 
     def _try(self, source: str, target: Target = LATEST, timeline: str = "") -> State | str:
-        """Restore from the files as they are at this moment. Returns the reason if that fails."""
+        """Restore from the files as they are at this moment. Return the state, or the error message on failure."""
         config = Cluster(self._env, "probe", 1).members[0].config
         try:
             return self._threads.frozen(lambda: self.restore(config, source, target, timeline)[0])
@@ -184,7 +190,7 @@ class Checker:
             shutil.rmtree(config.data_dir, ignore_errors=True)
 
     def choose_target(self, cluster: Cluster) -> tuple[Target, float]:
-        """Return a time or a revision with its moment. Most are in the retention period."""
+        """Return a random restore target (a time or a revision) and its time. Most lie in the retention period."""
         rng, end = self._rng, min(cluster.lost, self._now())
         moment = end - RETENTION * rng.choice([1, 1, 2]) * rng.random()
         write = next((write for write in cluster.writes if cluster.sent[write.key] >= moment), None)
@@ -193,7 +199,7 @@ class Checker:
         return Target(time=WALL + int(moment * SECOND)), moment
 
     def probe(self, cluster: Cluster, target: Target = LATEST, moment: float = 0.0) -> None:
-        """Restore a cluster's timeline by its name."""
+        """Restore a cluster's timeline by name, and check the result."""
         result = self._try(URL, target, cluster.timeline) if cluster.timeline else "nothing has been shipped"
         self._env.note("probe", f"{target} {isinstance(result, State) and result.revision}", member=cluster.name)
         if isinstance(result, State):
@@ -223,7 +229,7 @@ class Checker:
             self._env.complain(f"a backup file cannot be restored\n{result}")
 
     def probe_unnamed(self, target: Target = LATEST) -> None:
-        """Restore without --timeline."""
+        """Restore without --timeline, and check the result."""
         result = self._try(URL, target)
         self._env.note("probe", f"{target} {isinstance(result, State) and result.timeline}")
         if isinstance(result, State):
@@ -240,7 +246,7 @@ class Checker:
         return next((one for one in self.clusters if state.timeline and one.timeline == state.timeline), None)
 
     def check_unnamed(self, state: State, target: Target, began: float) -> None:
-        """Check a restore that has chosen the timeline by itself."""
+        """Check the result of a restore that chose the timeline by itself."""
         cluster = self.source_of(state)
         if cluster is not None:
             self.check(state, target, cluster, cluster.owed if began >= min(cluster.lost, self._now()) else 0)
@@ -251,7 +257,9 @@ class Checker:
             self._env.complain(f"a restore has left {len(behind)} shipped writes behind, such as {min(behind)}")
 
     def check(self, state: State, target: Target, cluster: Cluster, owed: int) -> None:
-        """Check that a state has a prefix of the cluster's writes that ends where it should."""
+        """Check that a restored state holds a prefix of the cluster's writes, and that the prefix ends at the
+        target.
+        """
         self._check_prefix(state, cluster)
         moment = math.inf if target.time is None else (target.time - WALL) / SECOND
         if target.revision not in (None, state.revision):
@@ -294,13 +302,13 @@ class Checker:
         for listed in list_backups(bucket):
             verifier.backup_file(bucket, listed)
         for summary in read_catalog(URL).timelines:
-            if summary.name in timelines:  # nobody repairs the timeline of a lost cluster
+            if summary.name in timelines:  # a lost cluster cannot repair its timeline, so skip it
                 verifier.timeline(summary)
         return verifier.findings.problems
 
 
 def _owe(cluster: Cluster, before: float, revision: float, reason: str) -> None:
-    """Owe the writes that were acknowledged before this time, up to this revision."""
+    """Require a restore to bring back the writes acknowledged before the time `before`, up to `revision`."""
     for write in cluster.writes[cluster.owed :]:
         if write.acknowledged >= before or write.revision > revision:
             return

@@ -34,18 +34,18 @@ class Write(NamedTuple):
 
     key: bytes
     revision: int
-    index: int  # of its entry or a slightly later one
+    index: int  # the log index of the put, or a slightly later one
     acknowledged: float
 
 
 @dataclass
 class State:
-    """What a restore has produced, or a cluster began with."""
+    """The state that a restore produced, or that a cluster started with."""
 
-    keys: dict[bytes, int] = field(default_factory=dict)  # with their revisions
+    keys: dict[bytes, int] = field(default_factory=dict)  # key: revision
     revision: int = 1
-    timeline: str = ""  # from which it was restored
-    given_up: set[bytes] = field(default_factory=set)  # the writes that some restore was told to leave behind
+    timeline: str = ""  # the timeline that the state was restored from
+    given_up: set[bytes] = field(default_factory=set)  # writes that an earlier restore dropped on purpose
 
     @classmethod
     def of(cls, store: MvccStore) -> "State":
@@ -64,26 +64,26 @@ class Cluster:
         self.members = [Member(self, f"m{number}", size, settings) for number in range(1, size + 1)]
         self.client = Process(env.loop, name)
         self.created = self.now
-        self.lost = math.inf  # when
+        self.lost = math.inf  # the time at which the cluster was lost
         self.origin: State | None = None  # known once the members have formed a cluster
         self.is_restored = False
         self.timeline = ""
         self.sent: dict[bytes, float] = {}  # when each put began, whatever its outcome was
         self.writes: list[Write] = []
-        # What checks.py has concluded so far.
+        # The fields below are maintained by checks.py.
         self.owed = 0  # how many of the writes a restore must bring back
         self.owed_because = ""
-        self.troubled_until = self.now  # no member could be expected to ship before
-        self.vanished = -math.inf  # when one of its timeline's files last did
-        self.has_unnoticed_loss = False  # no audit was due since then
-        self.whole = (math.inf, 0.0)  # every moment from the first of these to the second was shipped
+        self.troubled_until = self.now  # until this time, faults excuse the members from shipping
+        self.vanished = -math.inf  # when a file of its timeline last vanished
+        self.has_unnoticed_loss = False  # a file has vanished, and no audit has been due since
+        self.whole = (math.inf, 0.0)  # the time range for which everything was shipped
 
     @property
     def now(self) -> float:
         return self.env.loop.now / SECOND
 
     def keeps(self, moment: float) -> bool:
-        """Whether a restore to this moment is promised."""
+        """Return whether a restore to this point in time is guaranteed to work."""
         return max(self.whole[0], min(self.lost, self.now) - RETENTION) <= moment <= self.whole[1]
 
     def serving(self) -> "list[Member]":
@@ -123,7 +123,7 @@ class Member:
         self.process.kill()
         self.server: KvServer | None = None
         self.origin: State | None = None
-        self.job = ""  # the backup job that it runs or has run last
+        self.job = ""  # the member's current or most recent backup job
         self._opened: OpenMember | None = None
         self._lives = 0
         self.config = ServerConfig(
@@ -172,7 +172,7 @@ class Member:
         await server.start()
         self.server = server
         error = await server.wait_failed()
-        # Members that restore by themselves may get different states, and must then refuse each other.
+        # Members that restore unattended may get different states, and must then refuse each other.
         if self.config.backup_on_bootstrap != "restore" or "refuses us" not in str(error):
             env.complain(f"{self.name} has exited: {error!r}")
         self.restart(5)
@@ -183,7 +183,7 @@ class Member:
         self.cluster.whole = (math.inf, 0.0)
 
     async def stop(self, seconds: float) -> None:
-        """Stop as after a SIGTERM, and start again after some time."""
+        """Stop the member gracefully, as SIGTERM does, and restart it after `seconds`."""
         server, self.server = self.server, None
         await server.hand_over()
         await server.stop()
@@ -195,7 +195,7 @@ class Member:
         loop.call_later(seconds, self.start, context=loop.root.context)
 
     def kill(self) -> None:
-        """The next process gets a copy of the data directory, because closing the store would flush it."""
+        """Kill the process. The next one starts on a copy of the data directory, since closing the store flushes it."""
         if not self.process.alive:
             return
         self.process.kill()

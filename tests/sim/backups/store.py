@@ -1,4 +1,6 @@
-"""An object store in memory, which takes the place of ObjectDriver. Bucket's deadlines and retries run on top of it."""
+"""An in-memory object store with faults, which replaces ObjectDriver. Bucket's timeouts and retries run on
+top of it.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -11,10 +13,11 @@ from tests.sim.member.loop import SECOND
 
 CALLS: Final = ("put", "get", "list", "delete")
 FAULTS: Final = ("hang", "late", "repeat", "forbidden", "slow")
-LATE_SECONDS: Final = 30.0  # the longest time by which a request takes effect after its deadline
-_ARCHIVE_BYTES: Final = 20_000  # RocksDB's files differ in size between two runs of a seed, so all archives count alike
+LATE_SECONDS: Final = 30.0  # how long after its timeout a request may still take effect
+_ARCHIVE_BYTES: Final = 20_000  # a fixed size for all archives, since RocksDB's file sizes vary between runs of a seed
 
-# Returns what carries out a put of this data, or a delete if there is none. It is called by the requesting process.
+# The requesting process calls this with a path and its data, or with None for a delete. It returns a function that
+# applies the change.
 Change = Callable[[str, bytes | None], Callable[[], None]]
 
 
@@ -30,7 +33,7 @@ class Store:
         self._troubled_until = dict.fromkeys(CALLS, 0.0)
 
     def troubled_until(self, *calls: str) -> float:
-        """Return when the last fault of these calls ends, including the requests that it holds up."""
+        """Return when the last fault of these calls ends, including any requests that the fault delays."""
         return max([self._troubled_until[call] for call in calls])
 
     def begin_fault(self) -> None:
@@ -51,7 +54,7 @@ class Store:
         if data is None:
             raise Missing(f"{path} does not exist")
         yield data[offset : offset + 100]
-        if not offset:  # a fault in the middle makes the download resume
+        if not offset:  # a second call that can fail, so that downloads have to resume
             self._call("get", seconds, lambda: None)
         yield data[offset + 100 :]
 

@@ -11,21 +11,21 @@ from tests.sim.member.loop import SECOND, SimLoop
 
 
 class _Killed(BaseException):
-    """Unwinds a thread after the run."""
+    """Raised inside a thread to unwind it when the run is over."""
 
 
 @final
 class Threads:
-    """Either the loop runs or one thread does. This object also takes the place of the module `time`."""
+    """Schedules threads so that either the loop or one thread runs at a time. Also replaces the `time` module."""
 
     def __init__(self, loop: SimLoop) -> None:
-        self.is_frozen = False  # no time passes for the running thread, and it meets no faults
+        self.is_frozen = False  # while True, time stands still and no faults are injected
         self._loop = loop
-        self._yielded: SimpleQueue[float | None] = SimpleQueue()  # how long a thread sleeps, or None when it is done
-        self._unfinished: dict[threading.Thread, SimpleQueue[bool]] = {}  # each is told whether it may go on
+        self._yielded: SimpleQueue[float | None] = SimpleQueue()  # a thread's sleep time, or None when it is done
+        self._unfinished: dict[threading.Thread, SimpleQueue[bool]] = {}  # True resumes a thread, and False kills it
 
     async def run(self, work: Callable[[], Any]) -> Any:
-        """Replaces `in_daemon_thread`. The thread is paused and killed with the process that calls this."""
+        """Run work in a thread, in place of `in_daemon_thread`. The thread is paused and killed with its process."""
         result, done = Future[Any](), asyncio.Event()
 
         def body() -> None:
@@ -44,7 +44,7 @@ class Threads:
         return result.result()
 
     def frozen(self, work: Callable[[], Any]) -> Any:
-        """Do work at this very moment. It needs a thread because a restore runs an event loop of its own."""
+        """Run work while virtual time stands still. A thread is needed because a restore runs its own event loop."""
         result = Future[Any]()
         self.is_frozen = True
         thread = threading.Thread(target=lambda: _settle(result, work))
@@ -82,7 +82,7 @@ class Threads:
 
 @final
 class InlinePool(Executor):
-    """Replaces a ThreadPoolExecutor, whose threads would call the store in any order."""
+    """Runs work inline, in place of a ThreadPoolExecutor, whose threads would call the store in a random order."""
 
     def __init__(self, threads: int) -> None:
         pass

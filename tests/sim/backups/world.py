@@ -1,4 +1,4 @@
-"""One seed: clusters are founded, disturbed and lost, and at the end they must recover."""
+"""Runs one seed: clusters are bootstrapped, disturbed by faults and lost, and at the end they must recover."""
 
 import asyncio
 import gc
@@ -37,7 +37,7 @@ from tests.sim.backups.threads import InlinePool, Threads
 from tests.sim.member.environment import Environment
 from tests.sim.member.options import draw
 
-SECONDS: Final = 240.0  # of virtual time with faults
+SECONDS: Final = 240.0  # how long faults are injected, in virtual time
 MARKS: Final = (
     *("latest", "past_time", "revision", "backup_file", "asked_for_timeline", "chose_among_timelines"),
     *("pruned_base", "pruned_parts", "pruned_job", "job_retried", "snapshot_installed", "restore_failed"),
@@ -76,8 +76,8 @@ class World(Environment):
         self.operations = 0
         self._size = self.rng.choice([1, 3])
         self._keys: list[str] = []
-        self._waiting: dict[str, Any] = {}  # by member: the process that waits for its peers before it restores
-        self._steps_left: dict[Member, int] = {}  # before its backup job fails
+        self._waiting: dict[str, Any] = {}  # by member name: the process that waits for its peers before it restores
+        self._steps_left: dict[Member, int] = {}  # steps until the member's backup job is made to fail
 
     def running(self) -> list[Cluster]:
         return [cluster for cluster in self.checker.clusters if cluster.lost == math.inf]
@@ -87,7 +87,7 @@ class World(Environment):
         self._change_key()
         self._start(self._new_cluster())
         weights = {checker.store.begin_fault: 3, self._disturb_member: 4, checker.vanish: 1, self._change_key: 1}
-        # Each seed leaves out some faults, which would otherwise hide what the others do.
+        # Each seed omits some kinds of faults, because they could hide the effects of the others.
         faults, mean_seconds = [one for one in weights.items() if rng.chance(0.7)], rng.choice([40, 80, 160])
         works = [self._watch(), self._repeat(12, checker.probe_anything), self._replace_clusters()]
         works += [self._repeat(mean_seconds / weight, fault) for fault, weight in faults]
@@ -126,7 +126,10 @@ class World(Environment):
     # Faults
 
     def _disturb_after_base(self) -> None:
-        """At this moment the parts may be behind the base backup, which the next member to ship must notice."""
+        """Sometimes inject a fault just after a base backup.
+
+        The shipped parts may then lag behind the base backup, and the next member that ships must notice that.
+        """
         if not self.calm and self.rng.chance(0.25):
             self.loop.call_later(0.1, self._disturb_member, context=self.loop.root.context)
 
@@ -157,7 +160,7 @@ class World(Environment):
             self.loop.call_later(seconds, cluster.network.mend, links)
 
     def _change_key(self) -> None:
-        """The members may lose the old keys. The operator keeps them all."""
+        """Rotate the encryption key. The members may lose the old keys, but the operator keeps them all."""
         if self.checker.key_file:
             self.note("new key")
             self.injected["new_key"] += bool(self._keys)
@@ -224,7 +227,7 @@ class World(Environment):
             self.marks["clone"] += is_clone and how == "operator"
 
     async def _restore(self) -> bool:
-        """Restore the first member while the store may fail, and the others as the first one's output says."""
+        """Restore the first member, with store faults active, and then the others with the options that it printed."""
         rng, checker, new = self.rng, self.checker, self._new_cluster()
         old = rng.choice([checker.clusters[-1], rng.choice(checker.clusters)])
         target, name = rng.choice([LATEST, checker.choose_target(old)[0]]), rng.choice(["", old.timeline])
@@ -278,7 +281,8 @@ class World(Environment):
                 after = {jobs.setdefault(file, job) for file in files()}
                 if len(after) < min(KEEP, len(before)):
                     self.complain(f"retention leaves too few backups: {len(after)} in the folder of {member.name}")
-                if task.done() and task.result() and rng.chance(0.7):  # otherwise its completion is lost
+                # Otherwise simulate a lost completion, so the job is retried
+                if task.done() and task.result() and rng.chance(0.7):
                     break
                 await asyncio.sleep(rng.log_uniform(0.5, 3))
 
@@ -300,7 +304,7 @@ class World(Environment):
             await self.threads.run(work)
         raise OSError("injected")
 
-    # What the real code calls
+    # Replacements for functions that the real code calls
 
     def _caller(self) -> Member:
         members = [member for cluster in self.checker.clusters for member in cluster.members]
@@ -334,8 +338,9 @@ class World(Environment):
         threads, flush, delays = self.threads, Engine.flush, self.options.stream("flushes")
 
         async def flush_and_merge(engine: Engine) -> None:
-            """The number of files decides how long a snapshot takes, so it must not depend on RocksDB's threads."""
-            if asyncio.get_running_loop() is self.loop:  # writes go on, so a base backup gets ahead of the parts
+            """Flush and wait for RocksDB's compactions, so that the file count, and so snapshot time, is repeatable."""
+            # Writes continue meanwhile, so a base backup gets ahead of the shipped parts
+            if asyncio.get_running_loop() is self.loop:
                 await asyncio.sleep(delays.random())
             await flush(engine)
             while engine.merges_left:
@@ -353,7 +358,7 @@ class World(Environment):
             point_in_time: {"ThreadPoolExecutor": InlinePool},
             verify: {"ThreadPoolExecutor": InlinePool},
             Engine: {"flush": flush_and_merge},
-            # These poll all the time and have no part in backups.
+            # These loops poll constantly and do not affect backups.
             **{idle: {"run": lambda _: asyncio.sleep(0)} for idle in (FailureDetector, KeyExpiry, TaskClock)},
             logging.getLogger("raft"): {"propagate": False, "handlers": [logging.NullHandler()]},
         }
@@ -366,8 +371,8 @@ class World(Environment):
 
 
 def run(seed: int, trace: list[str] | None = None) -> Outcome:
-    gc.disable()  # a collection would close replaced stores at a moment that the seed does not decide
-    # Killed coroutines await in their `finally`, so they must be collected here and not on the next test's loop.
+    gc.disable()  # garbage collection would close replaced stores at a time that the seed does not determine
+    # Killed coroutines await in their `finally` blocks, so they must be collected here and not on the next test's loop.
     with patch("sys.unraisablehook", lambda _: None):
         try:
             return _run(seed, trace)
@@ -401,6 +406,6 @@ def _run(seed: int, trace: list[str] | None) -> Outcome:
                 for cluster in world.running():
                     cluster.lose()
                 world.threads.close()
-                asyncio.set_event_loop(loop)  # for the tasks that a `finally` starts
+                asyncio.set_event_loop(loop)  # `finally` blocks may start tasks, which need a current loop
                 loop.bury()
                 asyncio.set_event_loop(None)

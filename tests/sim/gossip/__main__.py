@@ -1,4 +1,4 @@
-"""python -m tests.sim.gossip FIRST..LAST [--stop] | figures [MEMBERS]: the simulation of gossip."""
+"""Runs the gossip simulation: `python -m tests.sim.gossip FIRST..LAST [--stop]`, or `... figures [MEMBERS]`."""
 
 import sys
 

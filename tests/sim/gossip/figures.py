@@ -5,7 +5,7 @@ from statistics import median
 from kvstore.gossip.config import Config
 from tests.sim.gossip.world import World
 
-# Without Lifeguard: no doubt in itself, and all suspicions are as short as confirmed ones.
+# Plain SWIM, without Lifeguard: a member does not track its own health, and every suspicion has the shortest timeout.
 SWIM = Config(health_max=0, suspicion_stretch=1)
 NETWORKS = {
     "no faults": (0.0, 0.0, None),
@@ -15,7 +15,7 @@ NETWORKS = {
 }
 WARM_UP = 3.0
 CRASHED = 10
-SECONDS = 25.0  # after the crash
+SECONDS = 25.0  # how long to observe after the crash
 
 
 def measure(size: int, network: str, seed: int = 1) -> str:

@@ -12,11 +12,11 @@ from raft.testing.sim.rng import SimRng
 from tests.sim.gossip.world import World
 
 FAULT_SECONDS = 40.0
-NOTICED_SECONDS = 45.0  # a suspicion that nobody confirms lasts for 24 s, and all have to be probed once
+NOTICED_SECONDS = 45.0  # an unconfirmed suspicion lasts 24 s, and every member must be probed once
 
 
 def run(seed: int) -> tuple[str, str]:
-    """The violation, or "", and a hash of what has happened."""
+    """Run one seed. Return the violation, or "" if there is none, and a hash of the run's events."""
     rng = SimRng(seed, "plan")
     world = World(seed, rng.between(3, 12), loss=rng.choice([0.0, 0.05, 0.2]))
     events: list[str] = []
@@ -34,9 +34,9 @@ def _faults(world: World, rng: SimRng) -> None:
     world.run(5)
     healthy, one, *others = world.members
     is_pair_cut = rng.chance(0.5)
-    if is_pair_cut:  # these two do not reach each other, all others reach both
+    if is_pair_cut:  # these two cannot reach each other, but all others reach both
         world.cut = {(healthy, one), (one, healthy)}
-    elif rng.chance(0.5):  # this one can send, and hears nothing
+    elif rng.chance(0.5):  # this member can send, but receives nothing
         world.cut = {(other, one) for other in world.members}
     crashed = [other for other in others[1:] if rng.chance(0.2)]
     for member in crashed:

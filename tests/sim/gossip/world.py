@@ -1,4 +1,4 @@
-"""World: the state machines of all members, a clock, and a network with faults."""
+"""The simulated world of the gossip tests: the state machines of all members, a clock, and a network with faults."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from raft.testing.sim.rng import SimRng
 
 TICK = 100 * MILLISECOND
 LATENCY = (MILLISECOND // 2, 5 * MILLISECOND)
-BOOT = 1 << 32  # incarnations of one life
+BOOT = 1 << 32  # the range of incarnation numbers that each boot of a member gets
 
 
 class World:
@@ -21,8 +21,8 @@ class World:
         self.chance = SimRng(seed, "members")
         self.config = config
         self.loss = loss
-        self.cut: set[tuple[int, int]] = set()  # sender and receiver
-        self.away: dict[int, int] = {}  # by member: until when it does nothing
+        self.cut: set[tuple[int, int]] = set()  # (sender, receiver) pairs whose messages are dropped
+        self.away: dict[int, int] = {}  # by member: the time until which it is paused
         self.members = list(range(1, size + 1))
         self.boots: Counter[int] = Counter()
         self.up: dict[int, Gossip] = {}
@@ -33,7 +33,7 @@ class World:
             self.start(member)
 
     def settle(self) -> None:
-        """All have heard of all, as after some time. It would take a probe of each."""
+        """Let every member know that all others are alive. Reaching that state by gossip would take a probe of each."""
         claims = tuple([Claim(one, State.ALIVE, BOOT, one) for one in self.members])
         for node in self.up.values():
             other = self.members[node.own == self.members[0]]
@@ -55,7 +55,7 @@ class World:
         del self.up[member]
 
     def remove(self, member: int) -> None:
-        """From the cluster. Its process may go on."""
+        """Remove a member from the cluster. Its process may keep running."""
         self.members.remove(member)
         for node in self.up.values():
             if node.own != member:
@@ -65,7 +65,7 @@ class World:
         self.clock.run(self.clock.now + round(seconds * SECOND))
 
     def thought_dead(self, member: int) -> list[int]:
-        """By whom."""
+        """Return the running members that consider this member dead."""
         return [
             node.own
             for node in self.up.values()

@@ -1,4 +1,4 @@
-"""python -m tests.sim.member SEED | FIRST..LAST: the whole member under simulation."""
+"""Runs the simulation of whole members: `python -m tests.sim.member SEED` or `... FIRST..LAST`."""
 
 import sys
 

@@ -1,7 +1,7 @@
-"""Users and roles: an administrator changes them while everything else goes on.
+"""A simulated administrator who changes users and roles during the rest of the workload.
 
-Authentication stays off, so nobody is refused. But the table of users is replicated like all other state: it must
-survive kills, be part of snapshots, and be the same everywhere. The log shows what it must be at the end.
+Authentication stays off, so no request is denied. But the user table is replicated like all other state: it must
+survive kills, be part of snapshots, and be the same on all members. The log determines its expected final content.
 """
 
 import asyncio
@@ -17,8 +17,8 @@ from tests.sim.member.clients import Client
 from tests.sim.member.loop import SECOND
 from tests.sim.member.world import World
 
-_EVERY_SECONDS: Final = 0.5  # between two changes, on average
-_NAMES: Final = 3  # so few that changes concern the same users
+_EVERY_SECONDS: Final = 0.5  # the mean time between two changes
+_NAMES: Final = 3  # few distinct names, so that changes hit the same users and roles
 
 
 @final
@@ -43,7 +43,7 @@ class Administrator:
         self._count += 1
         request: Any = rng.choice(
             [
-                # Under a name of its own, so that an answer and what is in the log are told to belong together.
+                # A unique name lets the checker match the response with its log entry.
                 pb.AuthUserAddRequest(name=f"new{self._count}", options={"no_password": True}),
                 pb.AuthUserAddRequest(name=user, options={"no_password": True}),
                 pb.AuthUserDeleteRequest(name=user),
@@ -60,7 +60,7 @@ class Administrator:
         method = type(request).__name__.removeprefix("Auth").removesuffix("Request")
         answer = getattr(pb, type(request).__name__.replace("Request", "Response"))
         asked = self._client.ask("auth", rng.choice(self._world.members), request)
-        asked.stale = True  # a change of users is no revision
+        asked.stale = True  # a change of users creates no revision
         if await self._client.finish(asked, method, answer, service="Auth") is not None:
             self._world.mark("auth_changed")
             if method == "UserAdd":
@@ -68,7 +68,7 @@ class Administrator:
 
 
 class Users:
-    """The log's changes of users and roles, replayed."""
+    """The expected users and roles, computed by replaying the log."""
 
     def __init__(self, log: dict[int, Entry]) -> None:
         self.users: dict[str, set[str]] = {}
@@ -110,7 +110,7 @@ class Users:
 
 
 def check_users(world: World) -> list[str]:
-    """Every member decides by the table of its rows, and that is the log's; no acknowledged addition is lost."""
+    """Check that each member's auth table, in memory and on disk, matches the log, and that no added user is lost."""
     truth = Users(world.log)
     lost = sorted(world.users_added - truth.ever)
     found = [f"the addition of {user} was acknowledged and is not in the log" for user in lost]

@@ -1,8 +1,8 @@
-"""Changes of the members: an operator adds, promotes and removes them while everything else goes on.
+"""A simulated operator who adds, promotes and removes members during the rest of the workload.
 
-If the outcome of an addition is unknown, the new member is started as well: the addition may wait for it, and if there
-was none, nobody lets it in. A removed member must end by itself, when it applies its removal or when the others refuse
-it. A member that is started with --join must be admitted once the faults have stopped.
+If the outcome of an addition is unknown, the new member is started anyway: the addition may need it in order to commit,
+and if nothing was added, the cluster refuses it. A removed member must exit by itself, when it applies its removal or
+when the others refuse it. A member that is started with --join must be admitted once the faults have stopped.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from tests.sim.member.world import World
 from tests.support.consistency.history import Outcome
 
 MEMBERS_MAX: Final = 6
-TIMEOUT: Final = 9.0  # seconds; longer than a member's own
+TIMEOUT: Final = 9.0  # seconds; longer than a member's own request timeout
 
 
 @final
@@ -30,12 +30,12 @@ class Operator:
         self._rng = world.options.stream("operator")
         self._client = Client(world, 900)
         self._number = world.options.members
-        self._added: set[int] = set()  # by acknowledged requests
+        self._added: set[int] = set()  # IDs of members whose addition was acknowledged
         self._removed: set[int] = set()
 
     async def run(self) -> None:
         world = self._world
-        if world.options.vote_after:  # later, faults let few learners in
+        if world.options.vote_after:  # add a learner early, because few additions succeed once faults begin
             await self._list()
             await self._add(learner=True)
         while not world.stopping:
@@ -60,7 +60,7 @@ class Operator:
             await self._remove(rng.choice(listed))
 
     async def _remove_and_promote(self, learner: pb.Member) -> None:
-        """Ask the leader for both at once, and give up on the removal while it may be in the log (S-99)."""
+        """Request both from the leader at once, and time out the removal while it may already be in the log (S-99)."""
         world = self._world
         leader = next((one for one in world.members if one.leads), None)
         for member in world.members:
@@ -75,9 +75,9 @@ class Operator:
     async def _ask(
         self, kind: str, request: Any, answer: type[Any], member: Member | None = None, timeout: float = TIMEOUT
     ) -> Any:
-        """Send a Member request, whose name in the API follows from `kind`."""
+        """Send the Cluster RPC named by `kind`, such as MemberAdd for "add". Return the response and the outcome."""
         asked = self._client.ask(kind, member or self._rng.choice(self._world.members), request)
-        asked.stale = True  # these answers carry no revision
+        asked.stale = True  # these responses carry no revision
         response = await self._client.finish(
             asked, f"Member{kind.capitalize()}", answer, service="Cluster", timeout=timeout
         )
@@ -119,7 +119,7 @@ class Operator:
             self._removed.add(victim.ID)
 
     async def settle(self) -> None:
-        """After the last change, expect only the listed members to run."""
+        """After the last change, check the member list, and drop the members that are not on it from the world."""
         world = self._world
         while any(map(self._may_join, world.members)):
             await asyncio.sleep(0.1)
@@ -136,7 +136,7 @@ class Operator:
                 if member.id:
                     world.leaving.append(member)
                 elif member.process is not None:
-                    member.kill(power=False)  # it was never let in
+                    member.kill(power=False)  # the cluster never admitted this member
 
     def _check_acknowledged(self, listed: set[int]) -> None:
         world = self._world
@@ -150,12 +150,12 @@ class Operator:
                 world.complain(f"the removed members {sorted(returned)} are in Raft's configuration")
 
     def _may_join(self, member: Member) -> bool:
-        """Whether it still has to join, and a member that it knows of is left."""
+        """Return whether the member has yet to join, and one of its --join addresses still belongs to a member."""
         return not member.id and any(one.id and one.url in member.config.join for one in self._world.members)
 
 
 async def want_voters(world: World) -> None:
-    """Say once how many voters there shall be, and again until it is acknowledged. Often that is when one is gone."""
+    """Set the desired number of voters, retrying until it is acknowledged. Often a member is crashed just before."""
     rng = world.options.stream("voters")
     request = SetVotersRequest(voters=world.options.voters).SerializeToString()
     await asyncio.sleep(rng.random() * world.options.safety / SECOND / 2)

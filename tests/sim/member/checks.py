@@ -29,7 +29,7 @@ from tests.support.consistency.checkers import _Answers
 from tests.support.consistency.history import Outcome
 
 _WRITES: Final = ("Put", "DeleteRange", "Compact", "Increment", "Expire", "Submit")
-_KEY_AT: Final = 12  # in a claim
+_KEY_AT: Final = 12  # the offset of the idempotency key in an idempotency tag
 
 
 class Truth:
@@ -38,15 +38,16 @@ class Truth:
     def __init__(self, log: dict[int, Entry]) -> None:
         self.complaints: list[str] = []
         self.model = TtlModel()
-        self.done: dict[str, list[Any]] = defaultdict(list)  # request id -> what it answered, each time it took effect
+        self.done: dict[str, list[Any]] = defaultdict(list)  # request ID: its result, each time it took effect
         self.origin: dict[int, str] = {}  # revision -> request id
         self.granted: set[int] = set()
-        self.lease_ends: dict[int, list[tuple[int, bool]]] = defaultdict(list)  # index, whether it expired
+        # By lease: (log index, whether it expired)
+        self.lease_ends: dict[int, list[tuple[int, bool]]] = defaultdict(list)
         self.requests = 0
         self.repeated = 0
         self.stale_revokes = 0
         self.repeated_keys = 0
-        self.guarded_puts = 0  # in entries that apply's fast path accepts
+        self.guarded_puts = 0  # puts with a compare that qualify for apply's fast path
         self._keys: set[str] = set()
         self._time = 0
         seen: dict[int, tuple[int, int]] = {}
@@ -80,7 +81,7 @@ class Truth:
             self._revoke(request.lease_revoke, entry)
         elif op == "keys_expiry":
             self.model.apply(request.keys_expiry)
-        elif request.task.submit.HasField("keys_txn"):  # it skips duplicates, so its tasks cannot affect its txn
+        elif request.task.submit.HasField("keys_txn"):  # duplicate tasks are skipped, so they cannot make the txn fail
             request, op = type(request)(keys={"request_txn": request.task.submit.keys_txn}), "keys"
         if op not in ("put", "delete_range", "txn", "compaction", "keys"):
             return
@@ -95,7 +96,7 @@ class Truth:
             self.origin[self.model.revision] = request_id
 
     def _is_new(self, key: str) -> bool:
-        """Whether a request with this idempotency key takes effect. The model never forgets a key."""
+        """Return whether a request with this idempotency key takes effect. The model never prunes a key."""
         if key[0] == "@" and abs(int(key[1:13], 16) // RETENTION_MS - self._time // (RETENTION_MS * 1_000_000)) > 1:
             return False
         if key in self._keys:
@@ -110,7 +111,7 @@ class Truth:
             self.granted.add(request.ID)
 
     def _revoke(self, revoke: Any, entry: Entry) -> None:
-        """A revoke of an expired lease counts only in the term of the leader that has sent it (S-58)."""
+        """Apply a revocation. One caused by expiry counts only in the term of the leader that proposed it (S-58)."""
         if revoke.term and revoke.term != entry.term:
             self.stale_revokes += 1
             return
@@ -134,7 +135,7 @@ class Truth:
 
 
 def _value_of(request: Any) -> str:
-    """A txn as Kubernetes sends it has no request id, so the value that it puts identifies it."""
+    """Identify a Kubernetes-style txn, which has no request ID, by the value that it puts."""
     return str(request.txn.success[0].request_put.value.decode()) if request.txn.success else ""
 
 
@@ -168,7 +169,7 @@ def _is_write(asked: Asked) -> bool:
 
 
 def _bare(response: Any) -> Any:
-    """A copy without headers, also without those of the parts of a transaction."""
+    """Return a copy of the response without its header, and without the headers of nested txn responses."""
     response = getattr(response, "keys_txn", response)
     copy = type(response)()
     copy.CopyFrom(response)
@@ -225,7 +226,7 @@ def _txn_at(model: Model, request: pb.TxnRequest, revision: int) -> pb.TxnRespon
 
 
 def _read_errors(operations: list[Asked]) -> list[str]:
-    """`compacted` needs a compaction, and `future` a revision that nobody has been told yet."""
+    """Check read errors: "compacted" requires a compaction, and "future revision" one that no client has seen yet."""
     complaints = []
     answers = _Answers([one for one in operations if one.outcome is Outcome.OK])
     compactions = [one for one in operations if one.method == "Compact"]
@@ -261,7 +262,7 @@ def check_order(operations: list[Asked], truth: Truth) -> list[str]:
 
 
 def history_changes(data: bytes) -> list[history_pb2.Change]:
-    """The changes in the answer to a History/Read."""
+    """Decode the changes in the responses of a History/Read stream."""
     changes: list[history_pb2.Change] = []
     while data:
         size = int.from_bytes(data[:4], "big")

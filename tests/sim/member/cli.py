@@ -29,7 +29,7 @@ COUNTED: Final = {
 
 
 def main(arguments: list[str], command: str) -> int:
-    """`command`: how a user starts this program, to print how to replay a failure."""
+    """Run the simulation. `command` is how the user started this program, and is used to print replay commands."""
     options = _parser(command).parse_args(arguments)
     first, _, last = options.seeds.partition("..")
     if not last:
@@ -107,7 +107,7 @@ def _one(options: argparse.Namespace, command: str) -> int:
 
 
 def shrink(plan: Plan, seconds: float) -> tuple[Plan, float]:
-    """Leave out what the failure does not need: time, whole classes of faults, then single faults."""
+    """Minimise a failing plan: shorten the run, then drop whole classes of faults, then single faults."""
     seed = plan.options.seed
     kept = {fault.number for fault in plan.faults}
     while seconds > 1:
