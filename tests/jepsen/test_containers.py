@@ -11,7 +11,7 @@ from tests.support.cluster import PROGRAM
 
 
 @pytest.mark.parametrize(("program", "end"), [(PROGRAM, IMAGE), (["/usr/bin/etcd"], BASE)], ids=["kvstore", "etcd"])
-def test_its_process_is_the_client_of_the_engine(
+def test_container_member_is_started_with_docker_run(
     program: list[str], end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Containers, "enter", lambda *_: [])

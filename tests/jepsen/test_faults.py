@@ -35,7 +35,7 @@ from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
 COUNT = 5
-BEGIN_SECONDS = 300  # until the first fault: an image may be built before
+BEGIN_SECONDS = 300  # the wait for the first fault, which may include an image build
 
 
 @contextlib.contextmanager
@@ -44,17 +44,17 @@ def network_of(count: int, backend: str = Network.backend) -> Iterator[Network]:
         yield network
 
 
-def test_every_network_fault_bites_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
+def test_every_partition_and_packet_duplication_takes_effect_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(COUNT) as network:
         system = make_system(network, COUNT, tmp_path)
         for name, fault in {**PARTITIONS, "duplicate": LINKS["duplicate"]}.items():
             if missing(fault.needs, netns):
-                continue  # a run names it as skipped: test_run
+                continue  # a real run reports it as skipped; see test_run.py
             assert show(fault(system, random.Random(1))) == [], name
 
 
 @pytest.mark.long
-def test_every_other_link_bites_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
+def test_every_link_fault_takes_effect_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(3) as network:
         system = make_system(network, 3, tmp_path)
         for name, fault in LINKS.items():
@@ -63,7 +63,7 @@ def test_every_other_link_bites_and_heals(netns: dict[str, str], tmp_path: Path)
 
 
 @pytest.mark.long
-def test_every_process_fault_bites_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
+def test_every_process_fault_takes_effect_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(3) as network:
         system = make_system(network, 3, tmp_path)
         with system if missing(Rolled.needs, netns) else bootstrapped_by_older(system):
@@ -74,7 +74,7 @@ def test_every_process_fault_bites_and_heals(netns: dict[str, str], tmp_path: Pa
 
 
 @pytest.mark.long
-def test_joins_and_the_autopilot_bite_and_heal(netns: dict[str, str], tmp_path: Path) -> None:
+def test_every_join_and_autopilot_fault_takes_effect_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(COUNT) as network, make_system(network, COUNT, tmp_path, more=flags_of(AUTOPILOT)) as system:
         for name, fault in AUTOPILOT.items():
             system.cluster.wait_leader()
@@ -82,9 +82,7 @@ def test_joins_and_the_autopilot_bite_and_heal(netns: dict[str, str], tmp_path: 
 
 
 @pytest.mark.long
-def test_a_leader_that_is_to_end_where_followers_come_hands_leadership_on(
-    netns: dict[str, str], tmp_path: Path
-) -> None:
+def test_crash_fault_moves_leadership_to_reach_a_follower_only_failpoint(netns: dict[str, str], tmp_path: Path) -> None:
     class LeaderCrash(Crash):
         points = (FOLLOWERS,)
 
@@ -99,8 +97,8 @@ def test_a_leader_that_is_to_end_where_followers_come_hands_leadership_on(
 
 
 @pytest.mark.long
-def test_every_scenario_bites_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
-    """But for those that are a fault of another name."""
+def test_every_scenario_takes_effect_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
+    """Scenarios that are only an alias of a single fault are left out."""
     with network_of(COUNT) as network:
         system = make_system(network, COUNT, tmp_path)
         with system:
@@ -113,7 +111,7 @@ def test_every_scenario_bites_and_heals(netns: dict[str, str], tmp_path: Path) -
 @pytest.mark.long
 @pytest.mark.timeout(BEGIN_SECONDS + 150)
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_every_disk_fault_bites_and_heals(netns: dict[str, str], tmp_path: Path, backend: str) -> None:
+def test_every_disk_fault_takes_effect_and_heals(netns: dict[str, str], tmp_path: Path, backend: str) -> None:
     require(NEEDS[backend], netns)
     with network_of(3, backend) as network:
         system = make_system(network, 3, tmp_path, disks=not netns["disk image"])
@@ -144,7 +142,7 @@ class Forever(Partition):
         pass
 
 
-def test_a_fault_that_does_nothing_or_never_ends_is_noticed(netns: dict[str, str], tmp_path: Path) -> None:
+def test_self_test_reports_a_fault_that_has_no_effect_or_never_heals(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(3) as network:
         system = make_system(network, 3, tmp_path)
         assert "does not bite" in show(Nothing(system, random.Random(1)))[0]
@@ -152,27 +150,27 @@ def test_a_fault_that_does_nothing_or_never_ends_is_noticed(netns: dict[str, str
         assert "does not heal" in show(Forever(system, random.Random(1)))[0]
 
 
-def test_shapes() -> None:
+def test_partition_shapes_cut_the_expected_pairs() -> None:
     names = ["a", "b", "c", "d", "e"]
     assert {("a", "b"), ("b", "a")} <= partial(names, random.Random(1)) != set(permutations(names, 2))
     assert isolate(names, random.Random(1)) == {(x, y) for x, y in permutations(names, 2) if "a" in (x, y)}
-    for name in names:  # two neighbours and itself: a majority, and everybody has another one
+    for name in names:  # each member reaches two neighbours, so each sees a different majority
         assert sum(sender == name for sender, _ in ring(names, random.Random(1))) == 2
 
 
-def test_what_a_rejected_sender_is_told(netns: dict[str, str], tmp_path: Path) -> None:
+def test_drop_times_out_and_reject_refuses_a_connection(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(2) as network:
-        assert network.connects("m1", "m2", 9) == "refused"  # nobody listens
+        assert network.connects("m1", "m2", 9) == "refused"  # nothing listens on the port
         network.cut({("m1", "m2"), ("m2", "m1")})
         assert network.connects("m1", "m2", 9, timeout=0.3) == "silence"
         network.heal()
         network.cut({("m1", "m2"), ("m2", "m1")}, "REJECT")
-        for _ in range(30):  # many in a second: none is left without an answer
+        for _ in range(30):  # ICMP rate limiting must not swallow any of many rejections
             assert network.connects("m1", "m2", 9, timeout=0.3) == "refused"
 
 
 def left(prefix: str, pids: Collection[int]) -> list[str]:
-    """What still bears the name, and which of the processes live."""
+    """Return the resources that still have the prefix, and those of the PIDs that are still running."""
     links = [path.name for path in Path("/sys/class/net").iterdir() if path.name == prefix]
     mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if prefix in line]
     named = [*guard.namespaces(prefix), *guard.cgroups(prefix), *guard.containers(prefix), *links, *mounts]
@@ -191,7 +189,7 @@ INTERRUPTED = [
     *(("netns", number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGKILL)),
     *(("docker", number) for number in (signal.SIGINT, signal.SIGKILL)),
 ]
-# Three members and the clients. With an engine of our own also that, the holders of the namespaces, all shims.
+# Three members and the clients. Docker adds the private engine, the namespace holders and all their shims.
 PROCESSES_MIN = {"netns": 4, "docker": 12}
 
 
@@ -199,10 +197,10 @@ PROCESSES_MIN = {"netns": 4, "docker": 12}
 @pytest.mark.timeout(BEGIN_SECONDS + 150)
 @pytest.mark.parametrize("nemesis", ["isolate", "disk-hang-majority"])
 @pytest.mark.parametrize(("backend", "number"), INTERRUPTED, ids=[f"{one}-{two.name}" for one, two in INTERRUPTED])
-def test_nothing_is_left_of_an_interrupted_run(
+def test_interrupted_run_leaves_no_processes_or_resources(
     tmp_path: Path, backend: str, number: signal.Signals, nemesis: str
 ) -> None:
-    """Interrupted in the middle of a fault, with members and clients at work."""
+    """The signal arrives in the middle of a fault, while members and clients are running."""
     require((*NEEDS[backend], *FAULTS[nemesis].needs), probe())
     command = ["--members=3", f"--nemesis={nemesis}", "--time=60", f"--backend={backend}", f"--out={tmp_path}"]
     with (tmp_path / "out.txt").open("wb") as out:
@@ -226,7 +224,7 @@ def test_nothing_is_left_of_an_interrupted_run(
         harness.wait()
 
 
-def test_a_later_run_removes_what_a_killed_guard_has_left(netns: dict[str, str]) -> None:
+def test_sweep_removes_the_leftovers_of_a_killed_guard(netns: dict[str, str]) -> None:
     ended = subprocess.Popen(["true"])
     ended.wait()
     prefix = guard.prefix_of(ended.pid)
@@ -238,7 +236,7 @@ def test_a_later_run_removes_what_a_killed_guard_has_left(netns: dict[str, str])
     assert left(prefix, []) == []
 
 
-def test_system_names(tmp_path: Path) -> None:
+def test_each_member_is_named_after_its_node_and_runs_in_its_namespace(tmp_path: Path) -> None:
     network = Network(["m1", "m2"])
     network.address = {"m1": "198.18.1.1", "m2": "198.18.1.2"}
     system: System = make_system(network, 2, tmp_path)

@@ -15,7 +15,7 @@ from tests.jepsen.workloads import WORKLOADS
 
 
 @pytest.mark.parametrize("is_long", [False, True])
-def test_each_fault_meets_two_workloads_and_each_workload_many_faults(is_long: bool) -> None:
+def test_plan_runs_each_fault_with_two_workloads_and_each_workload_with_many_faults(is_long: bool) -> None:
     jobs = [job for job in plan(list(WORKLOADS), list(FAULTS), 1, is_long=is_long) if job.nemesis != EVERYTHING]
     pairs = {(job.workload, name) for job in jobs for name in job.nemesis.split(",")}
     assert Counter(name for _, name in pairs) == dict.fromkeys(FAULTS, ROUNDS)
@@ -27,7 +27,7 @@ def cell(job: Job, took: float = 0.0) -> Cell:
     return Cell(*job, "docker", 5, {"ok": 10}, {}, [], took, "compiled", dict.fromkeys(job.nemesis.split(","), 2))
 
 
-def test_a_run_counts_only_for_its_backend_and_build(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recorded_run_counts_only_for_its_backend_and_build(monkeypatch: pytest.MonkeyPatch) -> None:
     jobs = [Job("register", "x,y", 1, 90.0), Job("set", "y,z", 2, 90.0)]
     monkeypatch.setattr(matrix, "commit", lambda: "now")
     monkeypatch.setattr(matrix, "load", lambda: {"before": [cell(jobs[1])], "now": [cell(jobs[0])]})
@@ -36,12 +36,12 @@ def test_a_run_counts_only_for_its_backend_and_build(monkeypatch: pytest.MonkeyP
     assert (other.left, other.flags(jobs[1])["tested"]) == (jobs, "")
 
 
-def test_what_is_left_is_expected_to_take_as_long_as_what_was() -> None:
+def test_remaining_time_is_estimated_from_the_recorded_runs() -> None:
     job = Job("register", "x", 1, 90.0)
     assert expected_minutes([job] * 10, [cell(job, 110.0), cell(job, 130.0)]) == 20
 
 
-def test_a_violation_is_told() -> None:
+def test_generated_tables_report_violations_and_outages() -> None:
     good = replace(cell(Job("register", "kill-one", 1, 90.0), 120.0), gaps={"kill-one": [0.1, 1.5]})
     bad = replace(good, workload="set", seed=7, build="plain", gaps={"kill-one": [4.0]}, failed=["set: FAIL"])
     text = document({"abc": [good, bad]})
@@ -54,7 +54,7 @@ def test_a_violation_is_told() -> None:
     assert document({"older": [bad], "abc": [good, bad]}) == text
 
 
-def test_a_harness_that_ends_without_a_report_has_failed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("tests.jepsen.apart.sys.executable", "false")  # it ends with 1, as Python after a traceback
+def test_run_without_a_report_counts_as_a_harness_failure(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("tests.jepsen.apart.sys.executable", "false")  # exits with 1, as Python does after a traceback
     with pytest.raises(HarnessFailedError, match="exit code 1"):
         run(tmp_path / "out", 1.0)

@@ -9,7 +9,7 @@ from tests.jepsen.workloads import WORKLOADS
 
 
 @pytest.mark.parametrize("case", read_cases(), ids=lambda case: case.name)
-def test_fits(case: Case) -> None:
+def test_mutant_still_applies_to_the_code(case: Case) -> None:
     assert case.edits
     for edit in case.edits:
         assert (ROOT / edit.file).read_text().count(edit.old) == 1, edit

@@ -25,7 +25,7 @@ from tests.support.consistency.checkers import Truth
 
 
 def assert_complaint(complaints: list[str], why: str) -> None:
-    """why: part of a complaint; "": there must be none."""
+    """Assert that some complaint contains `why`, or that there is no complaint if `why` is empty."""
     assert any(why in one for one in complaints) if why else not complaints, complaints
 
 
@@ -46,15 +46,15 @@ def count(value: int, begin: int, end: int) -> Call:
         ([add(2, 2, 0, 1), add(3, 5, 2, 3), count(5, 4, 5)], ""),
         ([add(2, 2, 0, 9), count(0, 1, 2), count(2, 3, 4)], ""),
         ([add(2, 2, 0, 0, "info"), count(0, 1, 2), count(2, 3, 4), count(2, 5, 6)], ""),
-        ([add(2, 2, 0, 1), count(0, 2, 3)], "not in 2..2"),  # lost
-        ([add(2, 2, 0, 1, "fail"), count(2, 2, 3)], "not in 0..0"),  # done though it failed
-        ([count(2, 0, 1), add(2, 2, 2, 3)], "not in 0..0"),  # before it was asked for
-        ([add(2, 2, 0, 1), count(4, 2, 3)], "not in 2..2"),  # twice
+        ([add(2, 2, 0, 1), count(0, 2, 3)], "not in 2..2"),  # a lost increment
+        ([add(2, 2, 0, 1, "fail"), count(2, 2, 3)], "not in 0..0"),  # a failed increment is applied
+        ([count(2, 0, 1), add(2, 2, 2, 3)], "not in 0..0"),  # visible before it was sent
+        ([add(2, 2, 0, 1), count(4, 2, 3)], "not in 2..2"),  # applied twice
         ([add(2, 2, 0, 9), count(2, 1, 2), count(0, 3, 4)], "had been told before"),
         ([add(2, 2, 0, 9), add(3, 3, 0, 9)], "two additions to 0"),
     ],
 )
-def test_counter(found: list[Call], why: str) -> None:
+def test_counter_checker_detects_lost_duplicated_and_stale_increments(found: list[Call], why: str) -> None:
     assert_complaint(check_counter(found), why)
 
 
@@ -89,11 +89,11 @@ def peek(seen: list[int], begin: int, end: int) -> Call:
         ([], "nothing was taken"),
     ],
 )
-def test_queue(found: list[Call], why: str) -> None:
+def test_queue_checker_detects_lost_duplicated_and_reordered_elements(found: list[Call], why: str) -> None:
     assert_complaint(check_queue(found), why)
 
 
-# Leases: of 2 s, with one key
+# Leases, each with a TTL of 2 s and one key
 
 
 def lease(f: str, begin: float, end: float, value: Any = None, kind: str = "ok") -> Call:
@@ -122,11 +122,11 @@ HELD = [lease("grant", 0, 0.1, 2), lease("bind", 0.2, 0.3, "1")]
         ([*HELD, lease("keepalive", 1, 1.1, 3)], "promised 3 s"),
     ],
 )
-def test_lease(found: list[Call], why: str) -> None:
+def test_lease_checker_detects_early_expiry_revival_and_excess_ttl(found: list[Call], why: str) -> None:
     assert_complaint(check_lease(found, None), why)
 
 
-def test_a_lease_under_a_fast_clock() -> None:
+def test_lease_checker_allows_earlier_expiry_under_a_fast_clock() -> None:
     found = [*HELD, lease("read", 1.4, 1.5, None)]
     assert_complaint(check_lease(found, None), "gone too early")
     assert_complaint(check_lease(found, None, fastest=1.5), "")
@@ -140,14 +140,14 @@ def event(revision: int, key: str, value: str = "", created: int = 0, version: i
     return kv_pb2.Event(type="PUT" if value else "DELETE", kv=kv)
 
 
-def test_keys_of_a_lease_go_together() -> None:
+def test_lease_checker_requires_all_keys_to_be_deleted_in_one_revision() -> None:
     found = [*HELD, Call(0, "bind", "l", "1", SECOND, "ok", "1", SECOND + 1)]
     puts = [event(2, "k", "1", 2, 1), event(3, "l", "1", 3, 1)]
     assert_complaint(check_lease(found, Truth([*puts, event(4, "k"), event(4, "l")])), "")
     assert_complaint(check_lease(found, Truth([*puts, event(4, "k"), event(5, "l")])), "in the revisions [4, 5]")
 
 
-# Watches: what is told is compared with k=1 (2), k=2 (3), k deleted (4), l=3 (5)
+# Watches. The true history, by revision: 2 puts k=1, 3 puts k=2, 4 deletes k, and 5 puts l=3.
 
 EVENTS = [event(2, "k", "1", 2, 1), event(3, "k", "2", 2, 2), event(4, "k"), event(5, "l", "3", 5, 1)]
 K, Z = b"k", b"z"
@@ -180,14 +180,15 @@ FILTERED = {"filters": [rpc_pb2.WatchCreateRequest.NODELETE]}
             [response(3, TWO), response(4), response(5, GONE, LAST)],
             0,
             "after 4",
-        ),  # progress lied
+        ),  # the progress notification came before its event
         ({"start_revision": 3}, [response(3, TWO), response(4, GONE), response(4), response(5, LAST)], 0, ""),
         (FILTERED, [response(5, ONE, TWO, LAST)], 0, ""),
         (FILTERED, [response(5, ONE, TWO, GONE, LAST)], 0, "the truth is"),
-        ({"range_end": b""}, [response(5, ONE, TWO, GONE, LAST)], 0, "the truth is"),  # not of its keys
-        ({}, [response(5, ONE, GONE, LAST)], 0, "the truth is"),  # one is missing
-        ({}, [response(5, TWO, GONE, LAST)], 0, "the truth is"),  # the first is missing
-        ({}, [response(5, ONE, TWO), response(5, TWO, GONE, LAST)], 0, "after 3"),  # twice
+        # An event outside the watched range
+        ({"range_end": b""}, [response(5, ONE, TWO, GONE, LAST)], 0, "the truth is"),
+        ({}, [response(5, ONE, GONE, LAST)], 0, "the truth is"),  # an event is missing
+        ({}, [response(5, TWO, GONE, LAST)], 0, "the truth is"),  # the first event is missing
+        ({}, [response(5, ONE, TWO), response(5, TWO, GONE, LAST)], 0, "after 3"),  # an event is duplicated
         ({}, [response(5, TWO, ONE, GONE, LAST)], 0, "the truth is"),  # out of order
         ({"prev_kv": True}, [response(5, ONE, with_previous(TWO, ONE))], 0, ""),
         ({"prev_kv": True}, [response(5, ONE, TWO)], 0, "the truth is"),
@@ -201,7 +202,9 @@ FILTERED = {"filters": [rpc_pb2.WatchCreateRequest.NODELETE]}
         ({"start_revision": 9}, [], 0, "told nothing"),
     ],
 )
-def test_watch(more: dict[str, Any], responses: list[rpc_pb2.WatchResponse], compacted: int, why: str) -> None:
+def test_watch_checker_detects_events_that_differ_from_the_history(
+    more: dict[str, Any], responses: list[rpc_pb2.WatchResponse], compacted: int, why: str
+) -> None:
     request = rpc_pb2.WatchCreateRequest(**{"key": K, "range_end": Z, "start_revision": 2} | more)
     lines = [{"type": "invoke", "f": "watch", "key": "0", "value": request_of(request), "member": "m1"}]
     for one in (CREATED, *responses):
@@ -211,7 +214,7 @@ def test_watch(more: dict[str, Any], responses: list[rpc_pb2.WatchResponse], com
     assert_complaint(check_watch(lines, calls, Truth(EVENTS)), why)
 
 
-# What is refused
+# Rejected reads
 
 
 def at(revision: int, begin: int, error: str = "", header: int = 9) -> Call:
@@ -228,24 +231,26 @@ COMPACT = call("compact", "", 5, 0, 1, revision=9)
         ([COMPACT, at(4, 2, "compacted"), at(5, 2)], ""),
         ([COMPACT, at(10, 2, "future")], ""),
         ([COMPACT, at(5, 2, "compacted")], "by nobody"),
-        ([call("compact", "", 5, 9, 10), at(4, 2, "compacted")], "by nobody"),  # asked for later
+        # The compaction was requested after the read
+        ([call("compact", "", 5, 9, 10), at(4, 2, "compacted")], "by nobody"),
         ([COMPACT, at(9, 2, "future")], "had been told"),
         ([COMPACT, at(9, 2, header=8)], "older than what it tells"),
         ([at(9, 2)], "nothing was compacted"),
     ],
 )
-def test_refusals(found: list[Call], why: str) -> None:
+def test_reads_checker_detects_unjustified_compacted_and_future_errors(found: list[Call], why: str) -> None:
     assert_complaint(check_reads([call("write", "k", "1", 0, 1, revision=2), *found]), why)
 
 
-def test_a_fault_may_compact_too() -> None:
+def test_reads_checker_allows_for_compactions_by_faults() -> None:
     found = [COMPACT, at(7, 2, "compacted"), call("write", "k", "1", 0, 1, revision=6)]
     assert_complaint(check_reads(found), "by nobody")
     assert_complaint(check_reads(found, others=4), "by nobody")
     assert_complaint(check_reads(found, others=3), "")
-    before = [COMPACT, at(8, 2, "compacted")]  # from before the clients came
+    before = [COMPACT, at(8, 2, "compacted")]  # compacted before the clients started
     assert_complaint(check_reads(before), "")
-    assert_complaint(check_reads([*before, call("stale", "k", None, 5, 6, revision=1)]), "")  # of a member that is new
+    # A serializable read from a new member, at revision 1
+    assert_complaint(check_reads([*before, call("stale", "k", None, 5, 6, revision=1)]), "")
 
 
 # Votes
@@ -268,14 +273,16 @@ LED = [fact(2, "became candidate"), fact(2, "became leader")]
     ("voters", "why"),
     [
         ([Voter("a", LED, log(2, 2, 0xA)), Voter("b", [fact(2, "voted for na", "b")], log(2, 2, 0xA))], ""),
-        ([Voter("a", LED, log(2, 3, 0))], ""),  # of a newer term it knows nothing yet
-        ([Voter("a", LED, log(1, 2, 0))], ""),  # not saved yet, so not said to anybody
+        ([Voter("a", LED, log(2, 3, 0))], ""),  # no entries of the newer term yet
+        ([Voter("a", LED, log(1, 2, 0))], ""),  # the vote is not saved yet, so it was never sent
         ([Voter("a", LED, log(2, 2, 0))], "remembers 0"),
         ([Voter("a", LED, log(2, 1, 0xA))], "remembers term 1"),
         ([Voter("a", [*LED, fact(2, "voted for nb")])], "voted in term 2 for a and b"),
-        ([Voter("a", [*LED, "", fact(2, "voted for nb")])], "voted in term 2 for a and b"),  # a leader's was saved
+        # A leader's vote was saved, so it survives a restart
+        ([Voter("a", [*LED, "", fact(2, "voted for nb")])], "voted in term 2 for a and b"),
         ([Voter("a", [*LED, "", fact(3, "voted for nb")], log(2, 2, 0))], "remembers 0"),
-        # The disk failed as the vote was saved: nobody has heard of it, and the next process knows nothing.
+        # The disk failed while the vote was being saved, so the vote was never sent, and the restarted member may vote
+        # again.
         ([Voter("a", [*LED, fact(3, "became candidate"), "", fact(3, "voted for nb")], log(3, 3, 0xB))], ""),
         ([Voter("a", [*LED, fact(3, "voted for nb"), "", fact(3, "became follower of nb")], log(3, 3, 0))], ""),
         ([Voter("a", [*LED, fact(3, "voted for nb"), fact(3, "voted for nc")])], "voted in term 3 for b and c"),
@@ -283,7 +290,7 @@ LED = [fact(2, "became candidate"), fact(2, "became leader")]
         ([Voter("a", [])], "nobody"),
     ],
 )
-def test_votes(voters: list[Voter], why: str) -> None:
+def test_votes_checker_detects_double_votes_forgotten_votes_and_two_leaders(voters: list[Voter], why: str) -> None:
     assert_complaint(check_votes(voters), why)
 
 
@@ -302,7 +309,7 @@ def locked(begin: int, end: int, process: int, until: int = 0, lost: bool = Fals
     ("found", "why"),
     [
         ([*locked(1, 3, 0), *locked(4, 6, 1)], ""),
-        ([*locked(1, 9, 0, until=3), *locked(4, 6, 1)], ""),  # its lease was over
+        ([*locked(1, 9, 0, until=3), *locked(4, 6, 1)], ""),  # the first holder's lease had expired
         ([*locked(1, 9, 0, lost=True), *locked(4, 6, 1)], ""),
         ([*locked(1, 5, 0), *locked(4, 6, 1)], "held until 5"),
         ([*locked(1, 9, 0, until=5), *locked(4, 6, 1)], "held until 5"),
@@ -310,7 +317,7 @@ def locked(begin: int, end: int, process: int, until: int = 0, lost: bool = Fals
         ([], "nobody"),
     ],
 )
-def test_exclusion(found: list[Call], why: str) -> None:
+def test_exclusion_checker_detects_overlapping_lock_holders(found: list[Call], why: str) -> None:
     assert_complaint(check_exclusion(found), why)
 
 
@@ -327,18 +334,18 @@ def last(elements: list[int]) -> Call:
     [
         ([append(1, [1]), append(2, [1, 2]), last([1, 2])], ""),
         ([append(1, [1]), append(2, [1, 2], "info"), append(3, [1, 3], "fail"), last([1, 2])], ""),
-        ([append(1, [1]), append(2, [2]), last([2])], "no beginning"),  # overwritten
+        ([append(1, [1]), append(2, [2]), last([2])], "no beginning"),  # the first append is overwritten
         ([append(1, [1], "fail"), last([1])], "has failed"),
         ([append(1, [1]), last([1, 1])], "2 times"),
         ([append(1, [1]), last([1, 7])], "nobody has appended [7]"),
         ([append(1, [1])], "never read"),
     ],
 )
-def test_fenced(found: list[Call], why: str) -> None:
+def test_fenced_lock_checker_detects_lost_duplicated_and_unknown_appends(found: list[Call], why: str) -> None:
     assert_complaint(check_fenced(found), why)
 
 
-def test_bare_is_counted() -> None:
+def test_appends_lost_under_an_unfenced_lock_are_counted_but_allowed() -> None:
     found = [append(1, [1]), append(2, [2]), append(3, [3], "info"), last([2])]
     for one in found[:-1]:
         one.f = "bare"
@@ -347,14 +354,16 @@ def test_bare_is_counted() -> None:
     assert_complaint(check_bare([*found[:-1], last([2, 9])]), "nobody has appended [9]")
 
 
-# What members hold
+# Resource use
 
 
 @pytest.mark.parametrize(
     ("tasks", "sockets", "memory", "why"),
     [(44, 14, 100 << 20, ""), (45, 10, 0, "45 tasks"), (40, 15, 0, "15 sockets"), (40, 10, 1 << 30, "1024 MiB")],
 )
-def test_resources(tasks: int, sockets: int, memory: int, why: str) -> None:
+def test_resource_checker_detects_leaked_tasks_sockets_and_memory(
+    tasks: int, sockets: int, memory: int, why: str
+) -> None:
     before = {"m1": Use(40, 8, 70 << 20), "m2": Use(30, 10, 70 << 20)}
     assert_complaint(compare(before, before | {"m3": Use(tasks, sockets, memory)}), why)
 
@@ -380,15 +389,15 @@ def ends(**tasks: list[Any]) -> Call:
         ([submit("fail"), ends(_7=["done", "1", ["1", 1]])], "7 is there, its submit"),
         ([submit(), ends(_7=["running", "", None])], "7 is running at the end"),
         ([submit(), ends(_7=["done", "1", None])], "its key is None"),
-        ([submit(), ends(_7=["done", "1", ["2", 1]])], "its key is ['2', 1]"),  # of another attempt
-        ([submit(), ends(_7=["done", "1", ["1", 2]])], "its key is ['1', 2]"),  # twice
+        ([submit(), ends(_7=["done", "1", ["2", 1]])], "its key is ['2', 1]"),  # the key was written by another attempt
+        ([submit(), ends(_7=["done", "1", ["1", 2]])], "its key is ['1', 2]"),  # the key was written twice
         ([submit(name="5"), ends(_5=["failed", "", ["handled", 1]])], ""),
         ([submit(name="5"), ends(_5=["failed", "", ["handled", 2]])], "handled once"),
         ([submit(name="5"), ends(_5=["failed", "", None])], "handled once"),
         ([ends(**{"_kvstore/id/failure/1": ["done", "7", None]})], "ran for '7'"),
     ],
 )
-def test_tasks(found: list[Call], why: str) -> None:
+def test_tasks_checker_detects_lost_unfinished_and_repeated_tasks(found: list[Call], why: str) -> None:
     assert_complaint(check_tasks(found), why)
 
 
@@ -408,7 +417,9 @@ def test_tasks(found: list[Call], why: str) -> None:
         ("shared", "123", "aa", "two holders"),
     ],
 )
-def test_topics(kind: str, read: str, held: str, why: str) -> None:
+def test_topics_checker_detects_lost_duplicated_and_reordered_messages(
+    kind: str, read: str, held: str, why: str
+) -> None:
     found = [call("publish", number, key, 0, 1, "ok", key) for number, key in ("1a", "2b", "3a")]
     effects = {kind: [[number, int(number), read.count(number)] for number in dict.fromkeys(read)]}
     found += [call("holders", "", None, 1, 2, "ok", list(held)), call("effects", "", None, 2, 3, "ok", effects)]
@@ -431,7 +442,7 @@ def test_topics(kind: str, read: str, held: str, why: str) -> None:
         ([add(1, 1, 0, 1)], "never read"),
     ],
 )
-def test_increments(calls: list[Call], why: str) -> None:
+def test_increments_checker_detects_errors_duplicates_and_a_wrong_sum(calls: list[Call], why: str) -> None:
     assert_complaint(check_increments(calls), why)
 
 
@@ -451,7 +462,7 @@ def test_increments(calls: list[Call], why: str) -> None:
         ("info", 3, False, "an error reached the caller"),
     ],
 )
-def test_ttl(put: str, read_at: int, is_found: bool, why: str) -> None:
+def test_ttl_checker_detects_early_and_late_expiry(put: str, read_at: int, is_found: bool, why: str) -> None:
     """The put takes from second 0 to second 2, and has a TTL of 10 s."""
     read = call("read", "k", None, read_at * SECOND, read_at * SECOND + 1, value="v" if is_found else None)
     assert_complaint(check_ttl([call("put-ttl", "k", 10, 0, 2 * SECOND, put), read]), why)

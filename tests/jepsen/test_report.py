@@ -15,7 +15,7 @@ VOID = {"meta", "rect", "path", "polyline", "i"}
 
 
 def write(at: float, took: float = 0.01, **more: Any) -> Call:
-    """An acknowledged write that returned `at` seconds after the start, which is at second 100."""
+    """Build an acknowledged write that returned `at` seconds into a run that started at second 100."""
     returned = int((100 + at) * SECOND)
     call = Call(1, "write", "k", "1", int(returned - took * SECOND), "ok", member="m1", **more)
     call.returned = call.noticed = returned
@@ -26,19 +26,19 @@ def fault(name: str, began: float, ended: float) -> dict[str, Any]:
     return {"name": name, "what": "m1>m2", "began": began, "ended": ended, "beside": "", "unavailable": 0.0}
 
 
-def test_quantiles() -> None:
+def test_quantiles_reports_count_p50_p99_and_max() -> None:
     assert quantiles([]) == {"count": 0}
     assert quantiles([3.0]) == {"count": 1, "p50": 3.0, "p99": 3.0, "max": 3.0}
     assert quantiles(map(float, range(200, 0, -1))) == {"count": 200, "p50": 100.0, "p99": 198.0, "max": 200.0}
 
 
-def test_a_gap_counts_from_the_fault_on() -> None:
+def test_longest_gap_is_measured_within_the_given_interval() -> None:
     assert longest_gap([], 1.0, 4.0) == 3.0
     assert longest_gap([0.0, 1.5, 3.9, 9.0], 1.0, 4.0) == pytest.approx(2.4)
 
 
-def test_a_fault_is_not_blamed_for_the_next_one_nor_for_the_end() -> None:
-    writes = [write(at / 10) for at in range(100) if not 32 < at < 70]  # none from 3.2 to 7.0
+def test_outage_of_a_fault_ends_at_the_next_fault_or_the_end_of_the_run() -> None:
+    writes = [write(at / 10) for at in range(100) if not 32 < at < 70]  # no writes from 3.2 s to 7.0 s
     faults = [fault("first", 1.0, 2.0), fault("second", 3.0, 5.0), fault("last", 8.0, 9.0)]
     unavailability(writes, faults, 100 * SECOND, 110 * SECOND)
     assert [one["unavailable"] for one in faults] == pytest.approx([0.1, 3.8, 0.1])
@@ -67,7 +67,7 @@ class Balanced(HTMLParser):
         self.text.append(data)
 
 
-def test_what_nobody_has_written_makes_no_time_available() -> None:
+def test_only_acknowledged_writes_end_an_outage() -> None:
     def done(f: str, at: float, asked: Any = None) -> Call:
         call = write(at)
         call.f, call.asked = f, asked
@@ -80,7 +80,7 @@ def test_what_nobody_has_written_makes_no_time_available() -> None:
     assert faults[0]["unavailable"] == pytest.approx(2.0)
 
 
-def test_writes_that_resume_late_fail_by_what_was_done() -> None:
+def test_availability_limit_depends_on_the_kind_of_fault() -> None:
     def after(name: str, seconds: float) -> Verdict:
         return availability_verdict([fault(name, 0.0, 5.0) | {"what": "m1", "unavailable": seconds}])
 
@@ -88,12 +88,12 @@ def test_writes_that_resume_late_fail_by_what_was_done() -> None:
     assert "1 within 3.5s" in after("isolate", RESUMED_SECONDS - 0.1).about
     assert after("isolate", LATE_SECONDS - 0.1).result == "pass"
     assert after("isolate", LATE_SECONDS + 0.1).result == "FAIL"
-    assert after("clock-speed-all", LATE_SECONDS + 0.1).result == "pass"  # its clocks may be slow
+    assert after("clock-speed-all", LATE_SECONDS + 0.1).result == "pass"  # slow clocks extend the limit
     assert after("kill-all", LATE_SECONDS + 0.1).result == "pass"  # no majority is left
-    assert after("fp-stall-leader", LATE_SECONDS + 0.1).result == "FAIL"  # a leader that stalls is soon none
+    assert after("fp-stall-leader", LATE_SECONDS + 0.1).result == "FAIL"  # a stalled leader must be replaced quickly
 
 
-def test_the_page_tells_what_failed_first_and_shows_hostile_text_as_text() -> None:
+def test_report_page_lists_failures_first_and_escapes_html() -> None:
     unknown = write(2.0, error="UNAVAILABLE: <script>alert(1)</script>")
     unknown.type, unknown.returned = "info", 2**62
     report = {
@@ -123,4 +123,4 @@ def test_the_page_tells_what_failed_first_and_shows_hostile_text_as_text() -> No
     assert "make jepsen SEED=7" in seen
     assert "no such match" in seen
     assert "<script" not in text
-    assert "http" not in text.replace("https", "http")  # nothing from elsewhere
+    assert "http" not in text.replace("https", "http")  # the page loads no external resources

@@ -23,7 +23,7 @@ SLICES = {
 }
 
 
-# Of the slice that every run of the tests has: seconds under faults, in all and of a workload; faults for each.
+# For the random test in every test run: total seconds under faults, then the seconds and faults per workload.
 CI_SECONDS = float(os.environ.get("JEPSEN_SECONDS", "20"))
 WORKLOAD_SECONDS, CI_FAULTS = 30.0, 3
 
@@ -31,8 +31,8 @@ WORKLOAD_SECONDS, CI_FAULTS = 30.0, 3
 @pytest.mark.slow
 @pytest.mark.timeout(CI_SECONDS + 300)
 @pytest.mark.parametrize("seed", seeds("JEPSEN_SEED"))
-def test_a_few_at_random(netns: dict[str, str], tmp_path: Path, seed: int) -> None:
-    """JEPSEN_SECONDS and JEPSEN_SEED make it longer, and do it again."""
+def test_random_workloads_pass_under_a_few_random_faults(netns: dict[str, str], tmp_path: Path, seed: int) -> None:
+    """Set JEPSEN_SECONDS for a longer run, and JEPSEN_SEED to repeat a run."""
     rng = random.Random(seed)
     backend = choose(AUTO, netns)
     assert backend is not None
@@ -47,7 +47,9 @@ def test_a_few_at_random(netns: dict[str, str], tmp_path: Path, seed: int) -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize("workload", SLICES)
-def test_slice(netns: dict[str, str], tmp_path: Path, workload: str) -> None:
+def test_short_run_passes_and_writes_its_history_and_report(
+    netns: dict[str, str], tmp_path: Path, workload: str
+) -> None:
     run = Run(Options(workload, SLICES[workload], seed=1, seconds=SECONDS, members=3), tmp_path / "run")
     code = run.run()
     assert code == 0, "\n".join(map(str, run.verdicts))
@@ -57,7 +59,7 @@ def test_slice(netns: dict[str, str], tmp_path: Path, workload: str) -> None:
     assert (tmp_path / "run" / "report.json").exists()
 
 
-def test_what_cannot_be_done_is_skipped_by_name() -> None:
+def test_unsupported_fault_is_skipped_with_a_reason() -> None:
     found = {need: "" for fault in FAULTS.values() for need in fault.needs} | {"random loss": "no such match"}
     able, skipped = possible(tuple(FAULTS), found)
     assert skipped == {"flaky": "random loss: no such match"}

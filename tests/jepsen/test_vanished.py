@@ -13,11 +13,11 @@ from tests.kvstore.rpc.raw import PING, PREFACE, SETTINGS, frame
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
-GIVEN_UP_SECONDS = 60.0  # a member needs some 20; without a probe the kernel gives up after 15 minutes, or never
+GIVEN_UP_SECONDS = 60.0  # a member needs about 20 s; without its probes, the kernel would take 15 minutes or forever
 
 
 def connected(network: Network, member: Member) -> socket.socket:
-    """A client of HTTP/2 whose settings the member has answered."""
+    """Return an HTTP/2 client socket whose SETTINGS frame the member has answered."""
 
     def connect() -> socket.socket:
         client = socket.create_connection((network.address[member.name], member.client_port), 5.0)
@@ -31,8 +31,8 @@ def connected(network: Network, member: Member) -> socket.socket:
 @pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("owed", [False, True], ids=["idle", "owed an answer"])
-def test_a_vanished_client_is_given_up(netns: dict[str, str], tmp_path: Path, owed: bool) -> None:
-    """Found by `set` x `clients-cut`: connections of dead clients stayed open, for 2 hours at worst."""
+def test_member_closes_the_connection_of_a_vanished_client(netns: dict[str, str], tmp_path: Path, owed: bool) -> None:
+    """Otherwise such a connection could stay open for 2 hours. The `set` workload with `clients-cut` exposes this."""
     with Network(["m1", "clients"]) as network, make_system(network, 1, tmp_path) as system:
         [member] = system.cluster.members
         member.wait_ready()
@@ -43,7 +43,8 @@ def test_a_vanished_client_is_given_up(netns: dict[str, str], tmp_path: Path, ow
             network.cut({("m1", "clients")})
             client.sendall(frame(PING, payload=bytes(8)))
         network.cut({("m1", "clients"), ("clients", "m1")})
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # a reset, said once
+        # Close with a single RST, which the partition drops
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
         assert use_of(member).sockets > before
         wait_for(lambda: use_of(member).sockets == before, "the member notices that it is gone", GIVEN_UP_SECONDS)

@@ -20,7 +20,7 @@ TIMEOUT_SECONDS = 90.0
 
 
 def founded(network: Network, path: Path) -> Cluster:
-    """Three members, one in each zone."""
+    """Return a cluster of three members, one in each zone."""
 
     def make(name: str, path: Path, client: int, peer: int, tls: Certificates | None, _: str = "") -> Member:
         return network.member(name, path, client, peer, tls, network.address[name])
@@ -37,7 +37,7 @@ def voters(asked: Member) -> set[str]:
 
 
 def has_moved(asked: Member, lost: str) -> bool:
-    """Whether another one has the vote of this member. There are three votes at any time."""
+    """Return whether the member `lost` has been replaced as a voter. Assert that there are still three voters."""
     found = voters(asked)
     assert len(found) == 3, found
     return lost not in found
@@ -52,7 +52,9 @@ def keys(member: Member) -> set[bytes]:
 @pytest.mark.alone
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_a_zone_is_cut_off_while_members_are_replaced(netns: dict[str, str], tmp_path: Path) -> None:
+def test_voters_are_replaced_without_losing_writes_when_a_zone_is_partitioned(
+    netns: dict[str, str], tmp_path: Path
+) -> None:
     with Network(list(ZONES)) as network, founded(network, tmp_path) as cluster:
         first, stays, leads = cluster.members
         stub: Any = PeersStub(stays.channel)

@@ -33,12 +33,13 @@ from tests.support.consistency.history import CALL_SECONDS, History
 
 PASS, FAIL, UNDECIDED = "pass", "FAIL", "UNDECIDED"
 SHOWN = 5
-COMPACTING = ("compact", "maintenance", "s-")  # how the names of nemeses begin that may compact
-ELECTION_SECONDS = ServerConfig().election_timeout / 1000  # no member has a flag of it
-# Writes resume after any fault that leaves a majority: a follower waits for one to two election timeouts, and who has
-# asked a member that is gone asks again when its call is over.
+COMPACTING = ("compact", "maintenance", "s-")  # name prefixes of the faults that may compact
+ELECTION_SECONDS = ServerConfig().election_timeout / 1000  # the default, which no run overrides
+# The expected outage after a fault that leaves a majority: a follower waits one to two election timeouts, and a client
+# whose member is gone retries after its call times out.
 RESUMED_SECONDS = 2 * ELECTION_SECONDS + CALL_SECONDS
-# Rarely a vote is split, or a leader that hears nobody steps down before the others begin to wait. 1 s: the machine.
+# The limit allows one more election, since a vote may split or an isolated leader may step down before the others start
+# waiting. One more second allows for a busy machine.
 LATE_SECONDS = RESUMED_SECONDS + 2 * ELECTION_SECONDS + 1.0
 
 
@@ -61,41 +62,41 @@ def verdict_of(name: str, check: Callable[[], Iterable[str]], about: str = "") -
         return Verdict(name, UNDECIDED, [str(error)], about)
     except AssertionError as error:
         complaints = [str(error)]
-    except grpc.RpcError as error:  # of a member that has been healed, and is asked what it holds
+    except grpc.RpcError as error:  # a healed member failed to report its state
         complaints = [f"asked, a member answers {error.code().name}: {error.details()}"]
     return Verdict(name, FAIL if complaints else PASS, complaints, about)
 
 
 @dataclass
 class Evidence:
-    """What a run has left behind."""
+    """The data of a run that the checkers examine."""
 
     calls: list[Call]
-    lines: list[dict[str, Any]]  # of the whole history
+    lines: list[dict[str, Any]]  # every line of the history
     told: History
-    truth: Truth | None = None  # none where members could not be asked, or clients only are believed
+    truth: Truth | None = None  # the members' own history; None if it was not or could not be read
 
     @property
     def fastest(self) -> float:
-        """A member's clock may have run so fast. Leases, and locks that hang on them, last by its time."""
+        """The highest rate at which a member's clock may have run. Leases and their locks expire by that clock."""
         sped = any(line["process"] == "nemesis" and line["f"].startswith("clock-speed") for line in self.lines)
         return max(SPEEDS) if sped else 1.0
 
     @property
     def has_wrong_clocks(self) -> bool:
-        """Whether a fault changed members' clocks, by which keys with a TTL expire."""
+        """Whether a fault changed the members' clocks, which decide when keys with a TTL expire."""
         return any(line["process"] == "nemesis" and line["f"].startswith("clock-") for line in self.lines)
 
     @property
     def compacting(self) -> int:
-        """When the first fault began that compacts: by its name, or as a part of a scenario."""
+        """The start time of the first fault that may compact, alone or as part of a scenario."""
         faults = [line for line in self.lines if line["process"] == "nemesis"]
         return min((one["time_ns"] for one in faults if one["f"].startswith(COMPACTING)), default=NEVER)
 
 
 Check = Callable[[Evidence], list[str]]
 About = str | Callable[[Evidence], str]
-# By workload: what only it has to say.
+# The checks that are specific to each workload.
 CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
     "register": {"linearizable": ("each key, blind to headers", lambda e: check_linearizable(e.told))},
     "set": {"set": ("no element lost, late or from nowhere", lambda e: check_set(e.calls))},
@@ -137,14 +138,18 @@ CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
 def verdicts_of(
     workload: str, calls: list[Call], lines: list[dict[str, Any]], cluster: Cluster | None, enough: int
 ) -> list[Verdict]:
-    """enough: acknowledged operations below which a run shows nothing. cluster: none, only clients are believed."""
+    """Return the verdicts of a run.
+
+    A run with fewer than `enough` acknowledged operations fails, because it proves nothing. Without `cluster`, only the
+    clients' history is checked.
+    """
     counts = {kind: sum(call.type == kind for call in calls) for kind in ("ok", "fail", "info")}
     about = " ".join(f"{kind}={count}" for kind, count in counts.items())
     verdicts = [verdict_of("operations", lambda: [f"fewer than {enough} ok"] if counts["ok"] < enough else [], about)]
     evidence = Evidence(calls, lines, history(calls))
 
     def members(cluster: Cluster) -> list[str]:
-        if workload in PRUNED:  # the checks of the revisions need the whole history
+        if workload in PRUNED:  # the revision checks would need the whole history
             common_history(cluster)
             return []
         evidence.truth = check_members(cluster)
@@ -168,7 +173,7 @@ def verdicts_of(
 
 
 def _pruned(cluster: Cluster) -> list[str]:
-    """Most of the history must be gone, or the run says nothing about retention."""
+    """Check that most of the history was pruned. Otherwise the run would not test retention."""
     stub = history_pb2_grpc.HistoryStub(cluster.members[0].channel)
     found = stub.Budget(history_pb2.HistoryBudgetRequest(), timeout=CALL_SECONDS)
     first, last = found.first_revision, found.header.revision
@@ -182,7 +187,7 @@ def _logs(cluster: Cluster) -> list[str]:
 
 
 def availability_verdict(faults: list[dict[str, Any]]) -> Verdict:
-    """faults: as the report has them."""
+    """Check that writes resumed in time after each fault that left a majority. `faults` is the report's list."""
     found = [one for one in faults if NEMESES[one["name"]].leaves_majority and not one["beside"]]
     late = [
         f"{one['name']} {one['what']}: no write for {one['unavailable']} s, more than {late_after(one['name']):.1f}"
@@ -199,5 +204,5 @@ def availability_verdict(faults: list[dict[str, Any]]) -> Verdict:
 
 
 def late_after(nemesis: str) -> float:
-    """Seconds without a write that are too many after this one, which leaves a majority."""
+    """Return the longest acceptable write outage, in seconds, after this fault, which leaves a majority."""
     return LATE_SECONDS / (min(SPEEDS) if nemesis.startswith("clock-speed") else 1.0)

@@ -1,4 +1,4 @@
-"""The fast paths of apply equal the general one, and a transaction does the same whichever request carries it."""
+"""Tests that apply's fast paths match the general path, and that a txn has the same effect in any kind of request."""
 
 from random import Random
 
@@ -66,7 +66,9 @@ def in_completion(op, attempts):
 
 
 async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
-    """Return the results, the events, the rows about keys, and a hash of all rows."""
+    """Apply a seed's random operations. Return the results, the events, the key-related rows, and a hash of
+    all rows.
+    """
     state, rng = State(path), Random(seed)
     quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
     await state.apply(FeatureLevel(level=level), pb.LeaseGrantRequest(ID=LEASE, TTL=100))
@@ -94,7 +96,7 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
 
 @pytest.mark.parametrize("level", [schema.LEVEL_WRITES, schema.LEVEL_NEWEST])
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_the_fast_paths_equal_the_general_one(tmp_path, monkeypatch, seed, level):
+async def test_fast_paths_give_the_same_result_as_the_general_path(tmp_path, monkeypatch, seed, level):
     fast = await run(tmp_path / "fast", seed, alone, level)
     monkeypatch.setattr(applier, "runs_of", lambda _: [])
     monkeypatch.setattr(applier, "try_fast_path", lambda *_: None)
@@ -102,7 +104,7 @@ async def test_the_fast_paths_equal_the_general_one(tmp_path, monkeypatch, seed,
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_an_operation_does_the_same_in_every_request(tmp_path, seed):
+async def test_operation_has_the_same_effect_in_every_kind_of_request(tmp_path, seed):
     found = []
     for carry in (alone, in_keys_txn, in_submission, in_completion):
         results, events, rows, _ = await run(tmp_path / carry.__name__, seed, carry)
@@ -110,7 +112,8 @@ async def test_an_operation_does_the_same_in_every_request(tmp_path, seed):
         assert found[-1] == found[0], carry.__name__
 
 
-async def test_below_level_4_a_task_s_keys_txn_is_ignored_as_older_members_ignore_it(tmp_path):
+async def test_keys_txn_of_a_task_is_ignored_below_feature_level_4(tmp_path):
+    """Older members ignore that field, and all members must reach the same state."""
     state = State(tmp_path)
     await state.apply(FeatureLevel(level=schema.LEVEL_WRITES))
     request = in_submission(txn.increment("a"), [])
@@ -134,7 +137,7 @@ SUBMISSION = TaskCommand(submit={"tasks": [Task(id="t")], "txn": txn.txn(then=[t
     ],
     ids=["keys_txn", "owner", "topic", "ack"],
 )
-async def test_below_level_4_a_new_field_cannot_change_how_a_request_is_parsed(tmp_path, op, tag, known, new):
+async def test_new_field_does_not_change_parsing_below_feature_level_4(tmp_path, op, tag, known, new):
     hashes = set()
     for raw in (known, known + new):
         state = State(tmp_path / str(len(raw)))

@@ -1,4 +1,4 @@
-"""Transactions that append to lists and read them, by compare of what was read (mod_revision)."""
+"""Transactions that append to lists and read them, using optimistic concurrency on mod_revision."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Append(Workload):
 
 
 def _apply(steps: list[list[Any]], lists: dict[str, list[int]]) -> list[list[Any]]:
-    """What the steps see; `lists` is changed."""
+    """Apply the steps to `lists` in place, and return the steps with the results of their reads."""
     done: list[list[Any]] = []
     for what, key, element in steps:
         if what == "append":

@@ -20,19 +20,17 @@ from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.jepsen.record import Writer
 from tests.support.consistency.history import CALL_SECONDS, DEFINITE_FAILURES, Endpoint
 
-KEYS = 4  # of one epoch
-EPOCH = 400  # operations; some 100 a key
+KEYS = 4  # keys per epoch
+EPOCH = 400  # operations; about 100 per key
 FINAL_SECONDS = 30.0
-RETRYING_SECONDS = (
-    60.0  # the deadline of a write that is retried; no fault leaves the cluster without a majority so long
-)
-READS = frozenset({"read", "stale", "at", "peek", "holders"})  # one that failed is as good as one never asked
-FILLER = "~filler"  # behind the keys of which check_revisions wants to know who wrote them
-HIGHER = "0"  # follows "/", so that [x/, x0) is everything below x/
+RETRYING_SECONDS = 60.0  # the deadline of a retried write; no fault removes the majority for this long
+READS = frozenset({"read", "stale", "at", "peek", "holders"})  # a failed read certainly had no effect
+FILLER = "~filler"  # sorts after the keys whose writers check_revisions must identify
+HIGHER = "0"  # the character after "/", so that [x/, x0) covers the prefix x/
 
 
 class NotDone(Exception):
-    """Certainly without effect: refused by a comparison, or before anything was asked for."""
+    """The operation certainly had no effect: its comparison failed, or its write was never sent."""
 
     def __init__(self, why: str, revision: int = 0, saw: list[Any] | None = None) -> None:
         super().__init__(why)
@@ -55,8 +53,7 @@ def state(kvs: Any) -> list[Any] | None:
 
 
 class Client:
-    """One logical client. By grpcio's stubs, as any program may, on one member; or by ours, which goes elsewhere when
-    its member is gone."""
+    """One logical client. It uses either grpcio stubs on one member, or kvstore's client, which fails over."""
 
     def __init__(self, number: int, count: int, endpoints: Sequence[Endpoint], writer: Writer) -> None:
         self.number = number
@@ -67,7 +64,7 @@ class Client:
         self._count = count
         first = number % len(endpoints)
         targets = [one.target for one in (*endpoints[first:], *endpoints[:first])]
-        # Neither connects before its first call. `ours` sends a write once, and so checks the plain etcd API.
+        # Both clients connect on their first call. `ours` never retries a write, so it tests the plain etcd API.
         self.ours = OurClient(targets, timeout=CALL_SECONDS, retry_writes=False)
         self.retrying = OurClient(targets, timeout=RETRYING_SECONDS, dial_timeout=RETRYING_SECONDS)
 
@@ -76,9 +73,10 @@ class Client:
         await self.retrying.close()
 
     async def record(self, f: str, key: str, value: Any, action: Awaitable[tuple[Any, int, dict[str, Any]]]) -> Any:
-        """Do it between two lines of the history. The value when it was ok, else None.
+        """Await `action`, recording its invocation and outcome in the history. Return its value, or None on failure.
 
-        `action` gives the value, the revision, and more fields of the line."""
+        `action` returns the value, the revision, and extra fields for the history line.
+        """
         self.writer.line(self.process, "invoke", f, key, value, member=self.endpoint.name)
         try:
             result, revision, more = await action
@@ -105,7 +103,7 @@ class Client:
         return int((await self.endpoint.kv.Put(request, timeout=CALL_SECONDS)).header.revision)
 
     async def fill(self) -> None:
-        """Write something in the place of an operation that has to wait, or the wait would count as a write outage."""
+        """Write a filler key instead of an operation that must wait, so that the wait does not count as an outage."""
 
         async def put() -> tuple[Any, int, dict[str, Any]]:
             return None, await self.put(FILLER, ""), {}
@@ -118,10 +116,10 @@ class Client:
 
 
 class Workload:
-    """Shared by all clients of a run: which keys are in use, which values have been given."""
+    """The operations of a run, and the state that its clients share: the current keys and the next unique value."""
 
     prefix = ""
-    patient = 1  # logical clients in the place of one: more, where they wait more than they ask
+    patient = 1  # a multiplier for the number of clients, for workloads whose clients mostly wait
 
     def __init__(self) -> None:
         self.begun = 0
@@ -144,15 +142,15 @@ class Workload:
             await asyncio.sleep(max(0.0, due - time.monotonic()))
 
     async def one(self, client: Client, rng: random.Random) -> None:
-        """One random operation."""
+        """Perform one random operation."""
         raise NotImplementedError
 
     def others(self, endpoints: Sequence[Endpoint], writer: Writer, seed: int) -> list[Coroutine[Any, Any, None]]:
-        """Who is there beside the clients; they end when `final` has been done."""
+        """Return coroutines that run alongside the clients, such as workers or watchers. They finish after `final`."""
         return []
 
     async def final(self, client: Client) -> bool:
-        """Read everything, once all is healed. Whether it could be done."""
+        """Do the final reads after all faults have healed. Return whether they succeeded."""
         return True
 
 

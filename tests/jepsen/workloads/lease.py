@@ -12,9 +12,9 @@ from tests.jepsen.workloads.base import HIGHER, Client, NotDone, Workload, state
 from tests.support.consistency.history import CALL_SECONDS
 
 PREFIX = "lease/"
-TTL_SECONDS = (2, 4)  # less is raised to 2 by the server
-RECENT = 30  # leases whose keys are read
-KEYS = 2  # of a lease
+TTL_SECONDS = (2, 4)  # the server raises any shorter TTL to 2
+RECENT = 30  # how many of the latest leases have their keys read
+KEYS = 2  # keys per lease
 
 
 class Lease(Workload):
@@ -25,7 +25,7 @@ class Lease(Workload):
         self._recent: list[int] = []
 
     async def work(self, client: Client, rng: random.Random, pause: float, stopping: asyncio.Event) -> None:
-        """Every second client holds leases, the others look at them."""
+        """Every second client holds leases, and the others read those leases' keys."""
         while not stopping.is_set():
             if client.number % 2:
                 await self._hold(client, rng, stopping)
@@ -51,7 +51,7 @@ class Lease(Workload):
             await client.record("bind", key, str(lease), self._bind(client, key, lease))
         self._recent = [*self._recent[-RECENT:], lease]
         for _ in range(rng.randrange(12)):
-            # Mostly in good time, now and then about when it ends.
+            # Renew early most of the time, and occasionally around the moment of expiry.
             late = rng.random() < 0.1
             await asyncio.sleep(granted * (rng.uniform(0.9, 1.2) if late else rng.uniform(0.1, 0.5)))
             if stopping.is_set():
@@ -91,7 +91,7 @@ class Lease(Workload):
         return saw and saw[0], answer.header.revision, {"saw": saw}
 
     async def final(self, client: Client) -> bool:
-        """All are gone, since nobody keeps them alive."""
+        """Return whether all leased keys are gone, as they must be once the renewals have stopped."""
         await asyncio.sleep(TTL_SECONDS[1] / 2)
         answer = await client.range(PREFIX, PREFIX[:-1] + HIGHER)
         return not answer.kvs

@@ -1,10 +1,10 @@
-"""Locks that protect two lists, which only the holder appends to by read-modify-write.
+"""Locks that each protect two lists, to which the holder appends by read-modify-write.
 
-    fenced    the write is a transaction that takes place only while the holder's key is there
-    bare      the write is a plain put: whoever was asleep for longer than its lease overwrites what others have done
+    fenced  the write is a transaction that succeeds only while the holder's key exists
+    bare    the write is a plain put, so a holder that paused beyond its lease overwrites the appends of others
 
-Every second client is ours (client.lock). The others call the Lock service by grpcio, and some of those fall asleep
-with the lock.
+Every second client uses kvstore's `client.lock`. The others call the Lock service through grpcio, and sometimes pause
+while they hold the lock.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tests.jepsen.workloads.base import Client, NotDone, Workload
 from tests.support.consistency.history import CALL_SECONDS
 
 TTL_SECONDS = 2
-WAIT_SECONDS = 6.0  # for a lock
-LOCKS = 10  # three clients to each: they queue, and what one has lost by a fault does not keep all others waiting
-SLEEPY = 0.2  # of the holders that call the service: they stand still for longer than their lease
+WAIT_SECONDS = 6.0  # the longest wait for a lock
+LOCKS = 10  # three clients per lock: they contend, but a lock that a fault has stuck does not block them all
+SLEEPY = 0.2  # the share of Lock service holders that pause beyond their lease
 SECOND = 10**9
 
 
@@ -84,12 +84,12 @@ class Lock(Workload):
         asleep = rng.random() < SLEEPY
         await self._use(client, name, key, TTL_SECONDS * rng.uniform(1.2, 2.0) if asleep else 0.0)
         client.writer.line(client.process, "invoke", "unlock", name, None, lost=asleep)
-        with suppress(grpc.aio.AioRpcError):  # then it goes with its lease
+        with suppress(grpc.aio.AioRpcError):  # on failure, the lock is released when its lease expires
             await stub.Unlock(v3lock_pb2.UnlockRequest(key=key), timeout=CALL_SECONDS)
         client.writer.line(client.process, "ok", "unlock", name, None)
 
     async def _use(self, client: Client, name: str, key: bytes, asleep: float) -> None:
-        """Append one element to both lists, read before and written after a nap."""
+        """Append one element to both lists, pausing for `asleep` seconds between the read and the write."""
         try:
             lists = {kind: await self._list(client, f"{kind}/{name}") for kind in ("fenced", "bare")}
         except ClientError:

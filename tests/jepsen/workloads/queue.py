@@ -9,7 +9,7 @@ from kvstore.client import txn
 from tests.jepsen.workloads.base import Client, NotDone, Workload
 
 PREFIX = "queue/"
-LENGTH_MAX = 200  # takers meet at its head and most are too late: unbounded, it would take minutes to empty
+LENGTH_MAX = 200  # Most dequeues lose the race for the head, so an unbounded queue would take minutes to drain.
 
 
 class Queue(Workload):
@@ -17,7 +17,7 @@ class Queue(Workload):
 
     def __init__(self) -> None:
         super().__init__()
-        self._length = 0  # at most: an element whose fate nobody knows counts
+        self._length = 0  # an upper bound, which includes elements with an unknown outcome
 
     async def one(self, client: Client, rng: random.Random) -> None:
         if self._length < LENGTH_MAX and rng.random() < 0.5:
@@ -28,7 +28,7 @@ class Queue(Workload):
             await self._take(client)
 
     async def _take(self, client: Client) -> Any:
-        """First look, then take: whose outcome is unknown is known then."""
+        """Peek and then dequeue, so that the history names the element even if the dequeue's outcome is unknown."""
         oldest = await client.record("peek", PREFIX, None, self._peek(client))
         if oldest:
             taken = await client.record("dequeue", PREFIX, oldest, self._dequeue(client, *oldest))
@@ -45,7 +45,7 @@ class Queue(Workload):
         return element, answer.header.revision, {"wrote": {key: str(element)}}
 
     async def _peek(self, client: Client) -> tuple[Any, int, dict[str, Any]]:
-        """[element, create_revision], or [] of an empty queue."""
+        """Read the oldest element as [element, create_revision], or [] if the queue is empty."""
         answer = await client.ours.get(PREFIX, prefix=True, limit=1, sort_by="create", order="ascend")
         found = [[int(kv.value), kv.create_revision] for kv in answer.kvs]
         return found[0] if found else [], answer.header.revision, {}
@@ -58,7 +58,7 @@ class Queue(Workload):
         return [element, created], answer.header.revision, {"wrote": {key: None}}
 
     async def final(self, client: Client) -> bool:
-        """Until it is empty."""
+        """Dequeue until the queue is empty."""
         while True:
             oldest = await client.record("peek", PREFIX, None, self._peek(client))
             if not oldest:

@@ -12,7 +12,7 @@ from kvstore.pb import rpc_pb2
 from tests.jepsen.workloads.base import Client, NotDone, Workload, state
 from tests.support.consistency.history import CALL_SECONDS, LOW
 
-BEHIND = 400  # revisions that are looked at
+BEHIND = 400  # how many revisions back a historical read may go
 COMPACT_SECONDS = 1.0
 KEPT = 100  # revisions that a compaction leaves
 
@@ -41,7 +41,7 @@ class Reads(Workload):
         elif f == "delete":
             await client.record("delete", key, None, self._delete(client, key))
         elif f == "at":
-            # Around the compact revision too: what was deleted before it stays away.
+            # Often read exactly at the compact revision, where keys deleted earlier must still be absent.
             low = max(self._compacted, self._newest - BEHIND, 1)
             revision = rng.choice([low, rng.randint(low, self._newest)])
             key = rng.choice(self._used or [key])

@@ -1,4 +1,4 @@
-"""Read, write and compare-and-set of a few keys, each value unique."""
+"""Clients read, write and compare-and-set a few keys. Every written value is unique."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Register(Workload):
 
     def __init__(self) -> None:
         super().__init__()
-        self._last: dict[str, str] = {}  # what some client has seen or written lately: a good guess for a comparison
+        self._last: dict[str, str] = {}  # the latest value seen for each key, so that a cas often succeeds
 
     async def one(self, client: Client, rng: random.Random) -> None:
         key, value = self.key(rng), str(next(self.values))

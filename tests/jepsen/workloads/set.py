@@ -1,4 +1,4 @@
-"""Unique elements, a key each, read as a range."""
+"""Clients add unique elements to a set, one key per element, and read the set as a range."""
 
 from __future__ import annotations
 

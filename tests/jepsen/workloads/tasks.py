@@ -1,7 +1,7 @@
-"""Every client submits tasks, and kvstore.tasks workers run them while being stopped or vanishing.
+"""Clients submit tasks, which are run by kvstore.tasks workers that repeatedly stop or vanish.
 
-Each task writes its own key when it completes, so the key's version counts how often its writes committed. Some
-tasks are dead-lettered instead, and their failure handler writes that key.
+Each task writes its own key when it completes, so the key's version counts how often its writes committed. Some tasks
+are dead-lettered instead, and their failure handler writes that key.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import Client, Workload
 from tests.support.consistency.history import CALL_SECONDS, Endpoint
 
-PREFIX = "~task/"  # behind the keys of which check_revisions wants to know who wrote them
+PREFIX = "~task/"  # sorts after the keys whose writers check_revisions must identify
 WORKERS = 3
 TTL_SECONDS = 2
 LIFE_SECONDS = (2.0, 8.0)
 LOOK_SECONDS = 0.5
 PAGE = 1000
-AHEAD_MAX = 200  # tasks that nobody has begun: unbounded, faults would leave more than can be done at the end
+# The most tasks that may be waiting. Without a limit, faults would leave too large a backlog to finish at the end.
+AHEAD_MAX = 200
 
-begun: set[int] = set()  # by workers of this process, which are all
+begun: set[int] = set()  # the tasks that a worker has started; all workers run in this process
 
 
 class Tasks(Workload):
@@ -60,7 +61,7 @@ class Tasks(Workload):
         return [self._employ(targets, random.Random(f"{seed}/tasks/{number}")) for number in range(WORKERS)]
 
     async def _employ(self, targets: list[str], rng: random.Random) -> None:
-        """One worker after another. Some say goodbye, the others are gone from one moment to the next."""
+        """Run one worker after another. Some stop gracefully, and the others are cancelled abruptly."""
         while not self._is_over:
             async with App(targets, timeout=CALL_SECONDS) as app:
                 app.functions |= {one.name: one for one in (do, handle_failure)}
@@ -76,7 +77,7 @@ class Tasks(Workload):
                     await asyncio.sleep(LOOK_SECONDS)
 
     async def final(self, client: Client) -> bool:
-        """Until all have ended."""
+        """Wait until all tasks have finished, then record their final states."""
         while await _left(client.ours):
             await asyncio.sleep(LOOK_SECONDS)
         self._is_over = True
@@ -84,7 +85,7 @@ class Tasks(Workload):
         return found is not None
 
     async def _ends(self, client: OurClient) -> tuple[Any, int, dict[str, Any]]:
-        """By task: its state, its result, and the key that it wrote as [value, version]."""
+        """Read each task's state, its result, and the key that it wrote as [value, version]."""
         answer = await client.get(PREFIX, prefix=True)
         keys = {kv.key.decode().removeprefix(PREFIX): [kv.value.decode(), kv.version] for kv in answer.kvs}
         found: dict[str, Any] = {}
@@ -110,7 +111,7 @@ async def handle_failure() -> int:
 
 @App().task(retries=100_000, backoff=0.1)
 async def do(number: int) -> int:
-    """Returns what it wrote: which attempt it was."""
+    """Write the attempt's number to the task's key, and return that number."""
     begun.add(number)
     if number % 20 == 0:
         await asyncio.sleep(1.0)

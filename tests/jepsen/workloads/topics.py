@@ -1,4 +1,4 @@
-"""Every client publishes, and consumers of both kinds read while they leave or vanish.
+"""Clients publish messages to a consumer group and an ordered subscription, whose consumers repeatedly leave or vanish.
 
 Acknowledging a message writes a key for that message. The key's version counts how often that write committed, and its
 revision says when. The store is compacted every second and keeps no compacted history, so only the subscriptions keep
@@ -23,7 +23,7 @@ from tests.jepsen.workloads.tasks import AHEAD_MAX, LIFE_SECONDS, LOOK_SECONDS, 
 from tests.support.consistency.history import CALL_SECONDS, Endpoint
 
 TOPIC = "numbers"
-PREFIX = "~read/"  # behind the keys of which check_revisions wants to know who wrote them
+PREFIX = "~read/"  # sorts after the keys whose writers check_revisions must identify
 KINDS = ("shared", "ordered")
 COMPACT_SECONDS = 1.0
 
@@ -50,7 +50,7 @@ class Topics(Workload):
         return key, 0, {}
 
     async def _holders(self, client: OurClient) -> tuple[Any, int, dict[str, Any]]:
-        """The keys of the messages that consumers hold at one moment."""
+        """Read the keys of the messages that are currently assigned to consumers."""
         running, _ = await client.tasks.find("kvstore/subscription/shared", "running")
         return [one.payload.decode() for one in running], 0, {}
 
@@ -101,7 +101,7 @@ class Topics(Workload):
         return txn.increment(key, revision, ttl=10**6) if revision % 2 else txn.put(key, str(revision))
 
     async def final(self, client: Client) -> bool:
-        """Until each kind has ended as many as the topic has."""
+        """Wait until both subscriptions have acknowledged every message, then record the committed writes."""
         ours = client.ours
         count = sum(kv.version for kv in (await ours.get(TOPIC_KEYS + f"{TOPIC}/".encode(), prefix=True)).kvs)
         while (await ours.get(PREFIX, prefix=True, count_only=True)).count < len(KINDS) * count:
@@ -110,7 +110,7 @@ class Topics(Workload):
         return await client.record("effects", "", None, self._effects(ours)) is not None
 
     async def _effects(self, client: OurClient) -> tuple[Any, int, dict[str, Any]]:
-        """By kind, in the order in which they took effect: each message's number, its revision, and how often."""
+        """Read each subscription's writes in commit order, as [message number, message revision, times written]."""
         answer = await client.get(PREFIX, prefix=True, sort_by="create")
         found: dict[str, list[Any]] = {kind: [] for kind in KINDS}
         for kv in answer.kvs:

@@ -11,8 +11,8 @@ from tests.jepsen.workloads.base import HIGHER, Client, Workload
 
 PREFIX = "ttl/"
 TTL_SECONDS = (0.5, 4.0)
-WRITES = 0.2  # of the operations
-RECENT = 400  # keys that are read; at the default rate, about half of them have expired
+WRITES = 0.2  # the share of operations that are writes
+RECENT = 400  # how many of the latest keys are read; at the default rate, about half have expired
 
 
 class Ttl(Workload):
@@ -37,6 +37,6 @@ class Ttl(Workload):
         return answer.kvs[0].value.decode() if answer.kvs else None, answer.header.revision, {}
 
     async def final(self, client: Client) -> bool:
-        """All keys have expired."""
+        """Return whether all keys have expired."""
         await asyncio.sleep(TTL_SECONDS[1] / 2)
         return not (await client.range(PREFIX, PREFIX[:-1] + HIGHER)).kvs

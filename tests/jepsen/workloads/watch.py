@@ -37,7 +37,7 @@ class Watch(Workload):
         super().__init__()
         self._newest = 1
         self._compacts = time.monotonic()
-        self._last = 0  # revision that every watcher has to be told up to; 0: it goes on
+        self._last = 0  # the final revision, which every watcher must reach; 0 while the run continues
         self._sessions = 0
 
     async def one(self, client: Client, rng: random.Random) -> None:
@@ -78,7 +78,7 @@ class Watch(Workload):
         return revision, answer.header.revision, {}
 
     async def final(self, client: Client) -> bool:
-        """One more write: whoever is told of it has been told everything."""
+        """Do one last write. A watcher that receives it has received everything."""
         revision = await client.record("write", f"{PREFIX}last", "last", self._write(client, f"{PREFIX}last", "last"))
         self._last = self._newest if revision else 0
         return bool(self._last)
@@ -89,7 +89,9 @@ class Watch(Workload):
         return [self._watcher(number, endpoints, writer, seed) for number in range(WATCHERS)]
 
     async def _watcher(self, number: int, endpoints: Sequence[Endpoint], writer: Writer, seed: int) -> None:
-        """The first watch of each stream is of all keys, and goes on where the one before it ended."""
+        """Open one stream after another. A stream's first watch covers all keys, and resumes where the last one
+        stopped.
+        """
         rng = random.Random(f"{seed}/watch/{number}")
         start = 1
         while not self._last or start <= self._last:
@@ -119,7 +121,10 @@ class Watch(Workload):
     async def _stream(
         self, rng: random.Random, endpoint: Endpoint, logs: list[WatchLog], process: str, writer: Writer
     ) -> int:
-        """Until it breaks, it is enough, or all has been told. The compact revision that ended the main watch, or 0."""
+        """Run a stream until it fails, its random duration is over, or it has delivered the final revision.
+
+        Return the compact revision that cancelled the main watch, or 0.
+        """
         names = [self._sessions + at for at in range(len(logs))]
         self._sessions += len(logs)
         for name, log in zip(names, logs, strict=True):
@@ -139,7 +144,7 @@ class Watch(Workload):
         with suppress(grpc.aio.AioRpcError, TimeoutError):
             async with asyncio.timeout(rng.uniform(*SESSION_SECONDS)):
                 async for response in call:
-                    # Progress of the whole stream: each watch that has been created has everything up to it.
+                    # A progress notification for the whole stream applies to every active watch on it.
                     every = response.watch_id == -1 and not response.created
                     for name, log in by_id.values() if every else [by_id[response.watch_id]]:
                         if every and (not log.responses or log.responses[-1].canceled):

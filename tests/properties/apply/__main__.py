@@ -15,8 +15,8 @@ from pathlib import Path
 
 from tests.properties.apply.run import Run
 
-MEMORY_BYTES = 2 << 30  # as the Helm chart gives a member; here the followers and the generator share it
-SEED_SECONDS = 300  # of processor time
+MEMORY_BYTES = 2 << 30  # a member's limit in the Helm chart; here it also covers the followers and the generator
+SEED_SECONDS = 300  # CPU seconds
 
 
 def _play(seed: int, folder: str, results: Connection) -> None:
@@ -32,7 +32,11 @@ def _play(seed: int, folder: str, results: Connection) -> None:
 
 
 def play(seed: int) -> tuple[str, Counter[str], str, int, float]:
-    """The kind of store, what was counted, the finding or "", the peak memory in MiB and the longest step."""
+    """Run a seed in a child process.
+
+    Return the kind of store, the counts, the finding or "", the peak memory in MiB, and the seconds of the longest
+    step.
+    """
     context = multiprocessing.get_context("fork")
     results, sending = context.Pipe(duplex=False)
     with tempfile.TemporaryDirectory(prefix="apply-") as folder, results:

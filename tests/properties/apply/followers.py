@@ -39,11 +39,11 @@ class Unwatched(Sinks):
 
 class Follower:
     def __init__(self, folder: Path, source: MvccStore, steps: int) -> None:
-        """It begins with a snapshot of `source`. steps: after how many its work pauses."""
+        """Start from a snapshot of `source`. The store's work yields after every `steps` steps."""
         folder.mkdir()
         self._paths = (folder / str(number) for number in count())
         self._steps = steps
-        self.seconds_max = 0.0  # of processor time, for each entry of a batch
+        self.seconds_max = 0.0  # the highest average CPU time per entry of any batch
         self._open(self._copy(source))
 
     def _copy(self, source: MvccStore) -> MvccStore:
@@ -72,7 +72,7 @@ class Follower:
         self._open(MvccStore.open(self.store.engine.path, store_options(self._steps)))
 
     async def install(self, source: MvccStore) -> None:
-        """Replace the state by a snapshot of a newer one."""
+        """Replace this follower's state with a snapshot of `source`, which is further ahead."""
         await source.flush()
         old = self.store.swap(self._copy(source))
         old.close()
@@ -80,7 +80,7 @@ class Follower:
 
 
 class Followers:
-    """One applies every entry by itself and never stops. The other does everything else that a member may do."""
+    """Two followers. `steady` applies one entry at a time; `erratic` batches, restarts and installs snapshots."""
 
     def __init__(self, folder: Path, source: MvccStore, rng: Random) -> None:
         self.steady = Follower(folder / "steady", source, 10**9)
@@ -88,7 +88,7 @@ class Followers:
         self._rng = rng
 
     async def follow(self, entries: list[Entry]) -> None:
-        """Afterwards both have applied all of the entries."""
+        """Apply all the entries on both followers."""
         rng, steady, erratic = self._rng, self.steady, self.erratic
         while entries:
             size = rng.choice([2, 5, 20, 1000])
@@ -109,13 +109,14 @@ class Followers:
 
 
 async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:
-    """Of each part of the state. They do not depend on how far a member's background work has got."""
+    """Return a hash or summary of each part of the state. None depends on the progress of background work."""
     assert ledger.totals == count_totals(TaskRows(store), ledger.totals.number), "a restore would count other totals"
     found: dict[str, object] = {
         "state": store.state,
         "seen": dict(store.seen),
         "size": store.live.keys + store.task_bytes,
-        # What only some members have in memory may reach their rows only after a rare sequence of entries.
+        # In-memory state is compared too, because a difference there may reach the rows only after a rare sequence of
+        # entries.
         "queues in memory": sorted(ledger.queues),
         "workers in memory": sorted(ledger.workers),
     }

@@ -27,16 +27,18 @@ URL = "http://leader:2380"
 
 
 def store_options(steps: int) -> StoreOptions:
-    """Work pauses after so many steps instead of milliseconds, so that a seed repeats."""
+    """Return options with which work yields after `steps` steps instead of after a time, so that seeds replay
+    exactly.
+    """
     return StoreOptions(slice_ns=steps, clock=count().__next__)
 
 
 class Leader:
     def __init__(self, env: Environment, path: Path) -> None:
-        self.log: dict[int, Entry] = {}  # what it has applied, until the followers have it too
+        self.log: dict[int, Entry] = {}  # applied entries that the followers have not applied yet
         self.token = ""
         self._env = env
-        self._skipped = 0  # nanoseconds for which it was down
+        self._skipped = 0  # the total simulated downtime in nanoseconds
         self._config = ServerConfig(
             name="leader",
             data_dir=path,
@@ -92,11 +94,13 @@ class Leader:
         return Origin({name: text for name, text in metadata.items() if text}, seconds=seconds)
 
     async def call(self, path: str, request: bytes, seconds: float = 60, key: str = "") -> bytes:
-        """Raises KvError."""
+        """Make a unary call and return the encoded response. Raise KvError on failure."""
         return await self.methods.call(path, request, self._origin(seconds, key))
 
     async def stream(self, path: str, requests: list[bytes], seconds: float, take: Callable[[bytes], None]) -> None:
-        """Keep a stream open for so long. Raises KvError."""
+        """Send the requests on a stream, keep it open for `seconds`, and pass each response to `take`. May raise
+        KvError.
+        """
 
         async def sent() -> AsyncIterator[bytes]:
             for request in requests:

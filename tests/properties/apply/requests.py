@@ -1,7 +1,7 @@
-"""Requests from the proto descriptors, so that a new RPC or field is tried without being listed here.
+"""Generates requests from the proto descriptors, so that a new RPC or field is tested without being listed here.
 
-Random requests are nearly all refused. So most values come from a few that fit together, or from earlier responses, and
-requests that were accepted are kept, and sent again with one part made extreme.
+Purely random requests are nearly all rejected. So most values come from a small, consistent set or from earlier
+responses, and accepted requests are kept and sent again with one part made extreme.
 """
 
 from collections import defaultdict
@@ -14,17 +14,18 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, EncodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-BYTES_MAX = 1_600_000  # of a request: a little more than a member accepts
+BYTES_MAX = 1_600_000  # the largest request, slightly above a member's limit
 YEARS_100_MS = 100 * 365 * 86_400_000
 QUEUES = ["a", "b", "kvstore/subscription/a"]
 KEYS = [b"a", b"b", b"k/", b"k/00001", b"\0", b"kvstore/topics/a/"]
 WIDE = [(b"\0", b"\0"), (b"k/", b"k0")]
 
-# By the name of a field, where it has this type.
+# Typical values by field name. A value is used only if it has the field's type.
 USUAL = {
     "key": KEYS,
     "range_end": [b"\0", b"\0", b"k0", b"c"],
-    "queue": [*QUEUES[:2] * 10, *[f"idle{number}" for number in range(8)]],  # some have neither tasks nor workers
+    # Some queues have neither tasks nor workers
+    "queue": [*QUEUES[:2] * 10, *[f"idle{number}" for number in range(8)]],
     "waits_for": [0, 1, 2],
     "queues": QUEUES,
     "id": [*"abcdefgh", ""],
@@ -81,7 +82,7 @@ class Requests:
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self._accepted: dict[Descriptor, list[Message]] = defaultdict(list)  # requests, and the messages inside them
-        self._seen: dict[str, list[object]] = defaultdict(list)  # values in responses, by the name of their field
+        self._seen: dict[str, list[object]] = defaultdict(list)  # values seen in responses, by field name
         self._attempts: list[tuple[str, int]] = []
 
     def make(self, descriptor: Descriptor) -> Message:
@@ -95,11 +96,11 @@ class Requests:
             for _ in range(rng.choice([0, 0, 1, 1, 2, 3])):
                 self._exaggerate(request)
             return type(request).FromString(request.SerializeToString())
-        except (DecodeError, EncodeError):  # it is nested too deeply to be well-formed
+        except (DecodeError, EncodeError):  # the request is nested too deeply for protobuf
             return self.make(descriptor)
 
     def sweep(self, descriptor: Descriptor) -> list[Message]:
-        """Copies of an accepted request that differ in one field: a number, or a list."""
+        """Return variants of an accepted request in which one number is extreme or one list is very long."""
         rng = self._rng
         request = rng.choice(self._accepted[descriptor]) if self._accepted[descriptor] else self.make(descriptor)
         lists = list(_lists(descriptor))
@@ -120,7 +121,10 @@ class Requests:
         return copies
 
     def _with_long_lists(self, request: Message, path: tuple[FieldDescriptor, ...]) -> Iterator[Message]:
-        """The list holds one item many times. Each kind of item is tried a few times, and a wide one by itself."""
+        """Yield copies of the request in which the list at `path` repeats one item many times.
+
+        Each kind of item is tried three times. A kind with a key range is also tried alone, with a range over all keys.
+        """
         kinds = [field for field in path[-1].message_type.fields if _is_alternative(field)] or [None]
         for kind in kinds * 3:
             items = copy = _anew(request)
@@ -138,7 +142,7 @@ class Requests:
                 holder = copy = _anew(request)
                 for field in path[:-1]:
                     holder = getattr(holder, field.name)
-                holder.Clear()  # its other fields could keep the list from being run
+                holder.Clear()  # the other fields could prevent the list from being executed
                 for _ in range(100):
                     item = getattr(holder, path[-1].name).add()
                     item = getattr(item, kind.name) if kind else item
@@ -180,9 +184,10 @@ class Requests:
             )
             if field in chosen or (not _is_alternative(field) and rng.random() < chance):
                 self._set(message, field, depth)
-        if _may_be_wide(descriptor) and rng.random() < 0.2:  # a key and an end that are drawn apart rarely span much
+        if _may_be_wide(descriptor) and rng.random() < 0.2:  # a key and an end chosen separately rarely span many keys
             message.key, message.range_end = rng.choice(WIDE)
-        if descriptor.name == "Task" and message.HasField("on_failure"):  # or nearly all handlers would be refused
+        # Otherwise nearly all failure handlers would be rejected
+        if descriptor.name == "Task" and message.HasField("on_failure"):
             for name in ("id", "then", "waits_for"):
                 message.on_failure.ClearField(name)
 
@@ -225,7 +230,7 @@ class Requests:
         rng, kind = self._rng, _kind(field)
         if kind not in (str, bytes) or rng.random() < 0.4:
             return rng.choice(EXTREME[kind])
-        # A long value that still means something, as a list of many minutes in a line of cron.
+        # Build a long value that is still meaningful, such as a cron line that lists many minutes.
         value = (not field.is_repeated and getattr(message, field.name)) or PLAIN[kind][0]
         piece = value[:1] + ("," if kind is str else b",")
         return piece * (min(rng.choice(SIZES), room) // 2) + value
@@ -241,7 +246,7 @@ class Requests:
 
 
 def weight(descriptor: Descriptor) -> float:
-    """How often to call a method with this request: those with more fields have more to try."""
+    """Return how often to call the method with this request type. More fields mean more cases to try."""
     return 2 + sum([len(one.fields) for one in _reachable(descriptor)])
 
 
@@ -253,7 +258,7 @@ def _reachable(descriptor: Descriptor) -> list[Descriptor]:
 
 
 def _parts(message: Message, depth: int = 0) -> Iterator[Message]:
-    """The message and the first few inside it."""
+    """Yield the message and its nested messages, up to a limited depth and list length."""
     yield message
     for field, value in message.ListFields() if depth < 5 else ():
         if field.message_type is not None:
@@ -262,7 +267,7 @@ def _parts(message: Message, depth: int = 0) -> Iterator[Message]:
 
 
 def _lists(descriptor: Descriptor, path: tuple[FieldDescriptor, ...] = ()) -> Iterator[tuple[FieldDescriptor, ...]]:
-    """The fields that lead to each list of messages that is not itself inside a list."""
+    """Yield the field path to each repeated message field that is not itself inside a list."""
     for field in descriptor.fields:
         if field.message_type is not None and field.is_repeated:
             yield (*path, field)
@@ -271,7 +276,7 @@ def _lists(descriptor: Descriptor, path: tuple[FieldDescriptor, ...] = ()) -> It
 
 
 def _anew(request: Message) -> Message:
-    """A copy that is no repetition of the request."""
+    """Return a copy of the request without task IDs, so that it is not deduplicated."""
     copy = type(request)()
     copy.CopyFrom(request)
     for part in _parts(copy):
@@ -281,7 +286,7 @@ def _anew(request: Message) -> Message:
 
 
 def _may_be_wide(descriptor: Descriptor | None) -> bool:
-    """Whether it has a range of keys. Wide deletes are left to chance, because they empty a large store."""
+    """Return whether the message has a key range that may be widened. Deletes are excluded, as they empty the store."""
     return descriptor is not None and "range_end" in descriptor.fields_by_name and "Delete" not in descriptor.name
 
 
@@ -295,7 +300,7 @@ def _kind(field: FieldDescriptor) -> type:
 
 
 def _store(message: Message, field: FieldDescriptor, value: object) -> None:
-    with suppress(ValueError):  # it is outside of this field's range
+    with suppress(ValueError):  # the value is out of range for this field
         if field.is_repeated:
             getattr(message, field.name).append(value)
         else:
@@ -303,7 +308,7 @@ def _store(message: Message, field: FieldDescriptor, value: object) -> None:
 
 
 def _make_distinct(message: Message, number: int) -> None:
-    """Change the first key or id, since a request may not name one twice."""
+    """Append `number` to the first key or ID, because a request must not name the same one twice."""
     for part in _parts(message):
         for field, value in part.ListFields():
             if field.name in ("key", "id") and isinstance(value, (str, bytes)):
@@ -313,7 +318,7 @@ def _make_distinct(message: Message, number: int) -> None:
 
 @cache
 def _cycle(descriptor: Descriptor) -> tuple[FieldDescriptor, ...]:
-    """The fields that lead from a message to another one of its type; none if it cannot be nested."""
+    """Return the field path from a message to a nested message of the same type, or () if there is none."""
     paths: list[tuple[FieldDescriptor, ...]] = [()]
     for path in paths:
         for field in (path[-1].message_type if path else descriptor).fields:
@@ -325,7 +330,7 @@ def _cycle(descriptor: Descriptor) -> tuple[FieldDescriptor, ...]:
 
 
 def _nest(message: Message, levels: int) -> None:
-    """Move the content of the message so many levels down."""
+    """Move the message's content `levels` levels down, into nested messages of its own type."""
     content = type(message)()
     content.CopyFrom(message)
     message.Clear()

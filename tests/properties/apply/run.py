@@ -1,4 +1,4 @@
-"""One seed: rounds of requests to the leader, after each of which the followers catch up and all three are compared."""
+"""Runs one seed: rounds of requests to the leader, after which the followers catch up and all three are compared."""
 
 import asyncio
 import secrets
@@ -29,8 +29,8 @@ from tests.sim.member import loop as simulated
 from tests.sim.member.environment import Environment
 from tests.sim.member.options import draw
 
-# Of processor time, and far above what the limits allow, so that a slow machine makes no finding.
-STEP_SECONDS_MAX = 2.0  # of the leader's event loop: a leader that is silent for so long is replaced
+# These limits are in CPU time, and far above what a valid request needs, so that a slow machine causes no finding.
+STEP_SECONDS_MAX = 2.0  # for one callback of the leader's event loop; a leader that stalls this long is replaced
 ENTRY_SECONDS_MAX = 30.0
 STORES = ("empty", "values", "empty", "keys", "empty", "tasks")
 STEPS = 250
@@ -42,7 +42,7 @@ class Finding(Exception):
 
 
 class Run:
-    """It changes modules of the standard library, so it needs a process of its own."""
+    """The run of one seed. It patches standard library modules, so it needs its own process."""
 
     def __init__(self, seed: int, folder: Path) -> None:
         self.counts: Counter[str] = Counter()
@@ -55,12 +55,13 @@ class Run:
         self._keys = Random(seed)
         self._open: list[asyncio.Task[None]] = []
         self._problems: list[str] = []
-        self.step_seconds = 0.0  # of the longest callback of the leader
+        self.step_seconds = 0.0  # the duration of the leader's longest callback
         self._is_timed = False
         self._time_steps()
-        # The erratic follower may pause after every row while no simulated time passes. Processor time is capped.
+        # The erratic follower may yield after every row without simulated time passing. The CPU limit still catches a
+        # hang.
         simulated.TURNS_MAX = 10**8
-        drawn = Random(seed)  # the ids and tokens that the member draws
+        drawn = Random(seed)  # seeds the IDs and tokens that the member generates
         secrets.token_bytes, secrets.randbits = drawn.randbytes, drawn.getrandbits
         structlog.configure(processors=[self._logged], wrapper_class=structlog.BoundLogger)
 
@@ -81,13 +82,13 @@ class Run:
         asyncio.Handle._run = timed
 
     def play(self) -> None:
-        """Raises Finding, or whatever apply has raised."""
+        """Run the seed. Raise Finding, or any exception that apply raised."""
         rng, leader = self._rng, self._leader
         self._run(leader.start())
         self._run(self._prepare())
         followers = Followers(self._folder, leader.server.store, rng)
         methods = [_method(path) for path in leader.methods.paths() if not path.startswith("/grpc.")]
-        # Each seed calls some methods more often, so that it gets deep into their state.
+        # Each seed favours some methods, so that it explores their state more deeply.
         weights = [weight(method.input_type) * rng.choice([0.7, 1, 3]) for method in methods]
         for step in range(1, STEPS + 1):
             chosen = rng.choices(methods, weights, k=rng.choice([1, 1, 3, 12]))
@@ -103,7 +104,7 @@ class Run:
         self.counts["entries"] = leader.server.store.applied_index
 
     def _run(self, work: object, *, is_leader: bool = True) -> None:
-        """Run it on the loop, and raise what has gone wrong meanwhile."""
+        """Run `work` on the loop, and raise a Finding for anything that went wrong meanwhile."""
         loop = self._env.loop
         self._is_timed = is_leader
         try:
@@ -129,11 +130,11 @@ class Run:
         if method.name == "Work":
             requests[-1].worker = requests[0].worker
         elif method.name == "MemberAdd":
-            requests[0].isLearner = True  # a voter that never starts would take the quorum away
+            requests[0].isLearner = True  # a voter that never starts would cost the cluster its quorum
         return requests
 
     async def _send(self, calls: list[tuple[MethodDescriptor, list[Message]]], seconds: float) -> None:
-        """All at once, so that they share entries. What takes longer than `seconds` goes on beside the next calls."""
+        """Start the calls together, so that they share log entries. Calls that outlast `seconds` keep running."""
         self._open = [task for task in self._open if not task.done()]
         self._open += [asyncio.create_task(self._call(method, requests)) for method, requests in calls]
         await asyncio.sleep(seconds)
@@ -168,7 +169,7 @@ class Run:
         server = self._leader.server
         if not server.features.has_level or self._keys.random() < 0.5:
             return ""
-        unique = str(self._keys.randrange(2000))  # so that some are used for another request
+        unique = str(self._keys.randrange(2000))  # a small range, so that some keys are reused for other requests
         return self._keys.choice([unique, timed_key(server.log_time() // 10**6, unique)])
 
     async def _ask(self, method: str, request: Message) -> bytes:
@@ -176,9 +177,12 @@ class Run:
         return await self._leader.call(f"/{package}.{method}", request.SerializeToString())
 
     async def _prepare(self) -> None:
-        """Fill the store. Some seeds have authentication on, and small ones may stay at the lowest feature level."""
+        """Prepare the store. Some seeds enable authentication, and some empty stores stay at the lowest
+        feature level.
+        """
         rng, ask = self._rng, self._ask
-        if self.store == "empty" and rng.random() < 0.25:  # nobody knows the version of a member that has not started
+        # A member that never starts has an unknown version, which keeps the level low
+        if self.store == "empty" and rng.random() < 0.25:
             await ask("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=["http://old:1"], isLearner=True))
         await ask("Auth/UserAdd", pb.AuthUserAddRequest(name="root", password="root"))
         await ask("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root"))
@@ -195,11 +199,14 @@ class Run:
         await self._leader.server.store.flush()
 
     async def _refill(self) -> None:
-        """Random deletes and revokes soon empty a large store, and the requests after them would meet a small one."""
+        """Refill a large store once random deletes and revokes have emptied it, so that later requests still
+        find data.
+        """
         ask = self._ask
         if self.counts["fills"] == FILLS_MAX.get(self.store, 0):
             return
-        last = b"k/%05d" % (19 if self.store == "values" else 23_999)  # it has a lease, and the one before it has none
+        # The last key has a lease, and the key before it has none
+        last = b"k/%05d" % (19 if self.store == "values" else 23_999)
         left = await ask("KV/Range", pb.RangeRequest(key=last[:-1] + b"8", range_end=last + b"\0", count_only=True))
         if pb.RangeResponse.FromString(left).count:
             return
@@ -211,12 +218,15 @@ class Run:
             await ask("KV/Txn", pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
 
     async def _recover(self) -> None:
-        """Undo what would make the member refuse everything else, and sometimes restart it much later."""
+        """Undo whatever would make the member reject all further requests. Sometimes restart it after a long
+        downtime.
+        """
         leader = self._leader
         if self._rng.random() < 0.12:
             await self._quiet()
             await leader.restart(self._rng.choice([0, 61, 86_400, 8 * 86_400]))
-        for user in list(leader.server.store.quotas.users):  # not by a call: a rate could refuse the login for it
+        # Proposed directly, because a rate limit could reject the login for a call
+        for user in list(leader.server.store.quotas.users):
             await leader.server.propose_one(Op.QUOTA, QuotaCommand(remove={"user": user}).SerializeToString(), "root")
         if leader.server.auth.is_on:
             login = await self._ask("Auth/Authenticate", pb.AuthenticateRequest(name="root", password="root"))
@@ -225,11 +235,11 @@ class Run:
             disarm = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
             await self._ask("Maintenance/Alarm", disarm)
         for lease in (1, 2, 3):
-            with suppress(KvError):  # it exists
+            with suppress(KvError):  # the lease already exists
                 await self._ask("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=600))
-        with suppress(KvError):  # a request that is still open has revoked the lease, or changed the authentication
+        with suppress(KvError):  # a call still in flight may have revoked the lease or changed the auth state
             await self._refill()
-        # Without a worker now and then, hardly any request would name an attempt that exists.
+        # Connect a worker periodically. Otherwise few requests would refer to an existing attempt.
         work = tasks_pb2.TaskWorkRequest(worker=3, queues=QUEUES, capacity=self._rng.choice([0, 2, 10]))
         await self._send([(_method("/kvstore.v1.Tasks/Work"), [work])], 0.01)
 

@@ -103,7 +103,7 @@ def _by_root(method: str, message: object, on_accepted: Callable[[], object] | N
 
 
 def missing_accounts(world: World) -> Iterator[Request]:
-    """Yield the requests that add the users and roles that do not exist. Make each before taking the next."""
+    """Yield the requests that add the missing users and roles. Send each request before taking the next."""
     for name in NAMES:
         if name not in world.roles:
             yield _add_role(world, name)
@@ -141,7 +141,7 @@ def change(world: World) -> Request:
 
 
 def usurp(world: World, user: User) -> Request:
-    """Try one of root's changes."""
+    """Return one of root's changes for another user to attempt, which must be denied."""
     if user.is_root:
         return inspect(world, user)
     request = change(world)
@@ -149,7 +149,7 @@ def usurp(world: World, user: User) -> Request:
 
 
 def survey(world: World, user: User) -> list[Request]:
-    """Return a request for each remaining method. Root makes none that would take the cluster apart."""
+    """Return a request for each method that no other generator covers. Root gets none that would break the cluster."""
     name = world.rng.choice(NAMES)
     harmless = [
         *[Request(method, empty_request(method), user.exists) for method in FOR_USERS],

@@ -68,7 +68,7 @@ def delete(world: World, user: User) -> Request:
 
 
 def txn(world: World, user: User) -> Request:
-    """Both branches need their permissions, whichever is taken."""
+    """Return a random txn. The user needs the permissions for both branches, whichever is taken."""
     message, allowed = rpc.TxnRequest(), user.exists
     if world.chance(0.4):
         compare = message.compare.add(**_span(world, user), result=world.rng.choice(rpc.Compare.CompareResult.values()))
@@ -89,7 +89,7 @@ def _range(world: World, user: User) -> Request:
 
 
 def use_ttl(world: World, user: User) -> Request:
-    """A request of the Keys service, alone or in a txn. Its TTLs outlast the run, so only users change keys."""
+    """Return a Keys request, alone or in a txn. Its TTL outlasts the run, so keys change only through users' calls."""
     key = world.pick(world.keys, user.may_write)
     may_read, may_write = user.may_read(key), user.may_write(key)
     method, message, allowed = world.rng.choice(
@@ -111,7 +111,7 @@ def find_ttl(world: World, user: User) -> Request:
 
 
 def grant_lease(world: World, user: User) -> Request:
-    """There are few ids, so that the id of an expired lease is used again."""
+    """Return a lease grant. There are few IDs, so that the ID of an expired lease gets reused."""
     message = rpc.LeaseGrantRequest(ID=world.rng.randint(1, 16), TTL=world.rng.choice([5, 30, 600]))
     return Request("Lease/LeaseGrant", message, user.exists)
 
@@ -138,7 +138,7 @@ def inspect_leases(world: World, user: User) -> Request:
 
 
 def claim(world: World, user: User) -> Request:
-    """Wait for a lock or for leadership. Both are queues of keys below the name."""
+    """Return a Lock or Campaign request. Both queue the contender's key under the name."""
     name, lease = world.pick(LOCK_NAMES, user.may_write), world.pick_lease(user)
     key = b"%b/%x" % (name, lease)
     allowed = user.may_write(key) and user.may_read(*prefix(name + b"/")) and world.may_use_lease(user, lease)
@@ -149,7 +149,7 @@ def claim(world: World, user: User) -> Request:
 
 
 def change_claim(world: World, user: User) -> Request:
-    """Release or update the claim of any user."""
+    """Return a request that releases or updates the lock or election key of any user's contender."""
     claims = [kv for key, kv in world.state.keys.items() if key.startswith(LOCK_NAMES)]
     if not claims:
         return claim(world, user)

@@ -1,4 +1,6 @@
-"""The member under test: a real KvServer with all services behind their gates, in virtual time and without sockets."""
+"""The member under test: a real KvServer with all services and their access checks, in virtual time, without
+sockets.
+"""
 
 import asyncio
 import random
@@ -128,7 +130,7 @@ class Member:
         self._opened.release()
 
     async def advance(self, nanoseconds: int = 1) -> None:
-        """Let virtual time pass. One nanosecond is enough for everything that does not wait for a timer."""
+        """Advance virtual time. One nanosecond is enough to run everything that is not waiting for a timer."""
         woken = self.loop.create_future()
         self.loop.at(self.loop.now + nanoseconds, woken.set_result, None)
         await woken
@@ -159,9 +161,9 @@ class Exchange:
         self._requests.put_nowait(request.SerializeToString())
 
     def take_responses(self) -> list[Any]:
-        """Return the responses that have arrived since the last time."""
+        """Return the responses that have arrived since the previous call of this method."""
         if self._task.done() and not self._task.cancelled():
-            self._task.result()  # raises what the test did not expect
+            self._task.result()  # re-raises any unexpected exception
         responses, self._responses = self._responses, []
         return responses
 

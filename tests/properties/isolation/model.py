@@ -1,4 +1,4 @@
-"""The oracle: who may do what. It follows the documentation and shares no code with the product."""
+"""The model of the access rules. It follows the documentation and shares no code with the product."""
 
 from dataclasses import dataclass, field
 from typing import Final
@@ -34,7 +34,7 @@ def is_cluster_queue(queue: str) -> bool:
 
 
 def queue_key(queue: str) -> bytes:
-    """Return the key whose permissions are those of the queue."""
+    """Return the key whose permissions control access to the queue."""
     if is_subscription(queue):
         return SUBSCRIPTION_KEYS + queue.removeprefix(SUBSCRIPTION_QUEUES).encode()
     return QUEUE_KEYS + queue.encode()
@@ -42,7 +42,7 @@ def queue_key(queue: str) -> bytes:
 
 @dataclass(eq=False)
 class User:
-    """One account. A user who is deleted and added again under the same name is another object."""
+    """One account. A user that is deleted and added again under the same name is a different object."""
 
     name: str
     password: str = ""
@@ -84,14 +84,19 @@ class User:
         return self.is_root if is_cluster_queue(queue) else self.may_write(queue_key(queue))
 
     def may_see(self, task: Task) -> bool:
-        """The payload of a subscription's message is the key that has changed."""
+        """Return whether the user may see the task. A message's payload is the changed key, so that must be
+        readable.
+        """
         return self.may_read_queue(task.queue) and (not is_subscription(task.queue) or self.may_read(task.payload))
 
     def may_see_error(self, task: Task) -> bool:
         return self.may_see(task) or (task.HasField("on_failure") and self.may_see(task.on_failure))
 
     def may_submit(self, task: Task) -> bool:
-        """A failure handler in another queue takes the task's error there."""
+        """Return whether the user may submit the task.
+
+        A failure handler in another queue reveals the task's error there, so it also needs read on the task's queue.
+        """
         other = task.on_failure.queue
         may_handle = other in ("", task.queue) or (self.may_write_queue(other) and self.may_read_queue(task.queue))
         return may_handle and self.may_write_queue(task.queue)

@@ -10,14 +10,14 @@ from tests.properties.isolation.reads import one_line
 from tests.properties.isolation.world import ENDED, Finding, State, World
 from tests.properties.isolation.writes import changed, new_tasks
 
-GRACE_SECONDS: Final = 4.5  # more than the longest heartbeat timeout, and than a worker has to reconnect
+GRACE_SECONDS: Final = 4.5  # longer than the longest heartbeat timeout, and than a worker's time to reconnect
 
 
 class Obligations:
     def __init__(self, world: World) -> None:
         self._world = world
         self._since: dict[tuple[object, str], float] = {}  # when each unmet obligation was first seen
-        self._messages: list[tuple[str, int, bytes]] = []  # still to be made: queue, subscription id, key
+        self._messages: list[tuple[str, int, bytes]] = []  # messages still expected: queue, subscription id, key
 
     def check(self, before: State) -> None:
         now = self._world.member.loop.time()
@@ -31,7 +31,8 @@ class Obligations:
 
     def _streams(self) -> Iterator[tuple[object, str]]:
         for call in self._world.calls:
-            if not call.is_entitled and call.request.method != "Tasks/Get":  # which ends after ten seconds anyway
+            # Tasks/Get returns after ten seconds anyway
+            if not call.is_entitled and call.request.method != "Tasks/Get":
                 request = one_line(call.request.message)
                 yield call, f"{call} stays open although its user, password or permission is gone: {request}"
 
@@ -40,7 +41,8 @@ class Obligations:
         for id_, status in world.state.tasks.items():
             if is_cluster_queue(status.task.queue):
                 continue  # the member's own worker has no stream
-            is_cut_short = "within its deadline" in status.error  # which may pass in the entry that assigns an attempt
+            # The deadline may pass in the very entry that assigns an attempt
+            is_cut_short = "within its deadline" in status.error
             if status.attempt > world.deliveries[id_] + is_cut_short:
                 yield id_, f"the task {id_} has lost an attempt that was delivered to nobody"
             if status.state == pb.RUNNING and status.worker not in workers:
@@ -57,7 +59,7 @@ class Obligations:
                     yield identity, f"the progress of the task {id_} is not stored"
 
     def _assignments(self) -> Iterator[tuple[object, str]]:
-        """A waiting task goes to a worker that has room and may have it, unless it waits behind another message."""
+        """A waiting task must be assigned to a permitted worker with capacity, unless an earlier message blocks it."""
         state = self._world.state
         orders = Counter(status.task.order for status in state.tasks.values() if status.state not in ENDED)
         waiting = [
@@ -75,7 +77,7 @@ class Obligations:
                         yield stream, f"the task {task.id} is not assigned, although {stream} has room on lease {lease}"
 
     def _feeds(self, before: State) -> Iterator[tuple[object, str]]:
-        """Each put to the keys of a subscription becomes a message."""
+        """Each put in a subscription's key range must produce a message."""
         state = self._world.state
         for key, _, new in changed(before.keys, state.keys):
             for queue, source in state.subscriptions.items():

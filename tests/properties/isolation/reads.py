@@ -10,7 +10,10 @@ from tests.properties.isolation.world import MARKER, Call, Finding, World
 
 
 def check_markers(world: World, call: Call, received: bytes) -> None:
-    """A response may repeat what the caller has sent, and a role names the keys of its own permissions."""
+    """Raise if the user received a secret marker that they may not read.
+
+    Two cases are allowed: a response may echo the request, and a role lists the keys of its own permissions.
+    """
     for marker in MARKER.findall(received):
         is_permission = call.request.method == "Auth/RoleGet" and any(marker in key for key in world.keys)
         if not (world.readers[marker](call.user) or marker in call.exchange.sent or is_permission):
@@ -33,7 +36,7 @@ def one_line(message: Any) -> str:
 
 
 def _parts(message: Any) -> Iterator[Any]:
-    """Yield the message and all messages inside it. A failure handler counts as an option of its task."""
+    """Yield the message and all messages inside it, except failure handlers, which count as part of their task."""
     yield message
     for field, value in message.ListFields():
         if field.message_type is not None and field.name != "on_failure":
@@ -57,7 +60,7 @@ def _may_receive(world: World, user: User, part: Any) -> bool:
 
 
 def _check_listing(world: World, call: Call, response: pb.TaskListResponse) -> None:
-    """A listing is also complete, since a worker gets the results of a group from one."""
+    """Check that a listing has exactly the visible tasks. Workers rely on it to get a group's results."""
     request = call.request.message
     visible = [id_ for id_, status in world.state.tasks.items() if call.user.may_see(status.task)]
     if response.after and response.after not in visible:

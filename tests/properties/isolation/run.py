@@ -71,9 +71,9 @@ def run(seed: int, steps: int = STEPS) -> Outcome:
 
 @contextmanager
 def _patched(seed: int) -> Iterator[None]:
-    """Seed the member's tokens and task ids, so that a seed replays, and switch the batch linger off.
+    """Seed the member's tokens and task IDs, so that a seed replays, and turn off the batch linger.
 
-    Then a call takes no virtual time, so its effects are not mixed with those of timers.
+    Without the linger a call takes no virtual time, so its effects are not mixed with those of timers.
     """
     rng = random.Random(f"secrets {seed}")
     with (
@@ -102,7 +102,7 @@ def _logged_errors() -> Iterator[list[str]]:
 
 
 def _is_denial(error: errors.KvError | None) -> bool:
-    """Lock, Election and Watch report a denial with another code, so the text decides as well."""
+    """Return whether the error denies access. The text counts too, since Lock, Election and Watch use other codes."""
     if error is None:
         return False
     return error.code == errors.Code.PERMISSION_DENIED or any(one.message in error.message for one in _DENIALS)
@@ -116,10 +116,10 @@ class Steps:
         self._logged = logged
         self._writes = Writes(world)
         self._obligations = Obligations(world)
-        self._logins: dict[User, Origin] = {}  # that are certainly still valid
-        self._old_logins: list[tuple[User, str, Origin]] = []  # with the password that was used
+        self._logins: dict[User, Origin] = {}  # logins that are certainly still valid
+        self._old_logins: list[tuple[User, str, Origin]] = []  # every login, with the password that it used
         self._read_at = 0  # the applied index of the state that was read last
-        self._tokens: set[int] = set()  # of the attempts that were delivered
+        self._tokens: set[int] = set()  # the fencing tokens of the delivered attempts
 
     async def run(self, count: int) -> None:
         await self._start()
@@ -143,7 +143,7 @@ class Steps:
             await self._call_remaining_methods(user)
 
     async def _call_remaining_methods(self, user: User) -> None:
-        """Call what chance has left out, so that a few seeds cover every method."""
+        """Call the methods that the random steps missed, so that a few seeds cover every method."""
         world, outcome = self._world, self._outcome
         drawn = (make(world, user) for make in _WEIGHTS for _ in range(30))
         for request in chain(admin_requests.survey(world, user), drawn):
@@ -166,9 +166,9 @@ class Steps:
         await self._make(user, self._random_request(user), await self._log_in(user))
 
     async def _intrude(self) -> None:
-        """Call without a token, or with one from before a deletion or a change of password.
+        """Call without a token, or with a token issued before its user was deleted or changed their password.
 
-        As at etcd, a JWT cannot be withdrawn: it still names its user, although it no longer gives access to keys.
+        As in etcd, a JWT cannot be revoked: it still identifies its user, although it no longer gives access to keys.
         """
         world = self._world
         origins = [origin for user, used, origin in self._old_logins if not user.exists or user.password != used]
@@ -180,7 +180,7 @@ class Steps:
         await self._make(self._world.root, admin_requests.change(self._world), AS_ROOT)
 
     async def _wait(self, seconds: float = 0) -> None:
-        """Let time pass in slices of odd lengths, so that no timer fires at the very moment of a call."""
+        """Advance time in slices of irregular length, so that no timer fires at the exact moment of a call."""
         rng, loop = self._world.rng, self._member.loop
         end = loop.time() + (seconds or rng.choice([0.3, 0.3, 1, 1, 3, 6]))
         self._logins.clear()
@@ -280,7 +280,8 @@ class Steps:
         return [] if new_call is None else received[new_call]
 
     def _has_reason_to_close(self, call: Call, before: State) -> bool:
-        if call.request.method == "Tasks/Work":  # it may hold tasks of the queues of an earlier stream on its lease
+        # A worker may hold tasks from the queues of an earlier stream on its lease
+        if call.request.method == "Tasks/Work":
             held = [status.task.queue for status in before.held_by(call.request.message.worker)]
             if not all(call.user.may_work_on(queue, self._world.state.subscriptions) for queue in held):
                 return True
@@ -295,7 +296,10 @@ class Steps:
             self._tokens.add(attempt.token)
 
     def _excuse_unsent(self, stream: Call, before: State) -> None:
-        """An attempt that is assigned just before its worker's lease ends counts, since nobody knows if it was sent."""
+        """Count an attempt as delivered if it was assigned just before its worker's lease expired or was revoked.
+
+        The member cannot know whether such an attempt was sent.
+        """
         world = self._world
         for id_, status in world.state.tasks.items():
             begun = status.attempt - (before.tasks[id_].attempt if id_ in before.tasks else 0)

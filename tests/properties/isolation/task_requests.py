@@ -33,7 +33,7 @@ def _cluster_queues(world: World) -> list[str]:
 
 
 def _new_task(world: World, user: User, **fields: Any) -> pb.Task:
-    """The payload is a marker, by which the checks recognize the task under any id."""
+    """Return a random task. Its payload is a unique marker, by which the checks recognize it under any ID."""
     rng = world.rng
     queue = rng.choice(_cluster_queues(world)) if world.chance(0.08) else world.pick(QUEUES, user.may_write_queue)
     options = {
@@ -68,7 +68,8 @@ def _new_tasks(world: World, user: User) -> list[pb.Task]:
     waiting = [id_ for id_, status in known.items() if status.state == pb.BLOCKED]
     forgotten = [one.task.then for one in _unfinished_group_tasks(world) if one.task.then not in known]
     kind = rng.choice(["plain", "plain", "named", "named", "coveted", "group", "group", "joining"])
-    if forgotten and world.chance(0.7):  # take the id of a last task whose group has outlived it
+    # Reuse the ID of a group's last task, which was removed while others of the group remain
+    if forgotten and world.chance(0.7):
         return [_new_task(world, user, id=rng.choice(forgotten), waits_for=1, keep_ms=20_000)]
     if kind == "named":
         ids = [*IDS, *known] if world.chance(0.3) else IDS
@@ -138,7 +139,7 @@ def work(world: World, user: User) -> Request:
 
 
 def _ending(world: World, user: User) -> tuple[Attempt, bool | None]:
-    """Choose an attempt to end, and say whether the user may. Ending one that is over changes nothing."""
+    """Choose an attempt to complete or fail, and return whether the user may. A finished attempt is unaffected."""
     running = [attempt for attempt in world.attempts.values() if world.is_running(attempt)]
     options = running if running and world.chance(0.9) else list(world.attempts.values())
     attempt = world.pick(options, lambda one: one.stream.user is user)
@@ -163,7 +164,7 @@ def complete(world: World, user: User) -> Request:
 
 
 def complete_many(world: World, user: User) -> Request:
-    """Each attempt has its own outcome, so only the change of the state shows whether one was wrongly accepted."""
+    """Return a CompleteMany request. Each attempt has its own outcome, so only the state shows a wrong acceptance."""
     if not world.attempts:
         return work(world, user)
     message, endings = pb.TaskCompleteManyRequest(is_ack=world.chance(0.5)), [_ending(world, user) for _ in range(2)]
@@ -193,7 +194,7 @@ def fail(world: World, user: User) -> Request:
             stream.capacity = 0
 
     if allowed and message.is_leaving and not world.may_control_worker(user, lease):
-        allowed = None  # the attempt may end, but another user's worker must go on
+        allowed = None  # the attempt may fail, but another user's worker must keep working
     return Request("Tasks/Fail", message, allowed, on_accepted=on_accepted)
 
 
@@ -291,7 +292,7 @@ def change_subscription(world: World, user: User) -> Request:
 
 
 def use_foreign_subscription(world: World, user: User) -> Request:
-    """Make a request of an ordered subscriber, for a subscription that the user has no permission on."""
+    """Return an ordered subscriber's request for a subscription on which the user has no permission."""
     foreign = [queue for queue in CONSUMED if not user.may_write_queue(queue) and not user.may_read_queue(queue)]
     if not foreign:
         return change_subscription(world, user)

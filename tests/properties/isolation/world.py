@@ -1,4 +1,4 @@
-"""Everything that one run knows: the users, the member's state as root sees it, the markers and the open calls."""
+"""The state of one run: the users, the member's state as root sees it, the secret markers and the open calls."""
 
 import random
 import re
@@ -67,24 +67,24 @@ class State:
 
 @dataclass
 class Request:
-    """A request, and what the model says about it."""
+    """A request, and the model's expectation of whether it is allowed."""
 
     method: str
     message: Any
-    allowed: bool | None  # None: the rules permit the member both to accept and to refuse it
-    still_allowed: Callable[[], bool] | None = None  # for a call that the member must close when this becomes false
+    allowed: bool | None  # None if the rules let the member either accept or reject it
+    still_allowed: Callable[[], bool] | None = None  # the member must close the call once this returns False
     on_accepted: Callable[[], object] | None = None
-    may_fail_late: bool = False  # the request takes effect, although the call may end with an error
+    may_fail_late: bool = False  # the request takes effect even if the call later fails
 
 
 @dataclass(eq=False)
 class Call:
     user: User
-    password: str  # that the user had when the call began
+    password: str  # the user's password when the call began
     request: Request
     exchange: Exchange
     may_close: bool = False  # the member has, or once had, a reason to close the call
-    capacity: int = 0  # of a Work stream; 0 also when the model does not know it
+    capacity: int = 0  # a Work stream's capacity; 0 if the model does not know it
 
     def __str__(self) -> str:
         return f"{self.request.method} of {self.user.name}"
@@ -104,7 +104,7 @@ class Attempt:
     token: int
     stream: Call
     beats: int = 0
-    progress: str = ""  # the last text that its stream has sent
+    progress: str = ""  # the last progress text that its stream sent
 
 
 class World:
@@ -115,18 +115,18 @@ class World:
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}
         self.state = State()
-        self.calls: list[Call] = []  # that are open
-        self.owners: dict[int, str] = {}  # the names of the users who own workers' leases
-        self.attempts: dict[str, Attempt] = {}  # the newest one of each task
+        self.calls: list[Call] = []  # the open calls
+        self.owners: dict[int, str] = {}  # a worker's lease -> the name of the user who owns it
+        self.attempts: dict[str, Attempt] = {}  # the latest attempt of each task
         self.deliveries: Counter[str] = Counter()  # how many attempts of each task have reached a worker
-        self.progress_texts: set[str] = set()  # that were sent for an attempt by its own stream
+        self.progress_texts: set[str] = set()  # the progress texts that an attempt's own stream has sent
         self.readers: dict[bytes, Callable[[User], bool]] = {}  # who may receive each marker
         self.keys = [self._new_key(area) for area in AREAS for _ in range(3)]
         self.spans: list[Span] = [*map(prefix, AREAS), *map(prefix, AREAS), (b"a/", b"b0"), (b"a/", b"c0")]
         self.spans += [(key, b"") for key in self.keys[::3]]
 
     def marker(self, may_receive: Callable[[User], bool]) -> bytes:
-        """Return new, unique bytes that only some users may ever receive."""
+        """Return a new, unique secret marker that only the users for whom `may_receive` is true may ever receive."""
         marker = b"<secret %d>" % len(self.readers)
         self.readers[marker] = may_receive
         return marker
@@ -151,7 +151,7 @@ class World:
         return self.pick(self.state.leases or [1], lambda lease: self.may_use_lease(user, lease))
 
     def may_name_worker(self, user: User, lease: int) -> bool:
-        """A lease belongs to the user who first names it in Tasks.Work. Not even root may name another user's."""
+        """Return whether the user may work under this lease. Only its first user in Tasks.Work may, not even root."""
         return self.owners.get(lease, user.name) == user.name
 
     def may_control_worker(self, user: User, lease: int) -> bool:
@@ -167,7 +167,10 @@ class World:
         return {call.request.message.worker: call for call in self.calls if call.request.method == "Tasks/Work"}
 
     def has_hidden_messages(self, user: User, queues: Iterable[str]) -> bool:
-        """A subscription that had other keys may hold messages for which a consumer's stream is closed."""
+        """Return whether the queues hold messages that the user may not see, which closes a consumer's stream.
+
+        That can happen after a subscription's key range has changed.
+        """
         return any(one.task.queue in queues and not user.may_see(one.task) for one in self.state.tasks.values())
 
     def is_running(self, attempt: Attempt) -> bool:

@@ -1,4 +1,4 @@
-"""Checks what a step has changed: the user of the step may write all of it, and ids do not cross queues."""
+"""Checks what a step has changed: its user must have permission for each change, and task IDs must not cross queues."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
@@ -19,22 +19,22 @@ def changed(before: Mapping[K, Any], after: Mapping[K, Any]) -> Iterator[tuple[K
 
 
 def new_tasks(before: State, after: State) -> list[pb.Task]:
-    """A new task may have the id of one that was forgotten during the same step."""
+    """Return the tasks that the step created, including any that reuse the ID of a task removed in the same step."""
     changes = changed(before.tasks, after.tasks)
     return [new.task for _, old, new in changes if new is not None and (old is None or old.task != new.task)]
 
 
 class Writes:
-    """In all methods `user` has made the step, or is None if the step only let time pass."""
+    """Checks each step's changes. In all methods, `user` made the step's call, or is None if only time passed."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._group_queues: dict[str, str] = {}  # for a task with `then`, the queue of its group's last task
-        self._submitted: dict[tuple[str, str], bytes] = {}  # payloads, by queue and by the id that was asked for
-        self._cancelled: set[bytes] = set()  # payloads; a cancelled task may still be running
+        self._submitted: dict[tuple[str, str], bytes] = {}  # payloads, by queue and requested ID
+        self._cancelled: set[bytes] = set()  # payloads of cancelled tasks, which may still be running
 
     def check(self, before: State, user: User | None, ended: list[Call]) -> None:
-        """`ended` are the calls that ended during the step."""
+        """Check all changes since `before`. `ended` lists the calls that finished during the step."""
         for call in ended:
             if call.request.method == "Tasks/Cancel" and call.exchange.error is None:
                 self._cancelled.add(before.tasks[call.request.message.id].task.payload)
@@ -70,7 +70,8 @@ class Writes:
     def _check_tasks(self, before: State, user: User | None) -> None:
         world = self._world
         changes = list(changed(before.tasks, world.state.tasks))
-        # The last task of a group changes when another of its tasks does, or some time after one of them has died.
+        # A group's last task changes when another task of the group does, or some time after one was dead-lettered or
+        # cancelled.
         causes = [old for _, old, _ in changes if old is not None]
         causes += [status for status in before.tasks.values() if status.state in (pb.FAILED, pb.CANCELLED)]
         groups = {(status.task.then, self._group_queues.get(status.task.id)) for status in causes}
@@ -104,7 +105,7 @@ class Writes:
             raise Finding(f"{_name(user)} made the task {task.id}, which needs write on {queues}")
 
     def _may_change_task(self, before: State, user: User | None, old: pb.TaskStatus, new: pb.TaskStatus | None) -> bool:
-        """Return whether the change has a rightful cause other than the task's own group."""
+        """Return whether the change has a legitimate cause other than the task's own group."""
         world, state = self._world, None if new is None else new.state
         may_manage = user is not None and user.may_write_queue(old.task.queue)
         if old.state == pb.BLOCKED:
@@ -114,7 +115,7 @@ class Writes:
         if old.state != pb.RUNNING:
             return may_manage or (is_subscription(old.task.queue) and state == pb.CANCELLED)
         if may_manage and state in (pb.CANCELLED, None) and self._was_set(before, old.task.queue):
-            return True  # moving or deleting a subscription ends its running attempts
+            return True  # changing or deleting a subscription cancels its running attempts
         has_lost_worker = old.worker not in world.state.leases or old.worker not in world.workers()
         is_given_back = state not in (pb.DONE, None) and (has_lost_worker or world.may_control_worker(user, old.worker))
         return is_given_back or user.may_work_on(old.task.queue, before.subscriptions)
@@ -148,7 +149,7 @@ class Writes:
             raise Finding(f"{user.name} changed a queue's limits, a user or a role")
 
     def check_submission(self, before: State, call: Call, response: Any) -> None:
-        """Check the tasks of an accepted Submit or Complete: an id repeats only a task of the same queue."""
+        """Check the tasks of an accepted Submit or Complete: an ID is deduplicated only within the same queue."""
         tasks, is_submit = call.request.message.tasks, call.request.method == "Tasks/Submit"
         if not tasks or not (response.ids if is_submit else response.completed and not response.repeated):
             return
@@ -171,7 +172,7 @@ class Writes:
                 raise Finding(f"{call}: the task {task.id} was made as {id_}, and the response is {response}")
 
     def _earlier(self, before: State, task: pb.Task) -> list[pb.TaskStatus]:
-        """Return the tasks of which this one is a repetition."""
+        """Return the existing tasks that this task duplicates."""
         payload = self._submitted.get((task.queue, task.id))
         return [
             status
