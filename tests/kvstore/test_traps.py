@@ -46,7 +46,7 @@ TRAPS = {
     ],
     # Watch
     "#15220 #17507 #20271 progress before all have everything": [
-        "kvstore/mvcc/test_watch.py::test_progress_is_for_everybody_on_the_stream",
+        "kvstore/mvcc/test_watch.py::test_progress_response_covers_all_watches_of_the_stream",
         "kvstore/mvcc/test_watch.py::test_no_periodic_progress_for_a_watcher_that_lacks_events",
     ],
     "#20221 progress for a watch of the future": [
@@ -54,22 +54,22 @@ TRAPS = {
     ],
     "#15271 a watch goes back in time": [
         "e2e/test_snapshots.py::test_paused_member_catches_up_by_snapshot_and_its_watch_continues",
-        "kvstore/mvcc/test_watch_swap.py::test_progress_promises_nothing_that_was_not_delivered",
+        "kvstore/mvcc/test_watch_swap.py::test_progress_is_withheld_until_the_events_of_a_snapshot_are_delivered",
     ],
     "#17247 an event twice after a txn": [f"{HERE}::test_a_txn_is_delivered_once"],
     "#17529 events lost when it starves": [
-        "kvstore/mvcc/test_watch.py::test_a_slow_watcher_overtaken_by_compaction_is_told_and_never_skips"
+        "kvstore/mvcc/test_watch.py::test_slow_watcher_overtaken_by_compaction_is_canceled_and_never_skips_events"
     ],
     "#18089 #19179 the delete at the compact revision": [
         "kvstore/mvcc/test_watch.py::test_the_delete_at_the_compaction_revision_is_seen"
     ],
     "all events of a revision in one response": [
         f"{HERE}::test_a_txn_is_delivered_once",
-        "kvstore/mvcc/test_watch.py::test_a_large_revision_is_split_only_for_who_asked",
+        "kvstore/mvcc/test_watch.py::test_large_revision_is_fragmented_only_for_watches_that_request_it",
     ],
     "created before events; events is field 11; progress by hand has id -1": [f"{HERE}::test_a_watch_as_bytes"],
     "prev_kv is absent on a create": [
-        "kvstore/mvcc/test_watch.py::test_prev_kv_of_a_key_that_changes_twice_in_one_revision"
+        "kvstore/mvcc/test_watch.py::test_prev_kv_is_from_the_previous_revision_if_a_key_changes_twice_in_one"
     ],
     # Wire
     "one port: h2c, HTTP/1.1 and TLS": [

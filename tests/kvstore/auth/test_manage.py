@@ -1,4 +1,4 @@
-"""Users and roles: etcd's checks and its revisions (server/auth/store.go)."""
+"""Tests that managing users and roles follows etcd's checks and auth revisions (server/auth/store.go)."""
 
 from base64 import b64encode
 from typing import Any
@@ -22,7 +22,7 @@ def user(name: str, **more: Any) -> pb.AuthUserAddRequest:
 
 @pytest.fixture
 def changes() -> AuthChanges:
-    """Changes with the users root and ann, and the role web, which ann has."""
+    """Auth changes that have created the users root and ann, and granted the role web to ann."""
     changes = AuthChanges(AuthTable())
     for refused in (
         manage.user_add(changes, user("root")),
@@ -79,7 +79,7 @@ def test_a_refused_request_changes_nothing(changes: AuthChanges, do: Any, reques
     assert changes.rows == rows
 
 
-def test_enabling_needs_root_with_its_role_and_is_no_revision(changes: AuthChanges) -> None:
+def test_auth_enable_needs_a_root_user_with_the_root_role_and_keeps_the_revision(changes: AuthChanges) -> None:
     empty = AuthChanges(AuthTable())
     assert manage.enable(empty) == errors.ROOT_USER_NOT_EXIST
     manage.user_add(empty, user("root"))
@@ -96,7 +96,7 @@ def test_enabling_needs_root_with_its_role_and_is_no_revision(changes: AuthChang
     assert empty.table.revision == revision + 1
 
 
-def test_nobody_is_locked_out(changes: AuthChanges) -> None:
+def test_root_user_and_role_cannot_be_removed_while_auth_is_enabled(changes: AuthChanges) -> None:
     requests: list[tuple[Any, Any]] = [
         (manage.user_delete, pb.AuthUserDeleteRequest(name="root")),
         (manage.user_revoke_role, pb.AuthUserRevokeRoleRequest(name="root", role="root")),
@@ -110,14 +110,14 @@ def test_nobody_is_locked_out(changes: AuthChanges) -> None:
         assert do(changes, request) in (None, errors.ROLE_NOT_GRANTED)
 
 
-def test_a_role_that_goes_leaves_its_users_in_one_revision(changes: AuthChanges) -> None:
+def test_deleting_a_role_revokes_it_from_its_users_in_one_revision(changes: AuthChanges) -> None:
     revision = changes.table.revision
     assert manage.role_delete(changes, pb.AuthRoleDeleteRequest(role="web")) is None
     assert list(changes.table.users["ann"].roles) == []
     assert changes.table.revision == revision + 1
 
 
-def test_permissions_are_sorted_and_one_of_each_range(changes: AuthChanges) -> None:
+def test_permissions_are_sorted_and_unique_per_range(changes: AuthChanges) -> None:
     for request in (
         grant(b"c", b"\0"),
         grant(b"a", b"b"),
@@ -136,13 +136,13 @@ def test_permissions_are_sorted_and_one_of_each_range(changes: AuthChanges) -> N
     assert manage.role_revoke_permission(changes, gone) == errors.PERMISSION_NOT_GRANTED
 
 
-def test_a_granted_role_again_is_no_revision(changes: AuthChanges) -> None:
+def test_granting_a_role_twice_creates_no_revision(changes: AuthChanges) -> None:
     before = changes.table
     assert manage.user_grant_role(changes, pb.AuthUserGrantRoleRequest(user="ann", role="web")) is None
     assert changes.table is before
 
 
-def test_tokens_end_with_their_user_and_password(changes: AuthChanges) -> None:
+def test_password_change_user_deletion_and_auth_disable_invalidate_tokens(changes: AuthChanges) -> None:
     password = pb.AuthUserChangePasswordRequest(name="ann", hashedPassword=HASHED)
     assert manage.user_change_password(changes, password) is None
     assert manage.user_delete(changes, pb.AuthUserDeleteRequest(name="ann")) is None
@@ -151,7 +151,7 @@ def test_tokens_end_with_their_user_and_password(changes: AuthChanges) -> None:
     assert changes.tokens == [TokenChange("ann"), TokenChange("ann"), TokenChange(None)]
 
 
-def test_a_user_without_a_password_never_gets_one(changes: AuthChanges) -> None:
+def test_no_password_user_cannot_be_given_a_password(changes: AuthChanges) -> None:
     from kvstore.pb.auth_pb2 import UserAddOptions
 
     assert manage.user_add(changes, user("carl", options=UserAddOptions(no_password=True))) is None
@@ -161,8 +161,8 @@ def test_a_user_without_a_password_never_gets_one(changes: AuthChanges) -> None:
 
 
 @pytest.mark.parametrize("name", ["x" * 32769, "\u00e9" * 16385])
-def test_a_name_that_no_snapshot_file_can_hold_is_refused(changes: AuthChanges, name: str) -> None:
-    """Otherwise no snapshot file could be made any more."""
+def test_user_or_role_name_too_long_for_a_snapshot_file_is_refused(changes: AuthChanges, name: str) -> None:
+    """A stored name of that length would make every later snapshot file fail."""
     assert manage.user_add(changes, user(name)) is errors.REQUEST_TOO_LARGE
     assert manage.role_add(changes, pb.AuthRoleAddRequest(name=name)) is errors.REQUEST_TOO_LARGE
     assert manage.role_add(changes, pb.AuthRoleAddRequest(name=name[: 32768 // len("\u00e9".encode())])) is None

@@ -1,4 +1,4 @@
-"""Simple tokens, with a simulated clock, and JWT, with generated keys. S-63."""
+"""Tests simple tokens, with a simulated clock, and JWTs, with generated keys (S-63)."""
 
 import json
 from pathlib import Path
@@ -39,8 +39,8 @@ def test_a_token_lives_for_the_ttl_after_its_last_use() -> None:
     assert table.user_of(token, 0, 0) is None
 
 
-def test_yesterdays_token_does_not_come_back_with_the_log() -> None:
-    """A member that was away applies the old entry now, but the time in the log shows how old the token is."""
+def test_replaying_the_log_does_not_revive_an_expired_token() -> None:
+    """A member that was down applies an old entry late, but the entry's timestamp shows the token's real age."""
     table = SimpleTokens(300)
     old = issued(table, "ann", time=0)
     new = issued(table, "ann", time=86_400 * SECOND)
@@ -48,7 +48,7 @@ def test_yesterdays_token_does_not_come_back_with_the_log() -> None:
     assert table.user_of(new, 1, 86_400 * SECOND) == "ann"
 
 
-def test_tokens_end_with_what_they_rest_on() -> None:
+def test_tokens_are_invalidated_for_one_user_or_for_all() -> None:
     table = SimpleTokens(300)
     ann, bob = issued(table, "ann"), issued(table, "bob")
     table.changed([TokenChange("ann")], 1)
@@ -57,14 +57,14 @@ def test_tokens_end_with_what_they_rest_on() -> None:
     assert table.user_of(bob, 1, 0) is None
 
 
-def test_what_nobody_uses_is_forgotten() -> None:
+def test_expired_tokens_are_removed_from_the_table() -> None:
     table = SimpleTokens(300)
     for at in range(1000):
         issued(table, "ann", now=at)
     assert len(table) == 300
 
 
-def test_neither_table_tells_a_token() -> None:
+def test_repr_of_the_token_table_reveals_no_token() -> None:
     table = SimpleTokens(300)
     token = issued(table, "ann")
     assert token not in repr(table)
@@ -72,7 +72,7 @@ def test_neither_table_tells_a_token() -> None:
 
 
 @given(st.text(max_size=40))
-def test_split_takes_anything(text: str) -> None:
+def test_splitting_a_token_never_raises(text: str) -> None:
     parts = tokens.split(text)
     assert parts is None or f"{parts[0]}." == text[: len(parts[0]) + 1]
 
@@ -102,7 +102,7 @@ def options_for(folder: Path, method: str, *, signs: bool = True) -> JwtOptions:
 
 
 @pytest.mark.parametrize("method", SIGN_METHODS)
-def test_what_is_issued_is_believed_until_it_expires(tmp_path: Path, method: str) -> None:
+def test_issued_jwt_is_valid_until_it_expires(tmp_path: Path, method: str) -> None:
     table = JwtTokens(options_for(tmp_path, method))
     token = table.issue(Identity("ann", 7), 1000.0)
     assert table.check(token, 1000.0) == Identity("ann", 7)
@@ -111,8 +111,8 @@ def test_what_is_issued_is_believed_until_it_expires(tmp_path: Path, method: str
     assert table.check(token[:-4], 1000.0) is None
 
 
-def test_another_member_believes_it(tmp_path: Path) -> None:
-    """S-63: unlike a simple token, it is valid on every member that has the key."""
+def test_member_with_only_the_public_key_verifies_but_cannot_issue_jwts(tmp_path: Path) -> None:
+    """S-63: unlike a simple token, a JWT is valid on every member that has the key."""
     token = JwtTokens(options_for(tmp_path, "ES256")).issue(Identity("ann", 7), 1000.0)
     other = JwtTokens(options_for(tmp_path, "ES256", signs=False))
     assert other.check(token, 1000.0) == Identity("ann", 7)
@@ -126,8 +126,8 @@ def test_the_public_key_may_be_in_a_certificate(certificates: Certificates) -> N
     assert table.check(table.issue(Identity("ann", 7), 1000.0), 1000.0) == Identity("ann", 7)
 
 
-def test_the_algorithm_is_the_settings(tmp_path: Path) -> None:
-    """RFC 8725: not none, nor a public key as an HMAC secret, nor another algorithm for the same key."""
+def test_jwt_is_accepted_only_with_the_configured_algorithm(tmp_path: Path) -> None:
+    """RFC 8725: reject `none`, a public key used as an HMAC secret, and another algorithm with the same key."""
     options = options_for(tmp_path, "RS256")
     table = JwtTokens(options)
     claims = {"username": "root", "revision": 9, "exp": 2000}
@@ -171,13 +171,13 @@ BAD_CLAIMS: list[dict[str, Any]] = [
 
 
 def signed(options: JwtOptions, claims: dict[str, Any]) -> str:
-    """A token signed by hand, since the library refuses unusual ones."""
+    """Sign the claims as raw bytes, because the library refuses to encode unusual claims."""
     assert options.priv_key is not None
     return pyjwt.api_jws.encode(json.dumps(claims).encode(), options.priv_key.read_bytes(), algorithm="HS256")
 
 
 @pytest.mark.parametrize("claims", BAD_CLAIMS, ids=str)
-def test_claims_that_are_missing_or_odd(tmp_path: Path, claims: dict[str, Any]) -> None:
+def test_jwt_with_missing_or_invalid_claims_is_rejected(tmp_path: Path, claims: dict[str, Any]) -> None:
     options = options_for(tmp_path, "HS256")
     assert JwtTokens(options).check(signed(options, claims), 1000.0) is None
 
@@ -191,7 +191,7 @@ def test_claims_that_are_missing_or_odd(tmp_path: Path, claims: dict[str, Any]) 
     ],
     ids=str,
 )
-def test_claims_that_others_write(tmp_path: Path, claims: dict[str, Any]) -> None:
+def test_jwt_with_additional_claims_is_accepted(tmp_path: Path, claims: dict[str, Any]) -> None:
     """Only username, revision, exp and nbf count, and numbers may be written as 1 or 1.0."""
     options = options_for(tmp_path, "HS256")
     token = signed(options, {"username": "ann", "revision": 9, "exp": 2000} | claims)
@@ -200,7 +200,7 @@ def test_claims_that_others_write(tmp_path: Path, claims: dict[str, Any]) -> Non
 
 
 @given(st.text(max_size=200))
-def test_any_text_is_no_token(text: str) -> None:
+def test_arbitrary_text_is_rejected_as_a_jwt(text: str) -> None:
     options = JwtOptions("HS256", None, SECRET, 300)
     assert JwtTokens(options).check(text, 0.0) is None
 
@@ -208,7 +208,7 @@ def test_any_text_is_no_token(text: str) -> None:
 SECRET = Path(__file__)  # any file can serve as a secret
 
 
-def test_keys_that_do_not_fit(tmp_path: Path) -> None:
+def test_mismatched_or_missing_jwt_keys_are_rejected(tmp_path: Path) -> None:
     ours = options_for(tmp_path, "ES256")
     (tmp_path / "other").mkdir()
     theirs = options_for(tmp_path / "other", "ES256")
@@ -240,12 +240,12 @@ def test_keys_that_do_not_fit(tmp_path: Path) -> None:
         "jwt,sign-method",
     ],
 )
-def test_settings_that_make_no_sense(text: str) -> None:
+def test_invalid_auth_token_setting_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"[a-z]"):
         parse_auth_token(text)
 
 
-def test_settings() -> None:
+def test_auth_token_setting_is_parsed() -> None:
     assert parse_auth_token("simple") is None
     found = parse_auth_token("jwt,pub-key=/p,priv-key=/q,sign-method=PS384,ttl=1h30m")
     assert found == JwtOptions("PS384", Path("/p"), Path("/q"), 5400)

@@ -1,4 +1,4 @@
-"""Single rules of the gossip between members. Whole clusters are in tests/sim/gossip."""
+"""Tests individual rules of the gossip protocol. tests/sim/gossip simulates whole clusters."""
 
 from itertools import count
 
@@ -10,7 +10,7 @@ from kvstore.gossip.messages import Claim, Kind, Message, State
 
 
 def member(size: int = 5) -> Gossip:
-    """Number 1, which has heard of nobody yet."""
+    """Return the gossip state of member 1, which has not heard from any peer yet."""
     node = Gossip(1, 100, lambda bound: 0, 0.0)
     node.set_members(0.0, range(1, size + 1))
     return node
@@ -20,19 +20,19 @@ def news(*claims: Claim, sender: int = 2, incarnation: int = 5) -> Message:
     return Message(1, sender, incarnation, Kind.NEWS, claims=claims)
 
 
-def test_what_is_said_of_an_older_incarnation_does_not_count() -> None:
+def test_update_about_an_older_incarnation_is_ignored() -> None:
     node = member()
     node.receive(0.0, news(Claim(3, State.ALIVE, 7, 3)))
     node.receive(0.0, news(Claim(3, State.DEAD, 6, 2)))
     assert node.records[3].state is State.ALIVE
     node.receive(0.0, news(Claim(3, State.DEAD, 7, 2)))
-    node.receive(0.0, news(Claim(3, State.ALIVE, 7, 3)))  # it has to know and to object
+    node.receive(0.0, news(Claim(3, State.ALIVE, 7, 3)))  # only a newer incarnation can refute DEAD
     assert node.records[3].state is State.DEAD
     node.receive(9.0, news(sender=3, incarnation=8))
     assert (node.records[3].state, node.records[3].since) == (State.ALIVE, 9.0)
 
 
-def test_a_suspect_objects_with_a_new_incarnation() -> None:
+def test_suspected_member_refutes_with_a_new_incarnation() -> None:
     node = member()
     ping = Message(1, 2, 5, Kind.PING, 77, claims=(Claim(1, State.SUSPECT, 100, 3),))
     [answer] = node.receive(0.0, ping)
@@ -40,7 +40,7 @@ def test_a_suspect_objects_with_a_new_incarnation() -> None:
     assert Claim(1, State.ALIVE, 101, 1) in answer.claims
 
 
-def test_a_suspect_hears_first_what_is_said_of_it() -> None:
+def test_response_to_a_suspected_member_includes_the_suspicion() -> None:
     node = member()
     node.receive(0.0, news(Claim(3, State.SUSPECT, 7, 2)))
     [answer] = node.receive(0.0, Message(1, 3, 7, Kind.PING, 1))
@@ -48,7 +48,7 @@ def test_a_suspect_hears_first_what_is_said_of_it() -> None:
 
 
 @pytest.mark.parametrize(("accusers", "seconds"), [(1, 24), (2, 12), (3, 4), (4, 4)])
-def test_a_suspicion_ends_sooner_the_more_members_confirm_it(accusers: int, seconds: int) -> None:
+def test_suspicion_times_out_sooner_with_more_confirmations(accusers: int, seconds: int) -> None:
     node = member(8)
     for accuser in range(2, 2 + accusers):
         node.receive(0.0, news(Claim(8, State.SUSPECT, 7, accuser)))
@@ -57,21 +57,21 @@ def test_a_suspicion_ends_sooner_the_more_members_confirm_it(accusers: int, seco
     assert abs(ends - seconds) <= 1
 
 
-def test_who_hears_nothing_doubts_itself_and_gives_more_time() -> None:
+def test_member_that_hears_from_no_peer_reaches_maximum_self_doubt() -> None:
     node = member()
     for tenth in range(400):
         node.tick(tenth / 10)
     assert node.doubt == Config().health_max
 
 
-def test_strangers_are_ignored() -> None:
+def test_messages_from_and_about_non_members_are_ignored() -> None:
     node = member(3)
     assert node.receive(0.0, Message(1, 9, 5, Kind.PING, 1)) == []
     node.receive(0.0, news(Claim(9, State.ALIVE, 5, 9)))
     assert set(node.records) == {2, 3}
 
 
-def test_one_that_is_asked_to_ping_another_passes_the_answer_on() -> None:
+def test_indirect_probe_relays_an_ack_or_a_nack() -> None:
     node = member()
     [ping] = node.receive(0.0, Message(1, 2, 5, Kind.ASK, 33, about=4))
     assert (ping.to, ping.kind) == (4, Kind.PING)

@@ -1,4 +1,4 @@
-"""Deleting very many keys at once does not block the event loop. Prints for how long it was held at most."""
+"""Deleting very many keys at once does not block the event loop. The test prints the longest stall."""
 
 import asyncio
 import time
@@ -15,7 +15,7 @@ KEYS = 100_000
 
 
 @pytest.mark.slow
-async def test_a_big_delete_lets_others_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_big_delete_yields_to_the_event_loop(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     store = MvccStore.open(tmp_path / "s", StoreOptions(slice_ns=500_000))  # many slices, even on a fast machine
     applier = Applier(store, 1, 1, Sinks())
 

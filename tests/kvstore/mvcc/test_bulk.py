@@ -1,4 +1,4 @@
-"""What big reads and deletes do in bulk or in parts gives the same bytes as doing it key by key or at once."""
+"""Bulk and chunked encodings for big reads and deletes produce the same bytes as the simple encodings."""
 
 import asyncio
 from itertools import count
@@ -15,21 +15,21 @@ from raft.varint import varint
 
 
 @pytest.mark.parametrize("keys", [[], [b"a", b"b"], [b"a", b"\0", b"a\0b", *[b"k" * size for size in range(1, 300)]]])
-def test_deletions_in_bulk_have_the_rows_of_single_ones(keys: list[bytes]) -> None:
+def test_bulk_deletion_encodes_the_same_rows_as_single_deletions(keys: list[bytes]) -> None:
     assert delete_events(keys, varint(300)) == [delete_event(key, varint(300)) for key in keys]
     assert schema.version_keys(keys, 300, 7) == [schema.version_key(key, 300, sub) for sub, key in enumerate(keys, 7)]
     assert schema.event_rows(300, 7, len(keys)) == [schema.event_row(300, sub) for sub, _ in enumerate(keys, 7)]
 
 
 @pytest.mark.parametrize("first", [0, 255, 256, 65_500, 2**24 - 1])
-def test_the_subs_of_deletions_in_bulk_carry_over(first: int) -> None:
+def test_bulk_deletion_encodes_sub_revisions_across_byte_boundaries(first: int) -> None:
     subs = range(first, first + 600)
     assert schema.version_keys([b"k"] * 600, 9, first) == [schema.version_key(b"k", 9, sub) for sub in subs]
     assert schema.event_rows(9, first, 600) == [schema.event_row(9, sub) for sub in subs]
 
 
 @pytest.mark.parametrize("value", [b"", b"v" * 20, b"\x30\x05"])
-def test_leases_of_any_length_are_found(value: bytes) -> None:
+def test_lease_ids_of_any_encoded_length_are_extracted(value: bytes) -> None:
     leases = {1, 0x30, 2**63 - 1, -1, -(2**63)}
     assert leases_of([key_value(b"k", b"\x01", b"\x01", 1, value, lease) for lease in {0, *leases}]) == leases
 
@@ -42,7 +42,7 @@ async def test_a_response_is_encoded_in_small_parts(keys: int) -> None:
     assert max(map(len, parts)) < 100_000
 
 
-async def test_long_reads_get_one_slice_in_a_turn_of_the_loop_between_them(tmp_path: Path) -> None:
+async def test_concurrent_long_reads_share_one_slice_per_turn_of_the_event_loop(tmp_path: Path) -> None:
     store = MvccStore.open(tmp_path / "s")
     slices: list[int] = []
 

@@ -1,4 +1,4 @@
-"""Kept counts are always the same as those of a new walk."""
+"""Cached key counts always equal the result of a fresh scan."""
 
 import asyncio
 import random
@@ -32,7 +32,7 @@ def walked(store: MvccStore, request: pb.RangeRequest) -> int:
 
 
 async def check_page(store: MvccStore, request: pb.RangeRequest) -> None:
-    """Both ways to count agree."""
+    """Check that `range_small` and `range_` both return the right page and count."""
     keys = [row[1:] for row, _ in store.scan_latest(request.key, None).rows(1000)]
     with store.view() as view:
         answers = [range_small(store, request), await range_(view, request)]
@@ -53,7 +53,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("seed", range(8))
-async def test_kept_counts_are_those_of_a_walk(tmp_path: Path, seed: int) -> None:
+async def test_cached_counts_equal_a_fresh_scan_under_random_writes(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
     kept = 0
@@ -90,9 +90,10 @@ async def test_kept_counts_are_those_of_a_walk(tmp_path: Path, seed: int) -> Non
 
 
 @pytest.mark.usefixtures("small_blocks")
-async def test_commits_during_the_walk_are_counted_after_it(tmp_path: Path) -> None:
+async def test_writes_during_a_counting_scan_are_included_in_the_cached_count(tmp_path: Path) -> None:
     ticks = iter(range(10**9))
-    options = StoreOptions(count_walked_min=10, clock=lambda: next(ticks), slice_ns=1)  # pauses whenever it can
+    # The store yields at every opportunity
+    options = StoreOptions(count_walked_min=10, clock=lambda: next(ticks), slice_ns=1)
     state = State(tmp_path / "s", options=options)
     await state.apply(*[pb.PutRequest(key=b"k%02d" % one) for one in range(50)])
     with state.store.view() as view:
@@ -103,7 +104,7 @@ async def test_commits_during_the_walk_are_counted_after_it(tmp_path: Path) -> N
         assert state.store.count_latest(b"\0", None) is None
         await state.apply(pb.PutRequest(key=b"z"))
         assert not walk.done()
-        assert (await walk).count == 50  # as of the moment when the view was made
+        assert (await walk).count == 50  # the count at the time when the view was created
     assert state.store.count_latest(b"\0", None) == 52
     assert state.store.count_latest(b"k", b"l") == 50
     small = range_small(state.store, ALL)
@@ -117,7 +118,7 @@ async def test_commits_during_the_walk_are_counted_after_it(tmp_path: Path) -> N
 
 
 @pytest.mark.usefixtures("small_blocks")
-async def test_a_walk_that_is_given_up_leaves_nothing(tmp_path: Path) -> None:
+async def test_abandoned_counting_scan_caches_nothing(tmp_path: Path) -> None:
     ticks = iter(range(10**9))
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10, clock=lambda: next(ticks), slice_ns=1))
     await state.apply(*[pb.PutRequest(key=b"k%02d" % one) for one in range(50)])
@@ -132,8 +133,8 @@ async def test_a_walk_that_is_given_up_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("small_blocks")
-async def test_a_listing_walks_once(tmp_path: Path) -> None:
-    """Every page says how many keys there are, but only the first one needs a walk for it."""
+async def test_paged_listing_scans_for_its_count_only_once(tmp_path: Path) -> None:
+    """Every page reports the number of keys, but only the first page needs a scan to count them."""
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
     await state.apply(*[pb.PutRequest(key=b"k%02d" % one) for one in range(50)])
     few = range_small(state.store, pb.RangeRequest(key=b"k46", range_end=b"l", limit=1))
@@ -153,7 +154,9 @@ async def test_a_listing_walks_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("small_blocks")
-async def test_counts_of_a_few_intervals_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_counts_are_cached_for_a_limited_number_of_ranges(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvstore.mvcc.store.COUNTS_MAX", 2)
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
     store = state.store
@@ -169,7 +172,8 @@ async def test_counts_of_a_few_intervals_are_kept(tmp_path: Path, monkeypatch: p
     assert kept() == [21, 19, None]
     await count(store, pb.RangeRequest(key=b"c", range_end=b"d", count_only=True))
     assert kept() == [None, 19, 20]
-    await count(store, pb.RangeRequest(key=b"a", range_end=b"c", count_only=True))  # holds that of b
+    # This range includes the cached range of b
+    await count(store, pb.RangeRequest(key=b"a", range_end=b"c", count_only=True))
     assert kept() == [21, 19, 20]
     state.close()
 
@@ -196,8 +200,8 @@ async def test_a_listing_at_a_past_revision_counts_once(tmp_path: Path, first_re
 
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("end", [pb.LeaseRevokeRequest(ID=5), pb.DeleteRangeRequest(key=b"b", range_end=b"c")])
-async def test_other_keys_are_not_walked_until_a_lease_is_swept(tmp_path: Path, end) -> None:
-    """Otherwise every page of every listing decodes all keys after it, which also starves the sweeper."""
+async def test_unswept_lease_does_not_disable_cached_counts_of_other_keys(tmp_path: Path, end) -> None:
+    """Otherwise every page of every listing would decode all keys after it, which would also starve the sweeper."""
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
     await state.apply(pb.LeaseGrantRequest(ID=5, TTL=9))
     for prefix, lease in (b"a", 0), (b"b", 5), (b"c", 0):
@@ -269,7 +273,7 @@ async def test_keys_stay_hidden_until_the_last_lease_is_swept(tmp_path: Path) ->
     for lease in (1, 2):
         await state.apply(pb.LeaseGrantRequest(ID=lease, TTL=9))
         await state.apply(*[pb.PutRequest(key=b"%d%03d" % (lease, one), lease=lease) for one in range(600)])
-    with state.store.view() as view:  # this walk ends after the revokes, so its numbers must not be kept
+    with state.store.view() as view:  # this scan finishes after the revokes, so its counts must not be cached
         walk = view.begin_counts(b"\0", None)
         assert walk is not None
         walk.walked(view.scan(walk.low, walk.high).keys(1200))

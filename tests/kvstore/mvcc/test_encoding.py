@@ -1,4 +1,4 @@
-"""What is encoded by hand is what protobuf would write."""
+"""The hand-written encoders produce the same bytes as protobuf."""
 
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -18,12 +18,14 @@ blobs = st.one_of(st.binary(max_size=3), st.binary(min_size=120, max_size=140))
 @example(2**14)
 @example(2**21 - 1)
 @example(2**21)
-def test_varint(n: int) -> None:
+def test_varint_encoding_matches_protobuf(n: int) -> None:
     assert encoding.varint(n) == pb.ResponseHeader(cluster_id=n).SerializeToString()[1:] or n == 0
 
 
 @given(blobs.filter(bool), numbers, numbers, numbers, blobs, st.integers(0, 2**62))
-def test_key_value_and_events(key: bytes, create: int, mod: int, version: int, value: bytes, lease: int) -> None:
+def test_key_value_and_event_encodings_match_protobuf(
+    key: bytes, create: int, mod: int, version: int, value: bytes, lease: int
+) -> None:
     message = kv_pb2.KeyValue(
         key=key, create_revision=create, mod_revision=mod, version=version, value=value, lease=lease
     )
@@ -41,7 +43,7 @@ def test_key_value_and_events(key: bytes, create: int, mod: int, version: int, v
     assert encoding.without_value(kv) == message.SerializeToString()
 
 
-def test_range_response() -> None:
+def test_range_response_encoding_matches_protobuf() -> None:
     kvs = [kv_pb2.KeyValue(key=b"k", value=b"v" * size) for size in (0, 200)]
     answer = pb.RangeResponse(kvs=kvs, more=True, count=300)
     assert encoding.range_response(b"", [kv.SerializeToString() for kv in kvs], 300, True) == answer.SerializeToString()

@@ -1,4 +1,4 @@
-"""The engine holds compactions back, and gives RocksDB the same options at every start."""
+"""The engine can pause RocksDB's compactions, and gives RocksDB the same options at every start."""
 
 import asyncio
 from pathlib import Path
@@ -34,13 +34,13 @@ async def until_told(told: list[bool], wanted: list[bool]) -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_a_hold_ends_by_itself_and_a_failed_release_is_tried_again(settings: tuple[Engine, list[bool]]) -> None:
+async def test_compaction_pause_expires_and_a_failed_resume_is_retried(settings: tuple[Engine, list[bool]]) -> None:
     engine, told = settings
     await engine.hold_compactions()
     await engine.hold_compactions()
     assert told == [True], "a second call only prolongs it"
     await until_told(told, [True, False, False])
-    await asyncio.sleep(0)  # for the callback of the release
+    await asyncio.sleep(0)  # lets the callback of the release run
     async with asyncio.timeout(20):
         while len(told) == 3:
             await engine.hold_compactions()
@@ -50,14 +50,14 @@ async def test_a_hold_ends_by_itself_and_a_failed_release_is_tried_again(setting
     engine.close()
 
 
-async def test_a_hold_may_outlive_the_database(settings: tuple[Engine, list[bool]]) -> None:
+async def test_compaction_pause_may_expire_after_the_engine_is_closed(settings: tuple[Engine, list[bool]]) -> None:
     engine, told = settings
     await engine.hold_compactions()
     engine.close()
     await until_told(told, [True, False, False])
 
 
-async def test_nothing_is_held_while_too_many_files_wait(
+async def test_compactions_are_not_paused_while_level_0_has_too_many_files(
     settings: tuple[Engine, list[bool]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine, told = settings

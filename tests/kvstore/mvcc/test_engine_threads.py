@@ -1,4 +1,4 @@
-"""What the engine leaves to threads: rows that come from the disk, and new files on their way there."""
+"""Tests the engine's background threads, which read rows from disk and write new files back to disk."""
 
 import os
 
@@ -11,7 +11,9 @@ KEYS = [b"%04d" % (number * 7 % 1001) for number in range(1000)]
 
 
 @pytest.mark.parametrize("seconds", [0, 1000], ids=["in threads", "at once"])
-async def test_rows_come_in_order_and_damage_is_no_missing_key(tmp_path, monkeypatch, seconds):
+async def test_rows_are_returned_in_order_and_corruption_is_not_reported_as_a_missing_key(
+    tmp_path, monkeypatch, seconds
+):
     monkeypatch.setattr("kvstore.mvcc.disk_threads._FROM_DISK_SECONDS", seconds)
     engine = Engine(tmp_path)
     batch = engine.batch()
@@ -43,7 +45,7 @@ def test_only_new_files_that_have_grown_are_written_back(tmp_path, monkeypatch):
     assert sizes == [2, 3, 4, 5, 9]
 
 
-async def test_only_rows_that_are_read_again_and_again_get_into_the_cache(tmp_path):
+async def test_only_repeatedly_read_rows_enter_the_block_cache(tmp_path):
     engine = Engine(tmp_path)
     batch = engine.batch()
     for key in KEYS:

@@ -1,4 +1,4 @@
-"""Which values an erasure removes from a store, whatever else happens meanwhile, and that its files lose them too."""
+"""Tests which values an erasure removes from the store and its files, also while other work is running."""
 
 import asyncio
 import secrets
@@ -91,7 +91,7 @@ async def test_members_agree_with_a_model_however_they_interleave_erasing_and_pr
     late.close()
 
 
-async def test_apply_only_records_it_and_the_work_resumes_after_a_restart(tmp_path: Path) -> None:
+async def test_apply_only_records_an_erasure_and_the_work_resumes_after_a_restart(tmp_path: Path) -> None:
     state = State(tmp_path / "state", options=stepping(20))
     await state.apply(LEVEL, *[PutRequest(key=b"k/%d" % (at % 3), value=SECRET) for at in range(600)])
     size = state.store.size_bytes()
@@ -119,7 +119,7 @@ async def test_below_the_feature_level_nothing_is_erased(state: State) -> None:
     assert state.store.erasures == 0
 
 
-async def test_a_view_from_before_stays_consistent(state: State) -> None:
+async def test_view_opened_before_an_erasure_stays_consistent(state: State) -> None:
     """Otherwise a corruption check that runs during an erasure would raise an alarm."""
     await state.apply(LEVEL, PutRequest(key=b"large", value=SECRET * 500), PutRequest(key=b"small", value=SECRET))
     with state.store.view() as view:
@@ -141,7 +141,7 @@ async def test_the_preview_of_a_large_range_is_a_lower_bound(state: State, monke
     assert (found.values, found.more) == (20, True)
 
 
-async def test_files_of_all_levels_lose_the_values_while_writes_go_on(
+async def test_scrub_removes_erased_values_from_all_levels_during_writes(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", 2)  # a range tombstone hides the rows of `latest`

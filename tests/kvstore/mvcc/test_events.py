@@ -1,4 +1,4 @@
-"""Reading events, also from before a compaction, and in parts."""
+"""Tests reading events, including across a compaction and in chunks."""
 
 from pathlib import Path
 
@@ -13,10 +13,10 @@ from tests.kvstore.state.support import State
 async def test_compaction_at_a_delete_keeps_its_event_and_hides_the_key(tmp_path: Path) -> None:
     """A watch that begins at the compact revision must still see a delete there (etcd#18089, #19179)."""
     state = State(tmp_path / "s")
-    await state.put(b"k", b"1")  # 2
-    await state.put(b"other")  # 3
-    deleted = await state.delete(b"k")  # 4
-    await state.put(b"k", b"2")  # 5
+    await state.put(b"k", b"1")  # revision 2
+    await state.put(b"other")  # revision 3
+    deleted = await state.delete(b"k")  # revision 4
+    await state.put(b"k", b"2")  # revision 5
     await state.apply(pb.CompactionRequest(revision=deleted))
     compactor = Compactor(state.store)
     for _ in range(2):  # before and after the rows are removed
@@ -27,7 +27,7 @@ async def test_compaction_at_a_delete_keeps_its_event_and_hides_the_key(tmp_path
             at = await range_(view, pb.RangeRequest(key=b"k", revision=deleted))
             assert at.count == 0
         assert prev_kv(state.store, b"k", deleted) is None  # revision 3 is compacted
-        assert prev_kv(state.store, b"k", 5) is None  # absent
+        assert prev_kv(state.store, b"k", 5) is None  # the key did not exist at revision 4
         assert prev_kv(state.store, b"other", 5) is not None
         await compactor.run()
     # The history is complete, also from before the compact revision.
@@ -35,7 +35,7 @@ async def test_compaction_at_a_delete_keeps_its_event_and_hides_the_key(tmp_path
     state.close()
 
 
-async def test_compaction_of_many_versions_keeps_what_can_be_read(tmp_path: Path) -> None:
+async def test_pruning_many_versions_keeps_the_readable_revisions_unchanged(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     for n in range(300):
         await state.apply(*[pb.PutRequest(key=b"k%d" % (n % 3), value=b"%d" % n)])
@@ -60,7 +60,7 @@ async def test_compaction_of_many_versions_keeps_what_can_be_read(tmp_path: Path
     state.close()
 
 
-async def test_a_reader_goes_on_behind_the_last_revision_until_nothing_comes(tmp_path: Path) -> None:
+async def test_events_are_read_in_chunks_that_never_split_a_revision(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     for n in range(20):
         txn = pb.TxnRequest()
@@ -86,7 +86,7 @@ async def test_a_reader_goes_on_behind_the_last_revision_until_nothing_comes(tmp
     state.close()
 
 
-async def test_hashes_differ_where_states_do(tmp_path: Path) -> None:
+async def test_different_states_have_different_hashes(tmp_path: Path) -> None:
     found = set()
     for which in range(4):
         state = State(tmp_path / str(which))
@@ -98,7 +98,7 @@ async def test_hashes_differ_where_states_do(tmp_path: Path) -> None:
             await state.put(b"k", b"1")
         with state.store.view() as view:
             found.add((await hash_kv(view, 0))[0])
-            # At revision 2 all keys had the same value.
+            # The hash at revision 2 reports its compact revision and its revision, whatever was written later.
             assert (await hash_kv(view, 2))[1:] == (0, 2)
         state.close()
     assert len(found) == 4

@@ -1,4 +1,4 @@
-"""History says who made each change and when, also before the compact revision."""
+"""History records who made each change and when, even before the compact revision."""
 
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,9 @@ async def read(state: State, **fields: Any) -> list[Change]:
     return found
 
 
-async def test_history_tells_every_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_history_returns_every_change_with_filters_and_paging(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(log, "LIST_EVENTS", 2)
     monkeypatch.setattr(log, "_CHUNK", 2)
     state = State(tmp_path / "s")

@@ -1,4 +1,4 @@
-"""A changed byte in old history is found by reading it, and the error names the file."""
+"""Reading old history detects a corrupt byte, and the error names the file."""
 
 import re
 import shutil
@@ -22,9 +22,9 @@ async def changes(path: Path) -> int:
         store.close()
 
 
-async def test_a_changed_byte_is_found_and_named(tmp_path: Path) -> None:
+async def test_corrupt_byte_is_detected_and_its_file_is_named(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
-    for part in range(3):  # a file of rows and one of large values each
+    for part in range(3):  # each round writes one table file and one blob file
         for number in range(50):
             await state.put(b"k%d" % (number % 7), b"%d" % number * (5000 if number % 5 == 0 else 20))
         await state.store.flush()

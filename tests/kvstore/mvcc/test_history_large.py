@@ -1,8 +1,8 @@
-"""Very many changes, then a compaction: the state at random revisions equals a model's.
+"""After very many changes and a compaction, the state at random revisions matches a model.
 
-    CHANGES=1000000 pytest -s -m long tests/kvstore/mvcc/test_history_large.py
+This command prints the CPU times that docs/guides/history.md reports:
 
-prints how much CPU time that took, which is what docs/guides/history.md tells.
+CHANGES=1000000 pytest -s -m long tests/kvstore/mvcc/test_history_large.py
 """
 
 import os
@@ -27,9 +27,9 @@ from tests.kvstore.state.support import State
 CHANGES = int(os.environ.get("CHANGES", "100000"))
 KEYS = CHANGES // 10
 STATES = int(os.environ.get("STATES", "100"))
-ENTRY = 200  # requests
-PARTS = 10  # of the keys: of most states only one is read
-WHOLE = 5  # states that are read as a whole
+ENTRY = 200  # requests per entry
+PARTS = 10  # the keys are split into this many parts; most states are checked in only one part
+WHOLE = 5  # the number of states that are checked in all parts
 
 
 def name(number: int) -> bytes:
@@ -37,7 +37,7 @@ def name(number: int) -> bytes:
 
 
 async def check(state: State, at: int, part: int, expected: list[int]) -> None:
-    """A part of the keys is as it was at this revision."""
+    """Check that one part of the keys has the expected state at revision `at`."""
     found = 0
     async for kvs in state_at(state.store, name(part * KEYS // PARTS), name((part + 1) * KEYS // PARTS), at):
         for kv in map(KeyValue.FromString, kvs):
@@ -48,12 +48,12 @@ async def check(state: State, at: int, part: int, expected: list[int]) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-async def test_past_states_of_a_large_store(tmp_path: Path) -> None:
+async def test_past_states_of_a_large_store_match_a_model(tmp_path: Path) -> None:
     state, rng = State(tmp_path / "state"), Random(21)
     wanted = sorted(rng.sample(range(2, CHANGES), STATES))
     live: dict[bytes, int] = {}  # key -> its last revision
     expected: dict[int, list[int]] = {}
-    revision, hashed = 1, [0] * PARTS  # sums of the hashes of all live keys and their revisions
+    revision, hashed = 1, [0] * PARTS  # for each part, the sum of the hashes of its live keys and their revisions
     while revision < CHANGES:
         requests: list[PutRequest | DeleteRangeRequest] = []
         for _ in range(ENTRY):

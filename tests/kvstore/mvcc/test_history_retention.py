@@ -1,4 +1,4 @@
-"""Under steady load a store with a budget stops growing."""
+"""Under steady load, a store with a retention policy stops growing."""
 
 import asyncio
 import os
@@ -22,7 +22,7 @@ BUDGET = 40_000_000
 async def test_a_store_under_load_stops_growing(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     store, compactor, sizes = state.store, Compactor(state.store), []
-    for number in range(ROUNDS):  # 10 MB each, half of it large values
+    for number in range(ROUNDS):  # each round writes 10 MB, half of it in large values
         for part in range(50):
             small = [PutRequest(key=b"k%d" % at, value=os.urandom(1000)) for at in range(part * 100, part * 100 + 100)]
             large = [PutRequest(key=b"large%d" % (number * 50 + part & 255), value=os.urandom(100_000))]

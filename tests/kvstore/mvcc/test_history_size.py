@@ -1,4 +1,4 @@
-"""How much history takes, and what it has to forget: by size, by age, and never what clients can still read."""
+"""Tests the size of the history, and pruning by size and age, which never removes uncompacted revisions."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ DAY = 86_400 * SECOND_NS
 
 
 async def filled(path: Path) -> State:
-    """100 changes of 100 kB, one an hour, all of them compacted but the last ten."""
+    """Return a store with 100 hourly changes of 100 kB, of which all but the last ten are compacted."""
     state = State(path)
     for number in range(100):
         state.time = DAY * 1000 + number * 3600 * SECOND_NS
@@ -29,7 +29,7 @@ async def filled(path: Path) -> State:
     return state
 
 
-async def test_the_size_bounds_what_is_hidden(tmp_path: Path) -> None:
+async def test_size_limit_prunes_only_compacted_history(tmp_path: Path) -> None:
     state = await filled(tmp_path / "s")
     store, now = state.store, state.time
     assert 8.9 * MB < history_bytes(store) < 9.1 * MB
@@ -51,7 +51,7 @@ async def test_the_size_bounds_what_is_hidden(tmp_path: Path) -> None:
     again.close()
 
 
-async def test_the_age_bounds_what_is_kept(tmp_path: Path) -> None:
+async def test_age_limit_prunes_only_compacted_history(tmp_path: Path) -> None:
     state = await filled(tmp_path / "s")
     budget = HistoryBudget(age_seconds=86_400)
     first = due_revision(state.store, budget, state.time)
@@ -65,12 +65,12 @@ async def test_the_age_bounds_what_is_kept(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_what_is_forgotten_is_refused_by_name(tmp_path: Path) -> None:
+async def test_request_for_pruned_history_is_refused_with_the_first_known_revision(tmp_path: Path) -> None:
     state = await filled(tmp_path / "s")
     store = state.store
     await state.apply(HistoryCommand(forget=50))
     begins = r"the history begins at revision 50, made 1972-09-29 00:00:00 UTC: {} has been pruned"
-    for _ in range(2):  # before and after it is removed
+    for _ in range(2):  # before and after the rows are removed
         made = time_of(store, 50)
         assert (first_known(store), revision_at(store, made), revision_since(store, made + 1)) == (50, 50, 51)
         check_known(store, 50)
@@ -85,8 +85,8 @@ async def test_what_is_forgotten_is_refused_by_name(tmp_path: Path) -> None:
     state.close()
 
 
-def test_an_empty_store_does_not_grow(tmp_path: Path) -> None:
-    """A member without a budget asks this soon after its start."""
+def test_growth_estimate_of_an_empty_store_is_zero(tmp_path: Path) -> None:
+    """A member without a retention policy computes this estimate soon after it starts."""
     state = State(tmp_path / "s")
     assert daily_bytes(state.store, 1000 * DAY) == 0
     state.close()

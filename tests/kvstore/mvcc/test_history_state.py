@@ -1,4 +1,4 @@
-"""Past states and differences equal a model, before and after compactions, however little fits in memory."""
+"""Past states and diffs match a model, before and after compactions, however little fits in memory."""
 
 import asyncio
 import tarfile
@@ -34,7 +34,7 @@ async def joined(lists: AsyncIterable[list[T]]) -> list[T]:
 
 
 async def written(state: State, rng: Random, count: int) -> list[Keys]:
-    """Random changes, and the keys at each revision."""
+    """Apply random changes, and return the keys at each revision."""
     store, states = state.store, [{}, {}]
     while len(states) <= count:
         key = b"k%02d" % rng.randrange(30)
@@ -78,7 +78,7 @@ async def test_past_states_equal_a_model(
         if forgotten > state.store.first_revision:
             await state.forget(forgotten)
         if physically:
-            await compactor.run()  # before, the rows are still there
+            await compactor.run()  # until this runs, the pruned rows still exist
         for low, high in ((b"\0", None), (b"k1", b"k2"), *((b"k%02d" % n, b"k%02d\0" % n) for n in (5, 11, 23))):
             for old in {max(forgotten, 1), newest, *rng.sample(range(forgotten + 1, newest), 6)}:
                 found = await joined(state_at(state.store, low, high, old))
@@ -95,16 +95,14 @@ async def test_past_states_equal_a_model(
                     if before.get(key) != after.get(key)
                 ], (forgotten, old, new, low)
     assert compactor.removed
-    assert await joined(state_at(state.store, b"\0", None, 1)) == []  # the empty store is known for ever
+    assert await joined(state_at(state.store, b"\0", None, 1)) == []  # the empty state at revision 1 is never pruned
     new = await joined(differences(state.store, b"\0", None, 1, newest))
     assert new == [(None, kv) for _, kv in sorted(states[newest].items())]
     state.close()
 
 
-async def test_a_state_is_whole_though_it_is_forgotten_meanwhile(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Or its reader is told: nothing is ever left out."""
+async def test_state_read_during_pruning_is_complete_or_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reader gets an error if its revision is pruned, so no key is ever left out silently."""
     monkeypatch.setattr(history_state, "LIST_EVENTS", 2)
     monkeypatch.setattr(history_state, "_STEP", 2)
     state = State(tmp_path / "s")
@@ -123,8 +121,8 @@ async def test_a_state_is_whole_though_it_is_forgotten_meanwhile(
     state.close()
 
 
-async def test_views_keep_what_is_forgotten_meanwhile(tmp_path: Path) -> None:
-    """Large values are only in their events, and these are removed."""
+async def test_open_view_still_reads_values_that_are_pruned_meanwhile(tmp_path: Path) -> None:
+    """Large values are stored only in their events, which pruning removes."""
     state = State(tmp_path / "s")
     large = [b"%d" % number * 5000 for number in range(3)]
     for value in large:
@@ -142,8 +140,8 @@ async def test_views_keep_what_is_forgotten_meanwhile(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_a_store_of_an_earlier_version_gets_its_index(tmp_path: Path) -> None:
-    """Commit 59e664d has written it: 120 changes of 12 keys, compacted at 50 and at 100, and the rows are removed."""
+async def test_version_index_is_rebuilt_for_a_store_of_an_earlier_version(tmp_path: Path) -> None:
+    """Commit 59e664d wrote this store: 120 changes of 12 keys, physically compacted at revisions 50 and 100."""
     with tarfile.open(Path(__file__).with_name("store-59e664d.tar.xz")) as archive:
         archive.extractall(tmp_path)
     state = State(tmp_path / "store-59e664d")
@@ -155,7 +153,7 @@ async def test_a_store_of_an_earlier_version_gets_its_index(tmp_path: Path) -> N
         states.append({key: value for key, value in states[-1].items() if key != kv.key})
         if not is_delete(event):
             states[-1][kv.key] = event_kv(event)
-    waiting = asyncio.create_task(joined(state_at(store, b"\0", None, 30)))  # until its rows are there
+    waiting = asyncio.create_task(joined(state_at(store, b"\0", None, 30)))  # waits until the index rows are rebuilt
     expected, compactor = await hash_kv(store, 0), Compactor(store)
     assert compactor.pending
     assert not waiting.done()
@@ -174,7 +172,7 @@ async def test_a_store_of_an_earlier_version_gets_its_index(tmp_path: Path) -> N
     state.close()
 
 
-async def test_times_name_revisions(tmp_path: Path) -> None:
+async def test_times_and_revisions_are_mapped_to_each_other(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     assert records.revision_at(state.store, 5) == 1
     for time in (100, 200, 300):
@@ -186,7 +184,7 @@ async def test_times_name_revisions(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_what_only_a_snapshot_file_could_tell_is_refused(tmp_path: Path) -> None:
+async def test_history_from_before_a_restored_snapshot_file_is_refused(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     state.time = 100
     for _ in range(5):
@@ -195,7 +193,7 @@ async def test_what_only_a_snapshot_file_could_tell_is_refused(tmp_path: Path) -
     batch.delete_range(schema.record_row(0), schema.record_row(5))
     batch.put(schema.record_row(4), EntryRecord(index=1, term=1).SerializeToString())  # as kvstore/backup/load.py does
     state.store.write(batch)
-    records.check_known(state.store, 2)  # not compacted: the rows are there
+    records.check_known(state.store, 2)  # revision 2 is not compacted yet, so its rows exist
     await state.apply(pb.CompactionRequest(revision=4))
     for revision in (2, 3):
         with pytest.raises(KvError, match="begins with a snapshot file, at revision 4"):

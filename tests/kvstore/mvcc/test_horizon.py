@@ -1,4 +1,4 @@
-"""Prefixes with ages of their own: each key forgets what it should, and nothing else."""
+"""Tests retention ages by prefix: each key is pruned exactly as far as its own prefix requires."""
 
 import tarfile
 from pathlib import Path
@@ -28,7 +28,7 @@ HOUR = 3600
 EVENTS = (schema.event_from(0), schema.event_from(1000))
 
 
-def test_the_longest_prefix_counts() -> None:
+def test_horizon_of_a_key_comes_from_its_longest_prefix() -> None:
     horizon = Horizon.of_prefixes({b"": 5, b"a": 9, b"ab": 2, b"a\xff": 3, b"\xff": 7})
     keys = (b"\0", b"a", b"ab", b"abz", b"ac", b"a\xff\xff", b"b", b"\xff\xff")
     assert [horizon.at(key) for key in keys] == [5, 9, 2, 2, 9, 3, 5, 7]
@@ -36,8 +36,8 @@ def test_the_longest_prefix_counts() -> None:
     assert [horizon.highest(*keys) for keys in ranges] == [5, 2, 9, 7, 5]
 
 
-async def test_ages_may_be_shorter_and_longer(tmp_path: Path) -> None:
-    state = await filled(tmp_path / "s")  # a change an hour up to revision 101, compacted at 91
+async def test_prefix_age_may_be_shorter_or_longer_than_the_default(tmp_path: Path) -> None:
+    state = await filled(tmp_path / "s")  # one change per hour up to revision 101, compacted at 91
     ages = [PrefixAge(prefix=b"k1", age_seconds=HOUR), PrefixAge(prefix=b"k2", age_seconds=60 * HOUR)]
     budget = HistoryBudget(age_seconds=30 * HOUR, prefixes=ages)
     assert due_revision(state.store, budget, state.time) == 41, "what all keys forget"
@@ -54,8 +54,10 @@ async def test_ages_may_be_shorter_and_longer(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_what_is_kept_equals_a_model(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the prefixes change, and the removal is cut off at random and begins again."""
+async def test_history_retained_by_prefix_matches_a_model(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The prefixes change during the test, and pruning is interrupted at random and restarted."""
     state, rng = State(tmp_path / "s"), Random(seed)
     store, states = state.store, await written(state, rng, 200)
     events = store.scan(*EVENTS).rest()
@@ -101,8 +103,8 @@ async def test_what_is_kept_equals_a_model(tmp_path: Path, seed: int, monkeypatc
     state.close()
 
 
-async def test_a_store_of_an_earlier_version_gets_ages(tmp_path: Path) -> None:
-    """Commit 87eb394 has written it: a subscription, and 20 puts to a and b in turn, forgotten before revision 6."""
+async def test_prefix_retention_works_on_a_store_of_an_earlier_version(tmp_path: Path) -> None:
+    """Commit 87eb394 wrote this store: a subscription, and 20 alternating puts to a and b, pruned before revision 6."""
     with tarfile.open(Path(__file__).with_name("store-87eb394.tar.xz")) as archive:
         archive.extractall(tmp_path)
     state = State(tmp_path / "store-87eb394")

@@ -1,4 +1,4 @@
-"""A large value is only in its event, which the row of `latest` names. Readers do not notice."""
+"""A large value is stored only in its event, to which the key's row in `latest` points. Readers do not notice."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -53,12 +53,12 @@ async def test_a_large_value_is_found_through_its_event(state: State) -> None:
 
 
 @pytest.mark.parametrize("together", [False, True])
-async def test_from_large_to_small_and_back_and_gone(state: State, together: bool) -> None:
+async def test_key_can_alternate_between_large_small_and_deleted(state: State, together: bool) -> None:
     steps = [b"s", bytes(SIZE), b"t", bytes(SIZE + 1), bytes(SIZE + 2), None, bytes(SIZE + 3)]
     requests = [
         pb.DeleteRangeRequest(key=b"k") if value is None else pb.PutRequest(key=b"k", value=value) for value in steps
     ]
-    if together:  # in one group, which writes only the last value to `latest`
+    if together:  # one write group stores only the last value in `latest`
         await state.apply(*requests)
         assert value_of(state.store, b"k") == steps[-1]
         return
@@ -68,7 +68,7 @@ async def test_from_large_to_small_and_back_and_gone(state: State, together: boo
         assert state.store.live.keys == live_bytes(state.store)
 
 
-async def test_a_view_goes_on_seeing_what_was_overwritten_and_deleted(state: State) -> None:
+async def test_view_still_sees_large_values_that_were_overwritten_or_deleted(state: State) -> None:
     await state.put(b"a", bytes(SIZE))
     await state.put(b"b", bytes(SIZE))
     with state.store.view() as view:
@@ -91,7 +91,7 @@ async def test_chunks_of_a_scan_stay_small(state: State) -> None:
     assert len(state.store.scan(*schema.latest_rows(b"", None)).keys(1000)) == 40
 
 
-async def test_a_missing_event_is_damage(state: State) -> None:
+async def test_missing_event_of_a_large_value_is_reported_as_corruption(state: State) -> None:
     revision = await state.put(b"k", bytes(SIZE))
     batch = state.store.engine.batch()
     batch.delete(schema.event_row(revision, 0))
@@ -106,8 +106,8 @@ def format_of(store: MvccStore) -> bytes | None:
     return store.engine.get(schema.META_FORMAT)
 
 
-async def test_a_store_of_format_1_is_read_and_becomes_one_of_2_by_its_first_large_value(tmp_path: Path) -> None:
-    """In format 1, rows of `latest` have every KeyValue."""
+async def test_format_1_store_is_readable_and_upgraded_to_format_2_by_its_first_large_put(tmp_path: Path) -> None:
+    """In format 1, the rows of `latest` contain the whole KeyValue, however large it is."""
     path, one, two = tmp_path / "s", schema.pack_u64(1), schema.pack_u64(2)
     old = State(path, options=StoreOptions(large_bytes=1 << 30))
     await old.put(b"k", bytes(SIZE))
@@ -128,7 +128,7 @@ async def test_a_store_of_format_1_is_read_and_becomes_one_of_2_by_its_first_lar
     assert format_of(state.store) == two
     async with state.store.engine.merging():
         assert format_of(state.store) == two
-    await state.delete(b"k")  # its event stays
+    await state.delete(b"k")  # the large value's event remains, so the format stays 2
     await state.store.flush()
     state.close()
     again = MvccStore.open(path)

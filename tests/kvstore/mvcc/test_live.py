@@ -1,4 +1,4 @@
-"""The size that the quota counts is that of the rows."""
+"""The size that counts towards the quota matches the stored rows."""
 
 import random
 from pathlib import Path
@@ -12,7 +12,7 @@ from tests.kvstore.server.snapshot_support import Side, transfer
 from tests.kvstore.state.support import State, live_bytes
 
 
-async def test_the_official_recipe_frees_what_was_counted(tmp_path: Path) -> None:
+async def test_compaction_frees_the_quota_used_by_overwritten_values(tmp_path: Path) -> None:
     """Putting one key again and again fills the store. A compaction frees the space, a delete alone does not."""
     state = State(tmp_path / "s")
     for _ in range(20):
@@ -26,8 +26,8 @@ async def test_the_official_recipe_frees_what_was_counted(tmp_path: Path) -> Non
     state.close()
 
 
-async def test_a_compaction_of_an_older_revision(tmp_path: Path) -> None:
-    """The size is right to within what one mark covers."""
+async def test_compaction_to_an_older_revision_frees_about_the_right_size(tmp_path: Path) -> None:
+    """The size is accurate to within the distance between two size marks."""
     state = State(tmp_path / "s")
     revisions = [await state.put(b"key%d" % (at % 3), b"v" * 10_000) for at in range(100)]
     await state.apply(pb.CompactionRequest(revision=revisions[49]))
@@ -37,7 +37,7 @@ async def test_a_compaction_of_an_older_revision(tmp_path: Path) -> None:
     before = state.store.live.total
     await state.apply(pb.CompactionRequest(revision=revisions[50]))
     assert before - 20_000 < state.store.live.total <= before + 1000
-    assert 15 <= len(marks(state.store)) <= 20  # they tell what history takes
+    assert 15 <= len(marks(state.store)) <= 20  # the marks remain, because they measure the size of the history
     await state.forget(revisions[60])
     await Compactor(state.store).run()
     assert 5 <= len(marks(state.store)) <= 9
@@ -52,7 +52,7 @@ def marks(store: MvccStore) -> list[bytes]:
     return [row for row, _ in store.scan(schema.META_LIVE + b"/", schema.LIVE_MARKS_END).rest()]
 
 
-async def test_a_snapshot_brings_its_size(tmp_path: Path) -> None:
+async def test_installed_snapshot_carries_the_senders_size(tmp_path: Path) -> None:
     full, small = tmp_path / "full", tmp_path / "small"
     sender, receiver = Side(full), Side(small)
     await sender.fill(range(20), 1000)
@@ -65,7 +65,7 @@ async def test_a_snapshot_brings_its_size(tmp_path: Path) -> None:
 
 
 async def test_every_way_to_change_a_key_is_counted(tmp_path: Path) -> None:
-    """After each random request, big deletes and large revokes among them, the size is that of the rows."""
+    """After each random request, including big deletes and large revokes, the counted size matches the rows."""
     was, deletes.BIG_DELETE = deletes.BIG_DELETE, 12
     rng = random.Random(5)
     state = State(tmp_path / "s")
@@ -103,7 +103,7 @@ async def test_every_way_to_change_a_key_is_counted(tmp_path: Path) -> None:
         state.close()
 
 
-async def test_a_store_of_before_is_measured_once(tmp_path: Path) -> None:
+async def test_size_is_computed_from_the_rows_if_the_store_has_no_record_of_it(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     for at in range(10):
         await state.put(b"k%d" % at, b"v" * 100)

@@ -30,7 +30,7 @@ async def test_merged_files_hold_no_deleted_rows(tmp_path: Path) -> None:
     assert state_hash(state.store) != held
     await state.store.flush()
     files = len(list((tmp_path / "s").glob("*.sst")))
-    assert files > 1  # a few new files are no longer merged at once
+    assert files > 1  # after defragmenting, a few new files are not merged at once
     state.close()
 
 
@@ -47,8 +47,8 @@ async def test_large_values_are_on_the_disk_once(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_forgotten_values_give_their_space_back(tmp_path: Path) -> None:
-    """80 MB in one key, as in etcd's recipe for a full store: compact, and defragment."""
+async def test_defragmenting_frees_the_disk_space_of_pruned_values(tmp_path: Path) -> None:
+    """Writes 80 MB to one key, then follows etcd's recipe for a full store: compact and defragment."""
     state = State(tmp_path / "s")
     engine = state.store.engine
     value = os.urandom(1_000_000)
@@ -90,7 +90,7 @@ async def test_blob_files_are_rewritten_only_once_there_is_much_garbage(
     assert oldest.exists()
     await state.forget(state.store.current_revision)
     await Compactor(state.store).run()
-    await add_files()  # their compaction finds the garbage
+    await add_files()  # compacting these files makes RocksDB find the garbage
     await add_files()
     await add_files()
     assert oldest.exists() != is_rewritten

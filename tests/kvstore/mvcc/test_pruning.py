@@ -1,4 +1,4 @@
-"""Physical compaction: what remains of forgotten history, and how much is read to find the rest."""
+"""Tests physical compaction: which rows remain after pruning, and how much is read to find the others."""
 
 import random
 from pathlib import Path
@@ -36,7 +36,7 @@ def events(state: State) -> list[tuple[int, int]]:
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("swept", [0, 10**6], ids=["by events", "by a sweep"])
 @pytest.mark.parametrize("seed", range(4))
-async def test_what_is_left_is_what_a_question_can_reach(
+async def test_pruning_keeps_exactly_the_rows_that_queries_can_reach(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, swept: int
 ) -> None:
     monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", swept)
@@ -51,7 +51,7 @@ async def test_what_is_left_is_what_a_question_can_reach(
             if gone and rng.random() < 0.3:
                 revision = await state.delete(key)
                 written[key].insert(0, (revision, 0, True))
-            elif gone and rng.random() < 0.2:  # both in one revision
+            elif gone and rng.random() < 0.2:  # a delete and a put in one revision
                 delete = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))
                 put = pb.RequestOp(request_put=pb.PutRequest(key=b"new" + key))
                 await state.apply(pb.TxnRequest(success=[delete, put]))
@@ -62,7 +62,7 @@ async def test_what_is_left_is_what_a_question_can_reach(
         first = rng.randrange(store.first_revision + 1, store.current_revision + 1)
         await state.apply(pb.CompactionRequest(revision=max(first, store.compact_revision + 1)))
         before = versions(state)
-        assert not compactor.pending  # hidden, but not forgotten
+        assert not compactor.pending  # compacted revisions are not removed until they are pruned
         await state.apply(HistoryCommand(forget=first))
         await compactor.run()
         assert versions(state) != before or first < 4
@@ -76,7 +76,7 @@ async def test_what_is_left_is_what_a_question_can_reach(
     state.close()
 
 
-async def test_a_key_that_changed_often_is_looked_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_frequently_changed_key_is_scanned_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pruning, "_EVENTS", 4)
     monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", 0)
     state = State(tmp_path / "s")
@@ -96,7 +96,7 @@ async def test_a_key_that_changed_often_is_looked_at_once(tmp_path: Path, monkey
 
 
 @pytest.mark.parametrize(("unchanged", "reads_events"), [(0, False), (2000, True)])
-async def test_values_are_read_only_if_few_keys_have_changed(
+async def test_pruning_reads_events_only_if_few_keys_have_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unchanged: int, reads_events: bool
 ) -> None:
     state = State(tmp_path / "s")
@@ -115,7 +115,7 @@ async def test_values_are_read_only_if_few_keys_have_changed(
 
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("batches", range(1, 4))
-async def test_the_events_finish_an_interrupted_sweep(
+async def test_interrupted_pruning_sweep_is_finished_by_reading_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batches: int
 ) -> None:
     """A key that was deleted and created again is found only by the event of its deletion."""
@@ -144,8 +144,10 @@ async def test_the_events_finish_an_interrupted_sweep(
 
 
 @pytest.mark.parametrize("again", [False, True])
-async def test_what_a_large_revoke_has_left_goes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, again) -> None:
-    """Rows of `latest` that are hidden but not yet removed may name events that are forgotten."""
+async def test_pruning_waits_until_a_large_revoke_is_swept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, again
+) -> None:
+    """Rows of `latest` that are hidden but not swept yet may point to events that pruning would remove."""
     monkeypatch.setattr(deletes, "BIG_DELETE", 3)
     state = State(tmp_path / "s", options=StoreOptions(large_bytes=1))
     await state.apply(pb.LeaseGrantRequest(ID=7, TTL=60), *[pb.PutRequest(key=b"%d" % n, lease=7) for n in range(9)])

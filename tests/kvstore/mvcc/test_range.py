@@ -1,4 +1,4 @@
-"""Ranges that tests/kvstore/state/test_model.py leaves out: `range_small` agrees with `range_`, and large values."""
+"""Tests ranges that tests/kvstore/state/test_model.py leaves out: many keys, large values, and `range_small`."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State
 
 
-async def test_many_keys_sorted_limited_and_old(tmp_path: Path) -> None:
+async def test_range_over_many_keys_supports_sorting_limits_and_old_revisions(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     values = [b"%04d" % (n * 7919 % 5000) for n in range(5000)]
     for at in range(0, 5000, 500):
@@ -37,7 +37,7 @@ async def test_many_keys_sorted_limited_and_old(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_what_is_small_is_answered_at_once(tmp_path: Path) -> None:
+async def test_range_small_serves_only_small_ranges_at_the_current_revision(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=b"k%03d" % n, value=b"v") for n in range(SMALL_ROWS + 50)])
     assert range_small(state.store, pb.RangeRequest(key=b"k", range_end=b"l")) is None
@@ -46,7 +46,7 @@ async def test_what_is_small_is_answered_at_once(tmp_path: Path) -> None:
     assert small is not None
     assert (len(small.kvs), small.count, small.more) == (5, 78, True)
     assert not kv_pb2.KeyValue.FromString(small.kvs[0]).value
-    # A few large values are not small.
+    # A range of a few large values does not count as small.
     await state.apply(*[pb.PutRequest(key=b"x%d" % n, value=bytes(200_000)) for n in range(4)])
     large = pb.RangeRequest(key=b"x", range_end=b"y")
     assert range_small(state.store, large) is None
@@ -57,7 +57,7 @@ async def test_what_is_small_is_answered_at_once(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_revisions_that_cannot_be_read(tmp_path: Path) -> None:
+async def test_compacted_and_future_revisions_are_refused(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     for n in range(5):
         await state.put(b"k", b"%d" % n)
@@ -72,6 +72,6 @@ async def test_revisions_that_cannot_be_read(tmp_path: Path) -> None:
         for revision, value in [(4, b"2"), (5, b"3"), (6, b"4"), (0, b"4"), (-5, b"4")]:
             found = await range_(view, pb.RangeRequest(key=b"k", revision=revision))
             assert kv_pb2.KeyValue.FromString(found.kvs[0]).value == value
-        # An interval that ends before it begins is empty, which is no error.
+        # A range that ends before it begins is empty, and not an error.
         assert (await range_(view, pb.RangeRequest(key=b"k", range_end=b"a"))).count == 0
     state.close()

@@ -1,4 +1,4 @@
-"""Hashes of ranges: alike where members can read the same, whatever each has removed, and different for one key."""
+"""Range hashes are equal on members with the same readable state, and differ if a single key differs."""
 
 from pathlib import Path
 
@@ -31,7 +31,7 @@ async def filled(path: Path) -> State:
     return state
 
 
-async def test_ranges_are_alike_on_members_that_compact_at_other_times(
+async def test_range_hashes_are_equal_on_members_that_compact_at_different_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(range_hash, "RANGE_VERSIONS", 6)
@@ -46,7 +46,7 @@ async def test_ranges_are_alike_on_members_that_compact_at_other_times(
     assert ends[-1] == b""
     assert await ranges(two, ends, revision - 1, revision) == first
     assert await ranges(two, ends[1:], revision - 1, revision, low=ends[0]) == first[1:]
-    await one.put(b"zz")  # newer than what is compared
+    await one.put(b"zz")  # newer than the compared revision
     assert await ranges(one, ends, revision - 1, revision) == first
     with pytest.raises(KvError) as refused:
         await ranges(two, ends, revision - 2, revision)

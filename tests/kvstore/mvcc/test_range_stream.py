@@ -1,4 +1,4 @@
-"""The chunks of a range stream together are the range, whatever happens between two of them."""
+"""The chunks of a range stream add up to the whole range, whatever is written between two chunks."""
 
 from pathlib import Path
 from random import Random
@@ -19,7 +19,7 @@ async def chunks_of(state: State, request: pb.RangeRequest) -> list[RangeChunk]:
     return [chunk async for chunk in range_stream(state.store, request, CHUNK)]
 
 
-async def test_chunks_are_the_range(tmp_path: Path) -> None:
+async def test_chunks_add_up_to_the_result_of_range(tmp_path: Path) -> None:
     state, random = State(tmp_path / "s"), Random(5)
     keys = [b"k%03d" % n for n in range(300)]
     await state.apply(
@@ -67,7 +67,7 @@ async def test_one_key_may_be_larger_than_a_chunk(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_the_revision_is_that_of_the_first_chunk(tmp_path: Path) -> None:
+async def test_all_chunks_are_read_at_the_revision_of_the_first(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=b"k%02d" % n, value=b"old") for n in range(50)])
     for compacts in (False, True):
@@ -101,7 +101,7 @@ async def test_the_revision_is_that_of_the_first_chunk(tmp_path: Path) -> None:
         (pb.RangeRequest(key=b"k", max_create_revision=1), "revision filters"),
     ],
 )
-def test_what_is_not_served(request_: pb.RangeRequest, text: str) -> None:
+def test_range_stream_refuses_custom_sort_orders_and_revision_filters(request_: pb.RangeRequest, text: str) -> None:
     with pytest.raises(KvError) as caught:
         check_range_stream(request_)
     assert caught.value == KvError(errors.Code.UNIMPLEMENTED, f"RangeStream does not support {text}")

@@ -34,12 +34,12 @@ def test_version_rows_covers_exactly_the_interval(low: bytes, high: bytes, key: 
 
 
 @given(keys, revisions, revisions)
-def test_seeking_finds_the_newest_at_or_before(key: bytes, at: int, revision: int) -> None:
+def test_version_seek_finds_the_newest_version_at_or_before_a_revision(key: bytes, at: int, revision: int) -> None:
     assert (schema.version_from(key, at) <= schema.version_key(key, revision, 7)) == (revision <= at)
 
 
 @given(revisions, subs, revisions, subs)
-def test_events_sort_by_revision_then_sub(one: int, one_sub: int, other: int, other_sub: int) -> None:
+def test_events_sort_by_revision_then_sub_revision(one: int, one_sub: int, other: int, other_sub: int) -> None:
     assert (schema.event_row(one, one_sub) < schema.event_row(other, other_sub)) == (
         (one, one_sub) < (other, other_sub)
     )

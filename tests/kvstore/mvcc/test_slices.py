@@ -1,4 +1,4 @@
-"""All long work pauses. The tests count pauses by a clock that ticks whenever it is read."""
+"""Every long operation yields to the event loop. The tests count pauses with a clock that ticks on every read."""
 
 import asyncio
 import threading
@@ -62,8 +62,8 @@ async def test_every_long_operation_pauses(tmp_path: Path, monkeypatch: pytest.M
     state.close()
 
 
-async def test_who_is_cancelled_while_a_thread_works_for_him_waits_for_the_thread() -> None:
-    """Otherwise a member that stops during a flush would close the database meanwhile."""
+async def test_cancelled_caller_waits_for_its_thread_to_finish() -> None:
+    """Otherwise a member that stops during a flush would close the database while the flush is running."""
     begun, go_on = threading.Event(), threading.Event()
 
     def work() -> None:

@@ -1,4 +1,4 @@
-"""Opening a store that is in use, damaged or of another kind; and views, which do not change."""
+"""Tests opening a store that is in use, corrupt or foreign, and that views never change."""
 
 import os
 import subprocess
@@ -29,7 +29,7 @@ async def test_an_empty_store_is_at_revision_1_and_stays_there_without_changes(t
     state.close()
 
 
-async def test_what_was_flushed_is_there_again(tmp_path: Path) -> None:
+async def test_flushed_state_survives_reopening(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.put(b"k", b"1")
     assert await state.store.flush() == 1
@@ -38,7 +38,7 @@ async def test_what_was_flushed_is_there_again(tmp_path: Path) -> None:
     again = MvccStore.open(tmp_path / "s")
     assert (again.applied_index, again.applied_term, again.current_revision) == (1, 1, 2)
     assert again.get_latest(b"k") == kv
-    assert again.size_bytes() == PAGE_BYTES  # the least that is reported
+    assert again.size_bytes() == PAGE_BYTES  # the minimum size that is reported
     again.close()
 
 
@@ -78,7 +78,7 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
             MvccStore.open(tmp_path / "s")
 
 
-def test_another_database_is_refused(tmp_path: Path) -> None:
+def test_foreign_rocksdb_database_is_refused(tmp_path: Path) -> None:
     database = Rdict(str(tmp_path / "s"), Options(raw_mode=True))
     database[b"some"] = b"thing"
     database.close()
@@ -86,7 +86,7 @@ def test_another_database_is_refused(tmp_path: Path) -> None:
         MvccStore.open(tmp_path / "s")
 
 
-async def test_damage_is_told_with_what_to_do(tmp_path: Path) -> None:
+async def test_corruption_error_says_how_to_recover(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=b"%d" % n, value=os.urandom(500)) for n in range(100)])
     await state.store.flush()
@@ -110,7 +110,7 @@ async def test_damage_is_told_with_what_to_do(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["MANIFEST-*", "CURRENT"])
-def test_a_lost_or_damaged_file_is_refused(tmp_path: Path, what: str) -> None:
+def test_corrupt_manifest_or_current_file_is_refused(tmp_path: Path, what: str) -> None:
     MvccStore.open(tmp_path / "s").close()
     (path,) = (tmp_path / "s").glob(what)
     path.write_bytes(b"\xff" * path.stat().st_size)
@@ -118,7 +118,7 @@ def test_a_lost_or_damaged_file_is_refused(tmp_path: Path, what: str) -> None:
         MvccStore.open(tmp_path / "s")
 
 
-async def test_a_view_stays_as_it_was(tmp_path: Path) -> None:
+async def test_view_is_unaffected_by_later_writes_and_pruning(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=b"k%d" % n, value=b"1") for n in range(9)])
     await state.put(b"k3", b"2")

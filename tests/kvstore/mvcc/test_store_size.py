@@ -1,4 +1,4 @@
-"""What the store takes of disk, memory and file descriptors, and how often it reads a large value."""
+"""Tests the store's use of disk, memory and file descriptors, and how often it reads a large value."""
 
 from pathlib import Path
 from unittest.mock import Mock
@@ -61,7 +61,9 @@ async def test_a_compare_and_swap_reads_its_value_once(tmp_path: Path, monkeypat
         (-1, 256 * MIB, 32 * MIB),
     ],
 )
-def test_the_default_cache(monkeypatch: pytest.MonkeyPatch, quota: int, memory: int, expected: int) -> None:
+def test_default_cache_size_depends_on_the_quota_and_the_memory(
+    monkeypatch: pytest.MonkeyPatch, quota: int, memory: int, expected: int
+) -> None:
     monkeypatch.setattr(cache_size, "usable_bytes", lambda: memory)
     assert cache_size.default_cache_bytes(quota) == expected
 
@@ -70,7 +72,7 @@ def test_the_default_cache(monkeypatch: pytest.MonkeyPatch, quota: int, memory: 
     ("limit", "setting", "expected"),
     [(1024, 0, 192), (8192, 0, 512), (65_536, 0, 4096), (1 << 20, 0, 8192), (65_536, 100, 100), (8192, 10**6, 2560)],
 )
-def test_open_files_fit_beside_the_connections(
+def test_open_file_limit_leaves_descriptors_for_connections(
     monkeypatch: pytest.MonkeyPatch, limit: int, setting: int, expected: int
 ) -> None:
     monkeypatch.setattr(descriptors, "limit", lambda: limit)
@@ -81,7 +83,7 @@ def test_open_files_fit_beside_the_connections(
     assert descriptors.ceiling(Callers.PEERS) + expected < limit
 
 
-def test_the_settings() -> None:
+def test_cache_and_open_file_settings_are_parsed_and_validated() -> None:
     config = resolve({"store-cache-bytes": str(GIB), "store-open-files": "1000"}, {})
     assert (config.store_cache_bytes, config.store_open_files) == (GIB, 1000)
     for flag in ("store-cache-bytes", "store-open-files"):

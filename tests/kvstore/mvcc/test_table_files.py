@@ -1,4 +1,4 @@
-"""Big deletes and revokes that write their rows as table files leave the same store as those that go key by key."""
+"""Big deletes and revokes that ingest table files leave the same store as deleting key by key."""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -28,7 +28,7 @@ async def filled(path: Path) -> State:
 
 
 def use_files(monkeypatch: pytest.MonkeyPatch) -> list[TableFile]:
-    """Make a delete of all KEYS write two files and a rest. Returns the files, as they are ingested."""
+    """Make a delete of all KEYS write two table files and a remainder. Returns a list of the ingested files."""
     for name, value in {"BIG_DELETE": 100, "FILE_KEYS_MIN": 200, "FILE_BYTES": 12_000}.items():
         monkeypatch.setattr(deletes, name, value)
     files: list[TableFile] = []
@@ -51,7 +51,9 @@ def use_files(monkeypatch: pytest.MonkeyPatch) -> list[TableFile]:
         [pb.PutRequest(key=KEYS[300], lease=1), pb.LeaseRevokeRequest(ID=1)],
     ],
 )
-async def test_files_change_no_response_event_or_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requests) -> None:
+async def test_ingesting_table_files_changes_no_response_event_or_row(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requests
+) -> None:
     small, big = await filled(tmp_path / "small"), await filled(tmp_path / "big")
     expected = await small.apply(*requests)
     files = use_files(monkeypatch)
@@ -70,7 +72,9 @@ async def test_files_change_no_response_event_or_row(tmp_path: Path, monkeypatch
     big.close()
 
 
-async def test_files_are_in_checkpoints_and_can_be_scrubbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ingested_files_are_in_checkpoints_and_can_be_scrubbed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     use_files(monkeypatch)
     state = await filled(tmp_path / "s")
     await state.apply(DELETE)
@@ -82,7 +86,9 @@ async def test_files_are_in_checkpoints_and_can_be_scrubbed(tmp_path: Path, monk
     state.close()
 
 
-async def test_no_file_is_added_to_a_crowded_first_level(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_file_is_ingested_while_level_0_has_many_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     files = use_files(monkeypatch)
     monkeypatch.setattr(Engine, "has_few_files", lambda _: False)
     state = await filled(tmp_path / "s")
@@ -107,7 +113,9 @@ async def test_a_full_disk_stops_the_delete_before_its_commit(tmp_path: Path, mo
     state.close()
 
 
-async def test_a_read_that_ends_silently_leaves_no_key_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_delete_misses_no_key_if_the_unchecked_iterator_stops_early(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     unchecked_rows = Engine.unchecked_rows
 
     def failing(engine: Engine, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -127,7 +135,7 @@ async def test_a_corrupt_block_in_the_range_stops_the_delete(tmp_path: Path) -> 
     state.close()
     (file,) = (tmp_path / "s").glob("*.sst")
     data = bytearray(file.read_bytes())
-    data[data.rindex(b"<400>")] ^= 1  # the rows of `latest` follow the events
+    data[data.rindex(b"<400>")] ^= 1  # the last match is in `latest`, whose rows follow the events
     file.write_bytes(data)
     state = State(tmp_path / "s")
     state.sequence = len(KEYS)

@@ -1,4 +1,4 @@
-"""A walk over versions returns what it should, and does not read the history behind it."""
+"""Iterating over versions returns the right ones, without reading the older history."""
 
 from pathlib import Path
 from random import Random
@@ -14,7 +14,7 @@ from tests.kvstore.state.support import State
 
 
 @pytest.mark.parametrize("rows_min", [1, 3, 32])
-async def test_it_finds_the_versions_between_two_revisions(
+async def test_iterator_finds_the_versions_between_two_revisions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows_min: int
 ) -> None:
     monkeypatch.setattr(versions, "_ROWS_MIN", rows_min)

@@ -1,4 +1,4 @@
-"""Watch, rule by rule. The expected answers are those of an etcd 3.5.1."""
+"""Tests watches rule by rule. The expected responses are those of etcd 3.5.1."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,7 +27,7 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
 
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[Watched]:
-    """With limits that tests can reach."""
+    """A watched store with limits that are small enough for tests to reach."""
     limits = WatchLimits(
         response_bytes_max=400,
         stream_bytes_max=2_000,
@@ -45,21 +45,21 @@ def small(tmp_path: Path) -> Iterator[Watched]:
 
 
 def seen(responses: list[pb.WatchResponse]) -> list[tuple[int, bytes, int]]:
-    """(watch id, key, mod revision) of every event."""
+    """Return (watch ID, key, mod revision) for every event."""
     return [(r.watch_id, e.kv.key, e.kv.mod_revision) for r in responses for e in r.events]
 
 
 # Creation
 
 
-def test_created_comes_first_with_the_revision_of_the_store(watched: Watched) -> None:
+def test_created_response_carries_the_current_revision(watched: Watched) -> None:
     created = watched.client().create(b"k")
     assert created == pb.WatchResponse(
         header=pb.ResponseHeader(cluster_id=1, member_id=2, revision=1, raft_term=3), created=True
     )
 
 
-def test_ids_count_from_0_and_skip_those_in_use(watched: Watched) -> None:
+def test_watch_ids_count_from_0_and_skip_those_in_use(watched: Watched) -> None:
     client = watched.client()
     got = [client.create(b"k", watch_id=n).watch_id for n in (0, 0, 3, 0, 0, 0, -5)]
     assert got == [0, 1, 3, 2, 4, 5, -5]
@@ -87,7 +87,7 @@ def test_a_negative_start_revision_is_refused(watched: Watched) -> None:
     assert refused.cancel_reason == "etcdserver: mvcc: required revision has been compacted"
 
 
-def test_a_stream_has_room_for_so_many_watches(small: Watched) -> None:
+def test_number_of_watches_per_stream_is_limited(small: Watched) -> None:
     client = small.client()
     answers = [client.create(b"k").canceled for _ in range(6)]
     assert answers == [False] * 5 + [True]
@@ -123,7 +123,7 @@ async def test_a_watch_sees_its_range(watched: Watched, key: bytes, range_end: b
     assert [k for _, k, _ in seen(late.take())] == expected
 
 
-async def test_an_event_is_what_etcd_sends(watched: Watched) -> None:
+async def test_events_match_those_of_etcd(watched: Watched) -> None:
     client = watched.client()
     client.create(b"k", prev_kv=True)
     await watched.put((b"k", b"1"))
@@ -139,8 +139,8 @@ async def test_an_event_is_what_etcd_sends(watched: Watched) -> None:
     assert [r.header.revision for r in (put, change, delete)] == [2, 3, 4]
 
 
-async def test_one_response_per_watcher_and_batch(watched: Watched) -> None:
-    """Its header has the last revision that is in it, whatever else the batch changed."""
+async def test_watcher_gets_one_response_per_batch(watched: Watched) -> None:
+    """The response header has the revision of the last event in it, whatever else the batch changed."""
     client = watched.client()
     client.create(b"a")
     client.create(b"", b"\0")
@@ -150,7 +150,7 @@ async def test_one_response_per_watcher_and_batch(watched: Watched) -> None:
     assert (second.watch_id, second.header.revision, len(second.events)) == (1, 5, 4)
 
 
-async def test_filters(watched: Watched) -> None:
+async def test_filters_drop_puts_or_deletes(watched: Watched) -> None:
     client = watched.client()
     client.create(b"k", filters=[pb.WatchCreateRequest.NOPUT])
     client.create(b"k", filters=[pb.WatchCreateRequest.NODELETE])
@@ -164,7 +164,7 @@ async def test_filters(watched: Watched) -> None:
     assert seen(late.take()) == [(0, b"k", 3)]
 
 
-async def test_several_watches_of_one_stream_and_several_streams(watched: Watched) -> None:
+async def test_every_watch_on_every_stream_gets_the_event(watched: Watched) -> None:
     clients = [watched.client() for _ in range(3)]
     for client in clients:
         for _ in range(4):
@@ -174,8 +174,8 @@ async def test_several_watches_of_one_stream_and_several_streams(watched: Watche
         assert seen(client.take()) == [(n, b"k", 2) for n in range(4)]
 
 
-async def test_a_future_start_revision_is_silent_until_then(watched: Watched) -> None:
-    """It gets neither older events nor progress reports."""
+async def test_watch_with_a_future_start_revision_gets_nothing_before_it(watched: Watched) -> None:
+    """The watch gets neither older events nor progress notifications."""
     client = watched.client()
     client.create(b"k", start_revision=4, progress_notify=True)
     await watched.put((b"k", b"1"))
@@ -229,7 +229,7 @@ async def test_catch_up_after_a_restart_reads_the_store(watched: Watched) -> Non
     assert [r for _, _, r in seen(client.take())] == [5, 6, 7, 8, 9, 10, 11]
 
 
-async def test_catch_up_ends_although_writes_go_on(small: Watched) -> None:
+async def test_catch_up_finishes_although_writes_continue(small: Watched) -> None:
     await small.put(*[(b"k", b"%d" % n) for n in range(30)])
     client = small.client()
     client.create(b"k", start_revision=2)
@@ -243,8 +243,8 @@ async def test_catch_up_ends_although_writes_go_on(small: Watched) -> None:
     assert got == list(range(2, small.hub.revision + 1))
 
 
-async def test_a_big_delete_is_read_back(watched: Watched) -> None:
-    """Apply does not pass its events on, but watchers still get all of them in one response."""
+async def test_events_of_a_big_delete_are_read_from_the_store(watched: Watched) -> None:
+    """Apply does not pass these events to the hub, but watchers still get all of them in one response."""
     await watched.put((b"other", b""))
     count = 10_050
     for at in range(0, count, 3_350):
@@ -264,7 +264,9 @@ async def test_a_big_delete_is_read_back(watched: Watched) -> None:
 
 
 @pytest.mark.plain_only("it replaces a function that compiled code calls directly")
-async def test_a_fleet_that_comes_back_reads_the_store_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_resuming_watchers_share_one_read_of_the_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Fifty clients that lack the same events need no more reads than one, even if one of them is slow."""
     small = Watched(tmp_path / "state", WatchLimits(recent_events_max=4, catch_up_bytes=300))
     await small.put(*[(b"k%02d" % (n % 3), b"x" * 50) for n in range(40)])
@@ -294,8 +296,8 @@ async def test_a_fleet_that_comes_back_reads_the_store_once(tmp_path: Path, monk
 # Previous values
 
 
-async def test_prev_kv_of_a_key_that_changes_twice_in_one_revision(tmp_path: Path) -> None:
-    """It is the value at the revision before, and a creation has none: live, from memory and from the store."""
+async def test_prev_kv_is_from_the_previous_revision_if_a_key_changes_twice_in_one(tmp_path: Path) -> None:
+    """A creation has no prev_kv. The result is the same for live events, cached events and events from the store."""
     watched = Watched(tmp_path / "s")
     await watched.put((b"a", b"1"))
     live = watched.client()
@@ -322,8 +324,8 @@ async def test_prev_kv_of_a_key_that_changes_twice_in_one_revision(tmp_path: Pat
     watched.close()
 
 
-async def test_what_was_before_the_compact_revision_is_not_shown(tmp_path: Path) -> None:
-    """Not even if it is still in memory: all members must answer alike."""
+async def test_prev_kv_from_before_the_compact_revision_is_omitted(tmp_path: Path) -> None:
+    """It is omitted even if it is still in memory, because all members must respond alike."""
     watched = Watched(tmp_path / "s")
     await watched.put((b"a", b"1"), (b"a", b"2"), (b"a", b"3"))
     await watched.compact(3)
@@ -343,7 +345,7 @@ async def test_what_was_before_the_compact_revision_is_not_shown(tmp_path: Path)
 # Compaction
 
 
-async def test_a_compacted_start_is_told_after_created(watched: Watched) -> None:
+async def test_watch_from_a_compacted_revision_is_created_and_then_canceled(watched: Watched) -> None:
     await watched.put(*[(b"k", b"%d" % n) for n in range(9)])
     await watched.compact(8)
     client = watched.client()
@@ -359,7 +361,7 @@ async def test_a_compacted_start_is_told_after_created(watched: Watched) -> None
 
 
 async def test_the_delete_at_the_compaction_revision_is_seen(watched: Watched) -> None:
-    """Even after the rows of the compacted revisions are removed (etcd#18089, #19179)."""
+    """This holds even after the rows of the compacted revisions are removed (etcd#18089, #19179)."""
     await watched.put((b"k", b"1"), (b"other", b"1"))
     await watched.apply(pb.DeleteRangeRequest(key=b"k"))
     await watched.put((b"other", b"2"))
@@ -374,8 +376,8 @@ async def test_the_delete_at_the_compaction_revision_is_seen(watched: Watched) -
     assert not response.events[0].HasField("prev_kv"), "what was before is compacted"
 
 
-async def test_a_slow_watcher_overtaken_by_compaction_is_told_and_never_skips(small: Watched) -> None:
-    """etcd#17529"""
+async def test_slow_watcher_overtaken_by_compaction_is_canceled_and_never_skips_events(small: Watched) -> None:
+    """Regression test for etcd#17529."""
     slow, quick = small.client(), small.client()
     slow.create(b"k")
     quick.create(b"k")
@@ -398,7 +400,7 @@ async def test_a_slow_watcher_overtaken_by_compaction_is_told_and_never_skips(sm
 # Slow streams
 
 
-async def test_a_slow_stream_is_cut_off_and_caught_up(small: Watched) -> None:
+async def test_slow_stream_is_paused_and_catches_up_later(small: Watched) -> None:
     slow = small.client()
     slow.create(b"k")
     slow.sink.stuck = True
@@ -413,7 +415,7 @@ async def test_a_slow_stream_is_cut_off_and_caught_up(small: Watched) -> None:
     assert [r for _, _, r in seen(slow.take())] == list(range(2, 62))
 
 
-async def test_a_batch_with_too_many_takers_is_finished_by_catch_up(small: Watched) -> None:
+async def test_watchers_beyond_the_delivery_limit_get_a_batch_through_catch_up(small: Watched) -> None:
     clients = [small.client() for _ in range(8)]
     for client in clients:
         client.create(b"k")
@@ -427,7 +429,7 @@ async def test_a_batch_with_too_many_takers_is_finished_by_catch_up(small: Watch
 # Fragments
 
 
-async def test_a_large_revision_is_split_only_for_who_asked(small: Watched) -> None:
+async def test_large_revision_is_fragmented_only_for_watches_that_request_it(small: Watched) -> None:
     client = small.client()
     client.create(b"", b"\0", fragment=True)
     client.create(b"", b"\0")
@@ -456,8 +458,8 @@ async def test_a_single_event_is_never_split(small: Watched) -> None:
 # Cancel and close
 
 
-async def test_cancel(watched: Watched) -> None:
-    """Unknown ids are ignored, ids are not reused, and events that were queued before are still sent before."""
+async def test_canceled_watch_gets_no_further_events(watched: Watched) -> None:
+    """Unknown IDs are ignored, IDs are not reused, and events that were already queued precede the cancel response."""
     client = watched.client()
     client.create(b"k")
     client.stream.cancel(9)
@@ -473,7 +475,7 @@ async def test_cancel(watched: Watched) -> None:
     assert client.create(b"k").watch_id == 1
 
 
-async def test_cancel_while_it_is_caught_up(small: Watched) -> None:
+async def test_cancel_during_catch_up_stops_the_catch_up(small: Watched) -> None:
     await small.put(*[(b"k", b"%d" % n) for n in range(20)])
     client = small.client()
     client.create(b"k", start_revision=2)
@@ -485,7 +487,7 @@ async def test_cancel_while_it_is_caught_up(small: Watched) -> None:
     assert small.hub.unsynced_count == 0
 
 
-async def test_nothing_is_left_of_closed_streams(watched: Watched) -> None:
+async def test_closed_streams_leave_no_state_in_the_hub(watched: Watched) -> None:
     """Ten thousand streams are opened and closed, with synced and unsynced watches (etcd#20067)."""
     await watched.put((b"k", b"1"))
     for n in range(10_000):
@@ -501,8 +503,8 @@ async def test_nothing_is_left_of_closed_streams(watched: Watched) -> None:
 # Progress
 
 
-async def test_progress_is_for_everybody_on_the_stream(watched: Watched) -> None:
-    """It is sent only when all watchers have everything, and with the revision that they have (etcd#15220)."""
+async def test_progress_response_covers_all_watches_of_the_stream(watched: Watched) -> None:
+    """The response is sent only when all watchers are synced, and carries their revision (etcd#15220)."""
     client = watched.client()
     client.create(b"k")
     await watched.put((b"k", b"1"), (b"other", b"1"))
@@ -519,7 +521,7 @@ async def test_progress_is_for_everybody_on_the_stream(watched: Watched) -> None
     assert (event.watch_id, progress.watch_id) == (1, -1)
 
 
-async def test_progress_of_a_stream_without_watches(watched: Watched) -> None:
+async def test_stream_without_watches_gets_a_progress_response(watched: Watched) -> None:
     client = watched.client()
     client.stream.progress()
     [progress] = client.take()
@@ -527,7 +529,7 @@ async def test_progress_of_a_stream_without_watches(watched: Watched) -> None:
 
 
 async def test_no_progress_while_a_watch_begins_in_the_future(watched: Watched) -> None:
-    """etcd#20221"""
+    """Regression test for etcd#20221."""
     client = watched.client()
     client.create(b"k", start_revision=4)
     client.stream.progress()
@@ -537,8 +539,8 @@ async def test_no_progress_while_a_watch_begins_in_the_future(watched: Watched) 
     assert [r.header.revision for r in client.take()] == [3], "it begins with the next one"
 
 
-async def test_periodic_progress(small: Watched) -> None:
-    """For watches that asked for it, are synced, and had no event since the last report (etcd#17566)."""
+async def test_periodic_progress_goes_only_to_idle_synced_watches_that_request_it(small: Watched) -> None:
+    """A watch is idle if it has had no event since the last notification (etcd#17566)."""
     client = small.client()
     client.create(b"k", progress_notify=True)
     client.create(b"k")

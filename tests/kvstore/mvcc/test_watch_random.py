@@ -1,4 +1,4 @@
-"""The nine properties that etcd's own tests ask of a watch, checked against a model during random events.
+"""Checks the nine watch properties of etcd's own tests against a model, under random events.
 
 Filter, Ordered, Unique, Atomic, Bookmarkable, Reliable, Resumable, PrevKV and IsCreate are checked for every response.
 Meanwhile there are slow streams, compactions, restarts of the hub, and watches that are cancelled and resumed.
@@ -21,7 +21,7 @@ FILTERS = [[], [], [], [pb.WatchCreateRequest.NOPUT], [pb.WatchCreateRequest.NOD
 
 
 class Model:
-    """What every revision has changed, and what every key was at each."""
+    """The events of every revision, and the current value of every key."""
 
     def __init__(self) -> None:
         self.revision = 1
@@ -49,13 +49,13 @@ class Model:
 
 
 class Watch:
-    """What a watch has asked for, and what it must get next."""
+    """The model of one watch: its request, and the revision that it must receive next."""
 
     def __init__(self, model: Model, request: pb.WatchCreateRequest, next_revision: int) -> None:
         self.model = model
         self.request = request
         self.low, self.high = range_bounds(request.key or b"\0", request.range_end)
-        self.next_revision = next_revision  # everything before it was delivered, or was not asked for
+        self.next_revision = next_revision  # all earlier events were delivered or do not match the watch
         self.bookmark = 0
         self.pieces: list[kv_pb2.Event] = []
         self.compacted_at = 0
@@ -92,13 +92,13 @@ class Watch:
             self.next_revision = at + 1
 
     def passed(self, revision: int) -> None:
-        """A progress report says that it has everything up to `revision`."""
+        """Check that the watch has received all of its events up to `revision`, as a progress response promises."""
         for skipped in range(self.next_revision, revision + 1):
             assert not self.expected(skipped), f"revision {skipped} is missing"
         self.next_revision = max(self.next_revision, revision + 1)
 
     def compare(self, found: list[kv_pb2.Event], expected: list[kv_pb2.Event]) -> None:
-        """The events must be complete, in order, and as they were."""
+        """Check that the events are complete, in order and unchanged."""
         assert [(e.type, e.kv) for e in found] == [(e.type, e.kv) for e in expected]
         for got, truth in zip(found, expected, strict=True):
             if not self.request.prev_kv:
@@ -286,7 +286,7 @@ class Run:
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_watchers_get_what_they_are_owed(tmp_path: Path, seed: int) -> None:
+async def test_watchers_get_exactly_their_events_under_random_operations(tmp_path: Path, seed: int) -> None:
     print(f"repro: pytest {__file__} -k '[{seed}]'")
     run = Run(tmp_path / "state", seed)
     for _ in range(700):

@@ -1,4 +1,4 @@
-"""A watch that resumes passes a compaction if, and only if, the history shows that it has missed nothing."""
+"""A resumed watch continues past a compaction exactly when the history shows that it has missed no event."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -31,7 +31,7 @@ async def outcome(watched: Watched, start: int, **options) -> list[int] | str:
     return "compacted" if responses[-1].compact_revision else [e.kv.mod_revision for r in responses for e in r.events]
 
 
-async def test_only_a_resumed_watch_without_compacted_events_goes_on(watched: Watched) -> None:
+async def test_watch_passes_a_compaction_only_if_it_is_resumed_and_missed_no_event(watched: Watched) -> None:
     assert await outcome(watched, 3, resumed=True) == [9]
     assert await outcome(watched, 2, resumed=True, filters=[pb.WatchCreateRequest.NOPUT]) == []
     assert await outcome(watched, 2, resumed=True) == "compacted"
@@ -51,7 +51,7 @@ async def test_a_watch_does_not_pass_revisions_that_a_restore_has_lost(watched: 
     assert await outcome(watched, 20, resumed=True) == "compacted"
 
 
-async def test_progress_follows_a_compaction_only_on_request(watched: Watched) -> None:
+async def test_progress_is_sent_after_a_compaction_only_if_the_watch_requests_it(watched: Watched) -> None:
     ours, etcds = watched.client(), watched.client()
     ours.create(b"quiet", compaction_progress=True)
     etcds.create(b"quiet", progress_notify=True)

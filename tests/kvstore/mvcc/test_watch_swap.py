@@ -1,6 +1,6 @@
-"""Watches get every event once, even if the hub was not told of some revisions.
+"""Watches get every event once, even if the hub was not notified of some revisions.
 
-That is so after a snapshot has replaced the state, and for revisions that were applied while nobody was watching.
+That happens after a snapshot has replaced the state, and for revisions that were applied while no watch was open.
 """
 
 import asyncio
@@ -20,13 +20,13 @@ EVERYTHING = b"\0", b"\0"
 
 
 class Pair:
-    """Two members that apply the same entries. The second one misses some and gets a snapshot of the first."""
+    """Two members that apply the same entries. The follower misses some, and `jump` installs the leader's snapshot."""
 
     def __init__(self, path: Path, limits: WatchLimits | None = None) -> None:
         self._path = path
         self.leader = Watched(path / "leader")
         self.follower = Watched(path / "follower", limits)
-        self.follower.store._options = StoreOptions(slice_ns=0)  # pauses whenever it can
+        self.follower.store._options = StoreOptions(slice_ns=0)  # the store yields at every opportunity
         self._snapshots = 0
 
     async def put(self, *keys: bytes, both: bool = True) -> None:
@@ -68,14 +68,14 @@ def check_headers(responses: list[pb.WatchResponse]) -> None:
         assert all(event.kv.mod_revision <= response.header.revision for event in response.events)
 
 
-async def test_a_synced_watch_gets_what_it_missed_and_then_goes_on(pair: Pair) -> None:
+async def test_synced_watch_gets_the_events_covered_by_a_snapshot_and_continues(pair: Pair) -> None:
     client = pair.follower.client()
     client.create(*EVERYTHING)
     await pair.put(b"a", b"b")
     await pair.put(b"c", b"d", b"e", both=False)
     assert revisions(client.take()) == [2, 3]
     pair.jump()
-    assert client.take() == []  # the swap itself sends nothing
+    assert client.take() == []  # installing the snapshot sends nothing by itself
     assert pair.follower.wakes
     await pair.follower.sync()
     await pair.put(b"f")
@@ -95,8 +95,8 @@ async def test_events_that_come_before_the_catch_up_are_not_lost(pair: Pair) -> 
     assert revisions(client.take()) == [2, 3, 4]
 
 
-async def test_a_watch_from_the_future_sees_nothing_older(pair: Pair) -> None:
-    """etcd#20221"""
+async def test_watch_with_a_future_start_revision_sees_no_older_events_after_a_snapshot(pair: Pair) -> None:
+    """Regression test for etcd#20221."""
     clients = [pair.follower.client() for _ in range(3)]
     for client, start in zip(clients, (4, 6, 8), strict=True):
         client.create(*EVERYTHING, start_revision=start)
@@ -108,7 +108,7 @@ async def test_a_watch_from_the_future_sees_nothing_older(pair: Pair) -> None:
     assert [revisions(client.take()) for client in clients] == [[4, 5, 6, 7, 8], [6, 7, 8], [8]]
 
 
-async def test_what_is_compacted_is_told_and_not_skipped(pair: Pair) -> None:
+async def test_watch_is_canceled_if_the_snapshot_has_compacted_its_events(pair: Pair) -> None:
     """A client that would miss events must list again."""
     behind, ahead = pair.follower.client(), pair.follower.client()
     behind.create(*EVERYTHING)
@@ -124,7 +124,7 @@ async def test_what_is_compacted_is_told_and_not_skipped(pair: Pair) -> None:
     assert revisions(ahead.take()) == [6]
 
 
-async def test_progress_promises_nothing_that_was_not_delivered(pair: Pair) -> None:
+async def test_progress_is_withheld_until_the_events_of_a_snapshot_are_delivered(pair: Pair) -> None:
     client = pair.follower.client()
     client.create(*EVERYTHING)
     await pair.put(b"a", b"b", both=False)
@@ -150,7 +150,7 @@ async def test_a_snapshot_that_changes_no_key_leaves_watches_alone(pair: Pair) -
     assert revisions(client.take()) == [3]
 
 
-async def test_a_jump_in_the_middle_of_a_catch_up(tmp_path: Path) -> None:
+async def test_snapshot_during_a_catch_up_loses_no_event(tmp_path: Path) -> None:
     limits = WatchLimits(recent_events_max=1, catch_up_bytes=50, catch_up_revisions=3)
     pair = Pair(tmp_path, limits)
     await pair.put(*[b"k%d" % number for number in range(20)])
@@ -172,7 +172,7 @@ async def test_a_jump_in_the_middle_of_a_catch_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_random_jumps(tmp_path: Path, seed: int) -> None:
+async def test_watches_get_every_event_once_across_random_snapshots(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     limits = WatchLimits(recent_events_max=4, catch_up_bytes=200, catch_up_revisions=5, deliveries_max=3)
     pair = Pair(tmp_path, limits)
@@ -212,8 +212,10 @@ async def test_random_jumps(tmp_path: Path, seed: int) -> None:
     pair.close()
 
 
-async def test_who_comes_while_an_entry_is_applied_misses_nothing(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Apply collects no events for it, since nobody was watching when it began."""
+async def test_watch_created_while_an_entry_is_being_applied_misses_nothing(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Apply collects no events for that entry, because no watch was open when it began."""
     watched, settle = pair.leader, WriteGroup.settle
     clients: list[Client] = []
 

@@ -20,7 +20,7 @@ def header(revision: int) -> bytes:
 
 @final
 class Sink:
-    """Where a client's responses go. While it is `stuck`, the client reads nothing, so everything stays queued."""
+    """Collects a client's responses. While `stuck` is set, the client reads nothing, so responses stay queued."""
 
     def __init__(self) -> None:
         self.stuck = False
@@ -75,7 +75,7 @@ class Watched:
         self.answers: dict[int, Result] = {}
 
     def new_hub(self) -> WatchHub:
-        """As after a restart, when the hub has nothing in memory."""
+        """Replace the hub with an empty one, as a restart does."""
         self.hub = WatchHub(self.store, self._limits, header)
         self.hub.wake = self._wake
         return self.hub
@@ -93,7 +93,7 @@ class Watched:
         return [self.answers[first + at] for at in range(len(requests))]
 
     async def put(self, *pairs: tuple[bytes, bytes]) -> None:
-        """Put all in one batch, each at a revision of its own."""
+        """Put all pairs in one entry, each at its own revision."""
         await self.apply(*[pb.PutRequest(key=key, value=value) for key, value in pairs])
 
     async def compact(self, revision: int) -> None:

@@ -11,8 +11,11 @@ from tests.kvstore.state.test_tasks import Cluster, cluster  # noqa: F401
 @pytest.mark.parametrize("retries", [0, 1])
 @pytest.mark.parametrize(("level", "counted"), [(schema.LEVEL_DELIVERY, 0), (schema.LEVEL_WRITES, len("oh"))])
 async def test_error_texts_count_towards_the_quota_from_their_feature_level(
-    cluster: Cluster, level: int, counted: int, retries: int
-) -> None:  # noqa: F811
+    cluster: Cluster,  # noqa: F811
+    level: int,
+    counted: int,
+    retries: int,
+) -> None:
     await cluster.state.apply(FeatureLevel(level=level))
     await cluster.work()
     await cluster.submit(Task(id="t", queue="q", retries=retries))
