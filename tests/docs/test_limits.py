@@ -1,11 +1,25 @@
-"""docs/reference/limits.md states a limit for every field of the log whose size a sender can choose."""
+"""docs/reference/limits.md has the current numbers, and a limit for every logged field whose size a sender chooses."""
 
 import re
-from pathlib import Path
+
+import pytest
 
 from kvstore.pb.command_pb2 import MemberChange, Request
+from tools.record_limits import PAGE, page, size, with_numbers
 
-PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
+
+def test_the_numbers_are_current() -> None:
+    assert PAGE.read_text() == page(), "run `python -m tools.record_limits`"
+
+
+def test_stale_numbers_are_replaced() -> None:
+    stale = "| a page | 500 tasks or 64 KiB. |"
+    assert with_numbers(stale, "{} tasks or {}", [1000, size(3 << 19)]) == "| a page | 1,000 tasks or 1.5 MiB. |"
+
+
+def test_a_passage_that_is_missing_from_the_page_is_an_error() -> None:
+    with pytest.raises(LookupError, match="has no passage"):
+        with_numbers("| a page | 500 items |", "{} tasks", [1000])
 
 
 def test_every_variable_length_field_in_the_log_has_a_documented_limit() -> None:

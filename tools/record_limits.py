@@ -1,0 +1,203 @@
+"""Write the numbers of docs/reference/limits.md from the constants that enforce them: `python -m tools.record_limits`.
+
+The page's words are edited by hand. Each entry of `NUMBERS` quotes a passage, with `{}` in place of each number.
+"""
+
+import re
+from pathlib import Path
+from typing import Final
+
+from kvstore.auth import manage
+from kvstore.backup import codec, save
+from kvstore.client import topics as client_topics
+from kvstore.common import duration_limit, idempotency, memory_budget, task_options, topics, transactions
+from kvstore.mvcc import entry_cost, store, ttls
+from kvstore.mvcc.watch.limits import WatchLimits
+from kvstore.rpc.server import rate_limits
+from kvstore.server import passwords, user_quotas
+from kvstore.server.data import backups
+from kvstore.server.maintenance import alarms, history_retention, quota
+from kvstore.server.members import membership
+from kvstore.server.queues import cron
+from kvstore.server.requests import batcher
+from kvstore.services import auth, downloads, kv, lease, lock_queue, writes
+from kvstore.services.history import service as history
+from kvstore.services.queues import checks as task_checks
+from kvstore.services.queues import dispatch, subscriptions, workers
+from kvstore.services.queues import tasks as task_service
+from kvstore.settings.config import ServerConfig
+from kvstore.state import checks, cluster_time, draining, expiry, quota_commands, receipts
+from kvstore.state.queues import assignment, attempts, clearing, limits, options, reads, staging, submission, timers
+from kvstore.state.queues import tasks as task_state
+from raft.transport.base import SPEED_MAX
+
+PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"
+NUMBER: Final = r"\d(?:[\d,.]*\d)?(?: [KMG]iB)?"
+DEFAULTS: Final = ServerConfig()
+MINUTE_MS: Final = 60_000
+DAY_MS: Final = 86_400_000
+YEARS_MAX: Final = duration_limit.DURATION_MS_MAX / (365 * DAY_MS)
+GENERATION_MINUTES: Final = idempotency.RETENTION_MS / MINUTE_MS
+
+
+def number(value: float) -> str:
+    return f"{int(value) if value == int(value) else value:,}"
+
+
+def size(bytes_: int) -> str:
+    unit, name = next(one for one in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")) if bytes_ >= one[0])
+    return f"{number(bytes_ / unit)} {name}"
+
+
+REQUEST_SIZE: Final = size(DEFAULTS.max_request_bytes)
+SHARE: Final = (entry_cost.SHARE_KEYS, size(entry_cost.SHARE_BYTES))
+ENTRY: Final = (entry_cost.ENTRY_KEYS, size(entry_cost.ENTRY_BYTES))
+
+NUMBERS: Final[dict[str, list[float | str]]] = {
+    # Cluster
+    "`--quota-backend-bytes` ({})": [size(quota.DEFAULT_BYTES)],
+    "`--voters-max` ({})": [DEFAULTS.voters_max],
+    "| learners | {}; `--max-learners` ({})": [membership.JOINED_LEARNERS_MAX, DEFAULTS.max_learners],
+    "`--snapshot-bytes-per-second` ({} per second)": [size(SPEED_MAX)],
+    "at a time | {} | A backup whose reader stalls for {} minutes": [backups.BACKUPS_MAX, backups.STALL_SECONDS / 60],
+    "backup key file | {}": [codec.KEYS_MAX],
+    "raised by clients | {}": [alarms.ALARMS_MAX],
+    "#wrong-clocks) | {}": [cluster_time.CORRECTIONS_MAX],
+    # Keys and leases
+    "`--max-request-bytes` ({})": [REQUEST_SIZE],
+    "`--max-txn-ops` ({}) on each path, {}": [DEFAULTS.max_txn_ops, checks.ALL_OPS_MAX],
+    "watches on one stream | {}": [WatchLimits().watches_per_stream_max],
+    "ms to {} years": [YEARS_MAX],
+    "an expired key can be read | {} s": [store.EXPIRY_GRACE_NS / 1e9],
+    "one log entry deletes | {} keys or {}": [expiry.EXPIRED_KEYS_MAX, size(expiry.EXPIRED_BYTES_MAX)],
+    "for one put | {} | The first and the latest {}": [ttls.CHANGES_MAX, ttls.CHANGES_MAX - 1],
+    "| leases | {}": [lease.LEASES_MAX],
+    "a lease's TTL | {} s": [checks.LEASE_TTL_MAX],
+    # Idempotency keys
+    "to {} printable ASCII": [idempotency.KEY_LENGTH_MAX],
+    "at least {} minutes | It is forgotten after at most {}": [GENERATION_MINUTES, 2 * GENERATION_MINUTES],
+    "a remembered response | {}, from at most {} keys": [
+        size(receipts.RESPONSES_BYTES_MAX // receipts.RESPONSE_PARTS),
+        entry_cost.SHARE_KEYS,
+    ],
+    "exceed {} bytes | {} in each period of {} minutes": [
+        receipts.INLINE_BYTES_MAX,
+        size(receipts.RESPONSES_BYTES_MAX),
+        GENERATION_MINUTES,
+    ],
+    "a {}th of what is left, and always {} bytes": [receipts.RESPONSE_PARTS, receipts.INLINE_BYTES_MAX],
+    # Tasks
+    "to {} bytes of printable text": [task_checks.NAME_BYTES_MAX],
+    "a task name; a cron expression | {} bytes; {} bytes": [task_checks.FUNCTION_BYTES_MAX, cron.CRON_BYTES_MAX],
+    "its time zone | {} bytes; {} bytes": [task_checks.SCHEDULE_NAME_BYTES_MAX, cron.TIME_ZONE_BYTES_MAX],
+    "timeout or interval | {} years": [YEARS_MAX],
+    "a stored error | {} characters": [attempts.ERROR_LENGTH_MAX],
+    "a progress text | {} characters": [workers.PROGRESS_LENGTH_MAX],
+    "tasks in one request | {}": [transactions.TASKS_MAX],
+    "| {}, nested at most {} deep": [size(task_options.HANDLER_BYTES_MAX), task_options.HANDLER_DEPTH_MAX],
+    "one request replaces | {}": [submission.REPLACED_MAX],
+    "tasks in a group | {}": [task_checks.GROUP_MAX],
+    "at most {} s apart": [staging.IDLE_SECONDS],
+    "queues; workers; schedules | {}; {}; {}": [limits.QUEUES_ALL_MAX, limits.WORKERS_MAX, limits.SCHEDULES_MAX],
+    "{} per worker, {} per cluster": [task_checks.CAPACITY_MAX, task_state.RUNNING_MAX],
+    "queues per worker | {}": [task_checks.QUEUES_MAX],
+    "rate limit | {} to {} per second": [task_checks.RATE_MIN, task_checks.RATE_MAX],
+    "task list | {} tasks or {}": [task_service.LISTED_MAX, size(reads.PAGE_BYTES)],
+    "after {} tasks have been examined": [task_service.LOOKED_MAX],
+    "a task to finish | {} per member": [task_service.WAITING_MAX],
+    # Topics
+    "a topic name | {} bytes": [topics.NAME_BYTES_MAX],
+    "a subscription's name | 1 to {} bytes": [subscriptions.SUBSCRIPTION_NAME_BYTES_MAX],
+    "key or range end | {} bytes": [subscriptions.KEY_BYTES_MAX],
+    "workers together | {}; {}": [limits.QUEUES_ALL_MAX, limits.WORKERS_MAX],
+    "{}, and up to {} more of stuck keys": [dispatch.WINDOW, dispatch.DEFERRED_MAX * dispatch.WINDOW],
+    "set aside at a time | {}": [dispatch.DEFERRED_MAX],
+    "their age | {}; {} years": [quota_commands.TOPICS_MAX, YEARS_MAX],
+    "a message id | {} minutes": [client_topics.ID_SECONDS / 60],
+    "dead letters | {} days": [options.KEEP_DEAD_MS / DAY_MS],
+    # History
+    "their own retention age | {}": [history_retention.PREFIXES_MAX],
+    "of an erasure | {} bytes": [history.ERASE_KEY_BYTES_MAX],
+    # Quotas
+    "users with a quota | {} each": [quota_commands.QUOTAS_MAX],
+    "the prefix of a quota | {} bytes": [quota_commands.PREFIX_BYTES_MAX],
+    "one log entry counts | {} keys or {}": [quota_commands.STEP_KEYS, size(quota_commands.STEP_BYTES)],
+    "attempt counter | {}; {}; {} bytes": [
+        draining.OFFSET_BYTES_MAX,
+        draining.LOCK_BYTES_MAX,
+        draining.ATTEMPTS_BYTES_MAX,
+    ],
+    "delayed refusals | {} per client, {} per member": [rate_limits.DELAYED_MAX, rate_limits.ALL_DELAYED_MAX],
+    # Authentication
+    "a password | {} bytes": [passwords.BYTES_MAX],
+    "permissions of one role | {}": [auth.PERMISSIONS_MAX],
+    "| all users and roles | {}": [size(auth.TABLE_BYTES_MAX)],
+    # Fields of logged requests
+    "the first {} characters are stored": [attempts.ERROR_LENGTH_MAX],
+    "the first {} bytes are stored": [dispatch.KEY_BYTES_MAX],
+    "{} characters | `Request.request_id`": [writes.REQUEST_ID_LENGTH_MAX],
+    "{} characters | `TaskBeat.progress`": [workers.PROGRESS_LENGTH_MAX],
+    "{} characters of an idempotency key": [idempotency.KEY_LENGTH_MAX],
+    "{} bytes | `GroupPart.group`": [task_checks.NAME_BYTES_MAX],
+    "{} bytes | `TaskSchedule.name`": [task_checks.SCHEDULE_NAME_BYTES_MAX],
+    "{} bytes | `Subscription.name`": [subscriptions.SUBSCRIPTION_NAME_BYTES_MAX],
+    "{} bytes | `TaskSchedule.time_zone`": [cron.TIME_ZONE_BYTES_MAX],
+    "a prefix of up to {} bytes": [quota_commands.PREFIX_BYTES_MAX],
+    "{} bytes | `Task.then`": [task_checks.ANY_ID_BYTES_MAX],
+    "{} bytes | `Task.name`": [task_checks.FUNCTION_BYTES_MAX],
+    "{} bytes | `TaskSchedule.cron`": [cron.CRON_BYTES_MAX],
+    "{} bytes | `PrefixAge.prefix`": [history_retention.PREFIX_BYTES_MAX],
+    "{} bytes | `Subscription.key`": [subscriptions.KEY_BYTES_MAX],
+    "{} in each, and {} new tasks": [transactions.TASKS_MAX, task_checks.FOLLOWING_MAX],
+    "{} bytes | `Erasure.key`": [history.ERASE_KEY_BYTES_MAX],
+    "{} | `TaskWorkRequest.queues`": [task_checks.QUEUES_MAX],
+    "{} | `HistoryBudget.prefixes`": [history_retention.PREFIXES_MAX],
+    "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
+    "{} | `AuthUserAddRequest.name`": [size(manage.NAME_BYTES_MAX)],
+    "{} for all users and roles, and {} permissions": [size(auth.TABLE_BYTES_MAX), auth.PERMISSIONS_MAX],
+    "{} bytes; only the hash": [passwords.BYTES_MAX],
+    # Tasks in one log entry
+    "one entry starts | {}": [task_state.STARTS_MAX],
+    "from feature level 2 on | {}": [clearing.STEP_MAX],
+    "in the cluster | {} | Tasks wait, but every queue may still run {}": [task_state.RUNNING_MAX, assignment.SHARE],
+    "copy or remove | {}": [size(timers.DUE_BYTES_MAX)],
+    "accepted earlier | {}": [2 * limits.QUEUES_ALL_MAX],
+    # Transactions that write
+    "to {} requests that arrived together": [batcher.ENTRY_REQUESTS_MAX],
+    "operations read | {} keys and {} | {} keys and {}": [*SHARE, *ENTRY],
+    "count twice | {} keys and {} | {} keys and {}": [*SHARE, *ENTRY],
+    "copies | {} | {}": [size(entry_cost.SHARE_COPIED_BYTES), size(entry_cost.ENTRY_COPIED_BYTES)],
+    # Streams
+    "(each method by itself) | {} | {}": [*user_quotas.SLOTS],
+    "| `Diff` | {} | {}": [*user_quotas.SLOTS_BY_METHOD["/kvstore.v1.History/Diff"]],
+    "| `Digest` | {} | {}": [*history.DIGEST_SLOTS],
+    "`Observe` together | {} | {}": [*lock_queue.WAITER_SLOTS],
+    "only for root | | {}": [save.FILES_MAX],
+    "read for {} minutes, or for {} s": [downloads.STALL_SECONDS / 60, downloads.ERASURE_STALL_SECONDS],
+    # Memory for responses
+    "Responses of up to {}": [size(memory_budget.SMALL_BYTES)],
+    "wait for up to {} s": [kv.MEMORY_WAIT_SECONDS],
+    "unread data for {} s": [memory_budget.STALE_SECONDS],
+}
+
+
+def with_numbers(text: str, passage: str, values: list[float | str]) -> str:
+    """Return the text with these values in every occurrence of the passage."""
+    pattern = NUMBER.join(map(re.escape, passage.split("{}")))
+    current = passage.format(*[value if isinstance(value, str) else number(value) for value in values])
+    text, found = re.subn(pattern, lambda _: current, text)
+    if not found:
+        raise LookupError(f"{PAGE.name} has no passage {passage!r}; correct the page, or NUMBERS in {__name__}")
+    return text
+
+
+def page() -> str:
+    """Return the page with the current numbers."""
+    text = PAGE.read_text()
+    for passage, values in NUMBERS.items():
+        text = with_numbers(text, passage, values)
+    return text
+
+
+if __name__ == "__main__":
+    PAGE.write_text(page())
