@@ -1,4 +1,4 @@
-"""The admin socket: its questions, its refusals, and that nobody else may ask."""
+"""Tests the admin socket: its commands, its errors and its access restrictions."""
 
 import asyncio
 import json
@@ -61,7 +61,7 @@ async def ask(path: Path, *lines: str) -> list[dict[str, Any]]:
     return answers
 
 
-async def test_only_its_user_may_open_it(path: Path) -> None:
+async def test_only_the_owner_can_open_the_socket(path: Path) -> None:
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
@@ -80,7 +80,7 @@ async def test_failpoints_are_set_listed_and_cleared(path: Path) -> None:
     assert not [point for point in after["failpoints"] if point["actions"]]
 
 
-async def test_status_lag_and_tasks(path: Path) -> None:
+async def test_status_lag_and_tasks_commands_report_the_members_state(path: Path) -> None:
     status, lag, tasks = await ask(path, '{"do": "status"}', '{"do": "lag"}', '{"do": "tasks"}')
     assert status["raft"] == {"node_id": "ab", "role": "leader", "progress": {"ab": 7}}
     assert (status["member"], status["revision"], status["connected"]) == ("ab", 5, ["ef"])
@@ -101,14 +101,14 @@ async def test_status_lag_and_tasks(path: Path) -> None:
         ('{"do": "clear", "name": "nowhere"}', "no failpoint"),
     ],
 )
-async def test_what_is_wrong_is_told(path: Path, line: str, reason: str) -> None:
+async def test_invalid_command_gets_an_error_with_the_reason(path: Path, line: str, reason: str) -> None:
     answer, after = await ask(path, line, '{"do": "lag"}')
     assert not answer["ok"]
     assert reason in answer["error"]
     assert after["ok"]
 
 
-async def test_a_line_without_end_is_cut_off(path: Path) -> None:
+async def test_overlong_line_closes_the_connection(path: Path) -> None:
     reader, writer = await asyncio.open_unix_connection(path)
     writer.write(b"x" * (2 * LINE_BYTES_MAX))
     assert await reader.read() == b""
@@ -145,7 +145,7 @@ async def test_a_stale_socket_is_replaced_and_a_live_one_is_not(path: Path, tmp_
     lag.close()
 
 
-def test_a_member_does_not_start_with_a_wrong_failpoint(tmp_path: Path) -> None:
+def test_member_does_not_start_with_an_unknown_failpoint(tmp_path: Path) -> None:
     flags = [f"--data-dir={tmp_path / 'data'}", "--failpoints=raftBeforeSav=panic"]
     command = [sys.executable, "-m", "kvstore", "serve", *flags]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -1,4 +1,4 @@
-"""The last line of a member that cannot go on: what is wrong, and what to do next."""
+"""The last log line of a member that fails says what is wrong and what to do next."""
 
 import errno
 import os
@@ -24,14 +24,14 @@ ADVICE = "free space or replace it, then start this member again"
         (corrupt_store("/data/state", "a row"), "move its data directory away"),
     ],
 )
-def test_the_last_line_tells_the_next_step(error: Exception, advice: str) -> None:
+def test_fatal_error_is_explained_in_one_line_with_the_next_step(error: Exception, advice: str) -> None:
     line = explain(error)
     assert advice in line
     assert " ".join(str(error).split()) in line
     assert "\n" not in line
 
 
-def test_what_a_failing_store_says(tmp_path: Path) -> None:
+def test_store_write_failure_advises_freeing_or_replacing_the_disk(tmp_path: Path) -> None:
     engine = Engine(tmp_path / "store")
     with pytest.raises(StoreError) as error:
         engine.checkpoint(tmp_path / "absent" / "checkpoint")
@@ -48,7 +48,9 @@ def test_what_a_failing_store_says(tmp_path: Path) -> None:
         ("Corruption: block checksum mismatch in /data/7.sst", StoreCorrupt, "move its data directory away"),
     ],
 )
-def test_only_what_is_damaged_is_to_be_moved_away(tmp_path: Path, error: str, kind: type, advice: str) -> None:
+def test_only_corruption_advises_moving_the_data_directory_away(
+    tmp_path: Path, error: str, kind: type, advice: str
+) -> None:
     told: list[StoreError] = []
     engine = Engine(tmp_path / "store", on_unreadable=told.append)
     found = engine.unreadable(error)
@@ -59,7 +61,7 @@ def test_only_what_is_damaged_is_to_be_moved_away(tmp_path: Path, error: str, ki
     assert advice in explain(found)
 
 
-def test_who_reads_a_closed_store_is_late_and_nothing_is_damaged(tmp_path: Path) -> None:
+def test_reading_a_closed_store_is_not_reported_as_corruption(tmp_path: Path) -> None:
     told: list[StoreError] = []
     engine = Engine(tmp_path / "store", on_unreadable=told.append)
     engine.close()
@@ -68,7 +70,7 @@ def test_who_reads_a_closed_store_is_late_and_nothing_is_damaged(tmp_path: Path)
     assert not told
 
 
-def test_other_errors_are_told_as_they_are() -> None:
+def test_other_errors_are_printed_on_one_line_without_advice() -> None:
     assert explain(OSError(errno.EADDRINUSE, "taken")) == "[Errno 98] taken"
     assert explain(ValueError("two\nlines")) == "two lines"
     assert explain(KeyError()) == "KeyError()"

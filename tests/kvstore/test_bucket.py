@@ -1,4 +1,4 @@
-"""Folders and buckets. One server of S3 is real and checks signatures, and the other has faults."""
+"""Tests backup folders and S3 buckets, with a real S3 server that checks signatures and a fake that injects faults."""
 
 import os
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
         yield server
 
 
-def test_large_files_come_back_whole(served: Path, tmp_path: Path) -> None:
+def test_large_file_survives_upload_and_download(served: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(large := os.urandom(bucket.CHUNK_BYTES_MIN + 1000))
     bucket.Bucket("s3://backups/ours").upload("k.db", tmp_path / "file")
     assert (served / "ours/k.db").read_bytes() == large
@@ -35,7 +35,7 @@ def test_large_files_come_back_whole(served: Path, tmp_path: Path) -> None:
     assert (tmp_path / "back").read_bytes() == large
 
 
-def test_wrong_settings_are_named(served: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_errors_name_the_wrong_s3_setting(served: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(drivers.Missing, match=r"s3://backups: .*none.db not found"):
         read(Bucket("s3://backups"), "none.db")
     with pytest.raises(drivers.BucketError, match="create the bucket"):
@@ -50,7 +50,9 @@ def test_wrong_settings_are_named(served: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize(("name", "value"), [("AWS_ENDPOINT", "127.0.0.1:1"), ("AWS_ACCESS_KEY_ID", "ann\n")])
-def test_a_malformed_variable_is_named(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, name: str, value: str) -> None:
+def test_error_names_a_malformed_environment_variable(
+    s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, name: str, value: str
+) -> None:
     monkeypatch.setenv(name, value)
     with pytest.raises(drivers.BucketError, match=name):
         Bucket(URL).list()
@@ -92,7 +94,7 @@ def test_a_file_url_is_a_folder_whose_new_parents_are_synced(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("fault", ["hang", "error"])
-def test_each_kind_of_request_is_repeated(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+def test_each_kind_of_request_is_retried(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     def fail_first(request) -> bool:
         is_first = s3.verbs.count(request.verb) == 1
         return is_first and (request.hang() if fault == "hang" else request.refuse(503, "SlowDown"))
@@ -106,7 +108,7 @@ def test_each_kind_of_request_is_repeated(s3: FaultyS3, monkeypatch: pytest.Monk
     assert all(s3.verbs.count(verb) >= 2 for verb in ("PUT", "LIST", "GET", "DELETE"))
 
 
-def test_a_store_that_never_responds_is_given_up(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_to_an_unresponsive_server_times_out(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (0.1, 0.1))
     s3.fault = lambda request: request.hang()
     with pytest.raises(drivers.TimedOut, match=URL):
@@ -134,7 +136,7 @@ def test_checksums_are_sent_only_to_a_bucket_that_demands_them(s3: FaultyS3) -> 
     assert len(s3.files) == 2
 
 
-def test_a_missing_permission_and_an_archived_file_are_named(s3: FaultyS3) -> None:
+def test_errors_name_a_missing_permission_or_an_archived_file(s3: FaultyS3) -> None:
     s3.forbid("PUT", "GET", "LIST", "DELETE")
     folder = Bucket(URL)
     requests = {
@@ -154,7 +156,7 @@ def test_a_missing_permission_and_an_archived_file_are_named(s3: FaultyS3) -> No
 
 @pytest.mark.parametrize("latency", [0.01, 20])
 @pytest.mark.parametrize("rate", [5_000, 440_000, 10**9])
-def test_uploads_adapt_to_a_link_that_changes(rate: int, latency: float) -> None:
+def test_upload_window_adapts_when_the_link_slows_down(rate: int, latency: float) -> None:
     link = Link()
     for _ in range(10):
         link.succeeded(link.window, 0.01)

@@ -1,4 +1,4 @@
-"""The command line of `kvstore`, as a user meets it."""
+"""Tests the `kvstore` command line as a user runs it."""
 
 import io
 import subprocess
@@ -31,7 +31,7 @@ def kvstore(*arguments: str, module: str = "kvstore", columns: int = 200) -> sub
     )
 
 
-def test_version() -> None:
+def test_version_matches_the_package_version() -> None:
     result = kvstore("version")
     assert result.returncode == 0
     assert result.stdout.splitlines()[0] == f"kvstore {VERSION}"
@@ -51,7 +51,7 @@ def test_every_command_has_help_with_an_example(command: str) -> None:
 @pytest.mark.parametrize(
     ("module", "command"), [("kvstore", "serve"), ("kvstore.kvctl.main", "get"), ("kvstore.kvctl.main", "member add")]
 )
-def test_help_fits_a_small_terminal_and_cuts_no_name(module: str, command: str) -> None:
+def test_help_fits_80_columns_without_truncating_flags(module: str, command: str) -> None:
     lines = kvstore(*command.split(), "--help", module=module, columns=80).stdout.splitlines()
     assert max(map(len, lines)) <= 80
     root = app if module == "kvstore" else build()
@@ -64,7 +64,7 @@ def test_help_fits_a_small_terminal_and_cuts_no_name(module: str, command: str) 
 
 
 @pytest.mark.parametrize(("size", "text"), [(1, "1 member serves clients"), (3, "3 members serve clients")])
-def test_a_cluster_is_announced(size: int, text: str, tmp_path: Path) -> None:
+def test_local_cluster_prints_how_many_members_serve_clients(size: int, text: str, tmp_path: Path) -> None:
     console = Console(file=io.StringIO())
     _print_next(LocalCluster(size, tmp_path, 2379), console)
     assert text in console.file.getvalue()  # type: ignore[attr-defined]
@@ -75,7 +75,7 @@ def test_serve_help_lists_the_settings() -> None:
     for flag in ("--name", "--data-dir", "--initial-cluster", "--snapshot-count", "--election-timeout"):
         assert flag in text
     assert "--cert-file" in text
-    assert "--wal-dir" not in text  # not served, so not offered
+    assert "--wal-dir" not in text  # unsupported flags are not listed
 
 
 @pytest.mark.parametrize(
@@ -109,12 +109,12 @@ def test_a_wrong_command_line_exits_2_with_a_hint_and_no_traceback(arguments: li
         ("-h", "-h"),
     ],
 )
-def test_flags_are_taken_as_go_programs_take_them(given: str, taken: str) -> None:
+def test_go_style_flags_are_normalized(given: str, taken: str) -> None:
     assert as_ours(given) == taken
 
 
-def test_importing_the_command_line_is_light() -> None:
-    """Completion and --help run it at each key press."""
+def test_importing_the_command_line_loads_no_heavy_modules() -> None:
+    """Shell completion and --help import it on every invocation."""
     heavy = ("grpc", "google.protobuf", "rocksdict", "yaml", "asyncio")
     code = f"import sys, kvstore.cli.commands; print([name for name in {heavy} if name in sys.modules])"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
@@ -136,11 +136,13 @@ def test_importing_the_command_line_is_light() -> None:
         (["word"], None),
     ],
 )
-def test_a_complete_command_line_needs_no_parser(arguments: list[str], flags: dict[str, str] | None) -> None:
+def test_plain_known_flags_are_parsed_without_the_full_parser(
+    arguments: list[str], flags: dict[str, str] | None
+) -> None:
     assert known_flags(arguments) == flags
 
 
-def test_a_member_starts_without_what_paints_help() -> None:
+def test_serve_does_not_import_the_help_rendering_libraries() -> None:
     code = "import sys; from kvstore.cli.serve import serve; print(serve({'election-timeout': 'x'}), "
     code += "[name for name in ('typer', 'rich', 'click') if name in sys.modules])"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

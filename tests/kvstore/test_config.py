@@ -1,4 +1,4 @@
-"""Settings: where they come from, which one counts, and what is refused how."""
+"""Tests the sources of settings, their precedence, and the errors for invalid settings."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -11,7 +11,7 @@ from kvstore.settings.flags import _SERVED, SETTINGS
 from kvstore.settings.values import SettingsError
 
 
-def test_without_flags_it_is_one_member_with_etcds_defaults() -> None:
+def test_default_config_is_one_member_with_etcds_defaults() -> None:
     config = resolve({}, {})
     assert config == ServerConfig()
     assert config.initial_cluster == (("default", ("http://localhost:2380",)),)
@@ -19,7 +19,7 @@ def test_without_flags_it_is_one_member_with_etcds_defaults() -> None:
     assert config.receive_bytes_max == 2 * 1024 * 1024
 
 
-def test_a_flag_counts_before_our_environment_before_etcds_before_the_file(tmp_path: Path) -> None:
+def test_precedence_is_flag_then_kvstore_variable_then_etcd_variable_then_file(tmp_path: Path) -> None:
     file = tmp_path / "member.yaml"
     file.write_text("name: file\nsnapshot-count: 4\nheartbeat-interval: 14\nelection-timeout: 1400\n")
     environment = {
@@ -39,7 +39,7 @@ def test_a_flag_counts_before_our_environment_before_etcds_before_the_file(tmp_p
     )
 
 
-def test_the_file_takes_lists_numbers_and_booleans(tmp_path: Path) -> None:
+def test_config_file_accepts_lists_numbers_and_booleans(tmp_path: Path) -> None:
     file = tmp_path / "member.yaml"
     file.write_text(
         "listen-client-urls: [http://10.0.0.1:2379, http://127.0.0.1:2379]\n"
@@ -56,12 +56,12 @@ def test_every_setting_has_a_default_that_is_accepted() -> None:
     given = {
         flag: setting.default for flag, setting in SETTINGS.items() if setting.default and flag != "listen-client-urls"
     }
-    # These also tell whether they were given.
+    # These fields depend on whether a setting was given explicitly.
     found = replace(resolve(given, {}), initial_cluster_given=False, vote_after=0.0, learner_forwards=False)
     assert found == ServerConfig()
 
 
-def test_the_members_are_sorted_and_one_may_have_two_urls() -> None:
+def test_initial_cluster_is_sorted_and_a_member_may_have_two_urls() -> None:
     config = resolve(
         {
             "name": "a",
@@ -114,7 +114,7 @@ def test_the_members_are_sorted_and_one_may_have_two_urls() -> None:
         ({"config-file": "/nowhere.yaml"}, "/nowhere.yaml cannot be read"),
     ],
 )
-def test_a_wrong_setting_is_named_with_what_to_do(flags: dict[str, str], text: str) -> None:
+def test_invalid_setting_gets_a_one_line_error_with_advice(flags: dict[str, str], text: str) -> None:
     with pytest.raises(SettingsError) as error:
         resolve(flags, {})
     assert text in str(error.value)
@@ -134,7 +134,7 @@ def test_a_wrong_setting_is_named_with_what_to_do(flags: dict[str, str], text: s
         ("peer-transport-security: {auto-tls: true}", "auto-tls in {file}: no URL of --listen-peer-urls is https://"),
     ],
 )
-def test_a_wrong_file_is_named(tmp_path: Path, content: str, text: str) -> None:
+def test_invalid_config_file_gets_an_error_that_names_the_file(tmp_path: Path, content: str, text: str) -> None:
     file = tmp_path / "member.yaml"
     file.write_text(content)
     with pytest.raises(SettingsError) as error:
@@ -142,7 +142,7 @@ def test_a_wrong_file_is_named(tmp_path: Path, content: str, text: str) -> None:
     assert text.format(file=file) in str(error.value)
 
 
-def test_no_flag_stands_in_the_table_twice() -> None:
+def test_no_flag_is_declared_twice() -> None:
     assert len(SETTINGS) == len([*_SERVED, *COMPATIBLE])
 
 
@@ -150,7 +150,7 @@ def test_one_address_is_enough_to_join() -> None:
     config = resolve({"name": "m4", "join": "10.0.0.1:2380"}, {})
     assert config.join == ("http://10.0.0.1:2380",)
     assert config.listen_peer_urls == ("http://0.0.0.0:2380",)
-    assert config.initial_advertise_peer_urls == ()  # seen when it joins
+    assert config.initial_advertise_peer_urls == ()  # determined when the member joins
     tls = {"peer-cert-file": "c", "peer-key-file": "k", "listen-peer-urls": "https://10.0.0.4:2380"}
     config = resolve({"join": "m1:2380, http://m2:2380", **tls}, {})
     assert config.join == ("https://m1:2380", "http://m2:2380")
@@ -162,12 +162,12 @@ def test_an_error_names_the_environment_variable() -> None:
         resolve({}, {"ETCD_ELECTION_TIMEOUT": "x"})
 
 
-def test_what_test_suites_pass_to_etcd_is_taken_with_a_note() -> None:
+def test_etcd_flags_without_effect_are_accepted_with_a_note() -> None:
     config = resolve({"enable-v2": "true", "max-wals": "3", "logger": "zap", "log-outputs": "stderr"}, {})
     assert config.notes == ("--enable-v2 has no effect in this version", "--max-wals has no effect in this version")
 
 
-def test_a_variable_that_is_no_setting_is_noted_and_an_empty_one_is_not_set() -> None:
+def test_unknown_variable_gets_a_note_and_an_empty_variable_is_ignored() -> None:
     config = resolve({}, {"KVSTORE_PORT": "tcp://10.0.0.1", "ETCD_NAME": ""})
     assert config.name == "default"
     assert config.notes == ("KVSTORE_PORT is not a setting and has no effect",)
@@ -176,7 +176,7 @@ def test_a_variable_that_is_no_setting_is_noted_and_an_empty_one_is_not_set() ->
 @pytest.mark.parametrize(
     ("text", "seconds"), [("10m", 600.0), ("1h30m", 5400.0), ("500ms", 0.5), ("5", 5.0), ("1ms", 0.1), ("0", 600.0)]
 )
-def test_durations(text: str, seconds: float) -> None:
+def test_duration_setting_is_parsed_into_seconds(text: str, seconds: float) -> None:
     assert resolve({"watch-progress-notify-interval": text}, {}).watch_progress_notify_interval == seconds
 
 
@@ -202,7 +202,7 @@ PEER_PAIR = {"peer-cert-file": "c", "peer-key-file": "k"}
             TlsFiles(cert_file=Path("c"), key_file=Path("k"), ca_file=Path("a"), client_auth=True),
             None,
         ),
-        (  # etcd asks for a certificate as soon as it knows whose to believe
+        (  # Like etcd, a member requires client certificates as soon as a trusted CA is set.
             {**SECURE_PEER, **PEER_PAIR, "peer-trusted-ca-file": "a"},
             None,
             TlsFiles(cert_file=Path("c"), key_file=Path("k"), ca_file=Path("a"), client_auth=True, of_its_address=True),
@@ -214,7 +214,9 @@ PEER_PAIR = {"peer-cert-file": "c", "peer-key-file": "k"}
         ),
     ],
 )
-def test_tls_files(flags: dict[str, str], client: TlsFiles | None, peer: TlsFiles | None) -> None:
+def test_tls_flags_resolve_to_client_and_peer_tls_files(
+    flags: dict[str, str], client: TlsFiles | None, peer: TlsFiles | None
+) -> None:
     config = resolve(flags, {})
     assert (config.client_tls, config.peer_tls) == (client, peer)
 
@@ -253,13 +255,13 @@ def test_tls_files(flags: dict[str, str], client: TlsFiles | None, peer: TlsFile
         ({"listen-client-http-urls": "http://localhost:2380/"}, "is already used by --listen-client-http-urls"),
     ],
 )
-def test_half_of_tls_is_none(flags: dict[str, str], text: str) -> None:
+def test_incomplete_tls_or_conflicting_listener_settings_are_rejected(flags: dict[str, str], text: str) -> None:
     with pytest.raises(SettingsError) as error:
         resolve(flags, {})
     assert text in str(error.value)
 
 
-def test_tls_by_the_environment_and_by_etcds_sections(tmp_path: Path) -> None:
+def test_tls_can_be_configured_by_variables_and_etcds_file_sections(tmp_path: Path) -> None:
     file = tmp_path / "member.yaml"
     file.write_text(
         "listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://127.0.0.1:1\n"
@@ -276,8 +278,8 @@ def test_tls_by_the_environment_and_by_etcds_sections(tmp_path: Path) -> None:
     assert config.peer_tls == TlsFiles(cert_file=Path("pc"), key_file=Path("pk"))
 
 
-def test_http_beside_https_is_taken_with_a_note() -> None:
-    """As etcd, which ignores the certificate there."""
+def test_http_url_alongside_https_is_accepted_with_a_note() -> None:
+    """As in etcd, the certificate is ignored on the http:// URL."""
     config = resolve({**SECURE, **PAIR, "listen-client-http-urls": "http://127.0.0.1:3"}, {})
     assert config.notes == (
         "--listen-client-http-urls: http://127.0.0.1:3 does not use TLS, so --cert-file has no effect there",
@@ -285,10 +287,10 @@ def test_http_beside_https_is_taken_with_a_note() -> None:
     assert config.listen_client_http_urls == ("http://127.0.0.1:3",)
 
 
-def test_the_front_is_a_flag_and_an_environment_variable() -> None:
+def test_rpc_implementation_is_chosen_by_a_flag_or_a_variable() -> None:
     assert resolve({"rpc": "grpcio"}, {}).rpc == "grpcio"
     assert resolve({}, {"KVSTORE_RPC": "native"}).rpc == "native"
-    assert resolve({}, {"KVSTORE_RPC": "nghttp2"}).rpc == "nghttp2"  # the former name, which kvstore.rpc accepts
+    assert resolve({}, {"KVSTORE_RPC": "nghttp2"}).rpc == "nghttp2"  # an alias that kvstore.rpc accepts
     assert resolve({}, {}).rpc == ""
 
 
@@ -303,6 +305,6 @@ def test_the_front_is_a_flag_and_an_environment_variable() -> None:
         ("revision", "0", 0.0),
     ],
 )
-def test_auto_compaction_in_etcds_words(mode: str, text: str, retention: float) -> None:
+def test_auto_compaction_retention_uses_etcds_units(mode: str, text: str, retention: float) -> None:
     found = resolve({"auto-compaction-mode": mode, "auto-compaction-retention": text}, {})
     assert (found.auto_compaction_mode, found.auto_compaction_retention) == (mode, retention)

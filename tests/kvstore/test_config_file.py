@@ -1,4 +1,4 @@
-"""The YAML file of --config-file: what a member of etcd starts from means the same here."""
+"""An etcd configuration file given with --config-file means the same to kvstore as to etcd."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -9,7 +9,7 @@ from kvstore.cli.etcd import settings
 from kvstore.settings.config import ServerConfig, TracingSettings, resolve
 from kvstore.settings.values import SettingsError
 
-# As k3s and RKE2 write it, without their certificates.
+# A configuration as k3s and RKE2 write it, without their certificates.
 RKE2 = """
 advertise-client-urls: http://127.0.0.1:2379
 client-transport-security:
@@ -41,7 +41,7 @@ Write = Callable[[str], dict[str, str]]
 
 @pytest.fixture
 def write(tmp_path: Path) -> Write:
-    """The flags that name a file with this content."""
+    """Return a function that writes a config file and returns the flags that select it."""
 
     def write(content: str) -> dict[str, str]:
         (tmp_path / "etcd.yaml").write_text(content)
@@ -54,13 +54,13 @@ def write(tmp_path: Path) -> Write:
     ("value", "seconds"),
     [
         ("5000000000", 5.0),
-        ("5e+09", 5.0),  # as templates write large numbers
+        ("5e+09", 5.0),  # the way that templates write large numbers
         ('"5000000000"', 5.0),
         ("100000000", 0.1),
         ("600000000000", 600.0),
         ("5s", 5.0),
         ("1m30s", 90.0),
-        ("60", 60.0),  # files of ours have seconds
+        ("60", 60.0),  # kvstore reads small numbers as seconds
         ("2.5", 2.5),
     ],
 )
@@ -75,16 +75,18 @@ def write(tmp_path: Path) -> Write:
         ("experimental-compact-hash-check-time", "compact_hash_check_time"),
     ],
 )
-def test_a_number_is_nanoseconds(write: Write, key: str, field: str, value: str, seconds: float) -> None:
+def test_duration_without_a_unit_is_nanoseconds_if_large_and_seconds_if_small(
+    write: Write, key: str, field: str, value: str, seconds: float
+) -> None:
     assert getattr(resolve(write(f"{key}: {value}"), {}), field) == seconds
 
 
-def test_large_numbers_as_templates_write_them(write: Write) -> None:
+def test_integers_in_float_notation_are_accepted(write: Write) -> None:
     config = resolve(write("quota-backend-bytes: 8.589934592e+09\nsnapshot-count: 1e+04\nmax-learners: 3.0"), {})
     assert (config.quota_backend_bytes, config.snapshot_count, config.max_learners) == (8 << 30, 10_000, 3)
 
 
-def test_a_small_number_is_told_to_be_seconds(write: Write) -> None:
+def test_small_duration_without_a_unit_gets_a_note_that_it_means_seconds(write: Write) -> None:
     [note] = resolve(write("corrupt-check-time: 60"), {}).notes
     assert note.startswith("corrupt-check-time in ")
     assert "60 is read as seconds; write 60s" in note
@@ -103,14 +105,14 @@ def test_a_small_number_is_told_to_be_seconds(write: Write) -> None:
         ("wal-dir: /fast", "wal-dir in "),
     ],
 )
-def test_what_would_change_a_meaning_is_refused(write: Write, content: str, text: str) -> None:
+def test_ambiguous_or_unsupported_settings_are_rejected(write: Write, content: str, text: str) -> None:
     with pytest.raises(SettingsError) as error:
         resolve(write(content), {})
     assert text in str(error.value)
 
 
-def test_numbers_without_a_unit_beside_the_file() -> None:
-    """etcd takes none there; seconds are what ours have always been."""
+def test_duration_without_a_unit_is_seconds_in_flags_and_variables() -> None:
+    """etcd requires a unit there, but kvstore accepts plain seconds."""
     assert resolve({"corrupt-check-time": "60"}, {}).corrupt_check_time == 60.0
     assert resolve({}, {"ETCD_CORRUPT_CHECK_TIME": "60"}).corrupt_check_time == 60.0
     with pytest.raises(SettingsError, match="ETCD_CORRUPT_CHECK_TIME: 5000000000 has no clear unit"):
@@ -130,8 +132,8 @@ def test_a_key_without_a_value_means_the_default(write: Write, value: str) -> No
     assert resolve(write(content), {}) == ServerConfig()
 
 
-def test_the_file_need_not_say_where_clients_reach_the_member(write: Write) -> None:
-    """A flag must, at etcd too."""
+def test_config_file_may_omit_the_advertised_client_urls(write: Write) -> None:
+    """With flags, both etcd and kvstore require --advertise-client-urls along with --listen-client-urls."""
     config = resolve(write("listen-client-urls: http://10.0.0.1:2379"), {})
     assert config.advertise_client_urls == ("http://localhost:2379",)
     flags = [f"--config-file={write('listen-client-urls: http://a:2379')['config-file']}"]
@@ -142,8 +144,8 @@ def test_the_file_need_not_say_where_clients_reach_the_member(write: Write) -> N
     assert "is http://localhost:2379, as in etcd; clients on other machines cannot use it" in note
 
 
-def test_a_directory_of_a_cluster_without_a_token_is_still_taken(write: Write) -> None:
-    """Such a file made one, once: nothing that it says now need agree with the directory."""
+def test_initial_cluster_is_not_enforced_if_the_files_token_is_empty(write: Write) -> None:
+    """A data directory that was created from such a file need not agree with the file's current settings."""
     cluster = "initial-cluster: default=http://localhost:2380\n"
     assert not resolve(write(f"{cluster}initial-cluster-token:"), {}).initial_cluster_given
     assert resolve(write(f"{cluster}initial-cluster-token: a"), {}).initial_cluster_given
@@ -151,7 +153,7 @@ def test_a_directory_of_a_cluster_without_a_token_is_still_taken(write: Write) -
     assert resolve(write(f"{cluster}initial-cluster-token:"), given).initial_cluster_given
 
 
-def test_keys_of_todays_etcd(write: Write) -> None:
+def test_keys_of_current_etcd_releases_are_accepted(write: Write) -> None:
     config = resolve(
         write(
             "experimental-snapshot-catch-up-entries: 7\nenable-pprof: true\n"
@@ -173,8 +175,8 @@ def test_keys_of_todays_etcd(write: Write) -> None:
     ]
 
 
-def test_names_that_clients_certificates_must_have(write: Write) -> None:
-    """etcd has no flag for the common names, only this key."""
+def test_allowed_client_names_and_hosts_are_read_from_the_file(write: Write) -> None:
+    """etcd has no flag for the allowed common names of clients, only this key in the file."""
     urls = "listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://127.0.0.1:1\n"
     files = "cert-file: c, key-file: k, trusted-ca-file: a"
     for key, field in (("allowed-cn", "allowed_names"), ("allowed-hostname", "allowed_hosts")):
@@ -182,7 +184,7 @@ def test_names_that_clients_certificates_must_have(write: Write) -> None:
         assert getattr(config.client_tls, field) == ("x", "y")
 
 
-def test_a_variable_that_changes_a_setting_of_the_file_is_told(write: Write) -> None:
+def test_variable_that_overrides_a_file_setting_gets_a_note(write: Write) -> None:
     flags = write("quota-backend-bytes: 1000\nsnapshot-count: 7\nmax-learners: 3\nexperimental-max-learners:")
     environment = {"ETCD_QUOTA_BACKEND_BYTES": "2000", "KVSTORE_SNAPSHOT_COUNT": "7"}
     config = resolve(flags, environment)
@@ -193,12 +195,12 @@ def test_a_variable_that_changes_a_setting_of_the_file_is_told(write: Write) -> 
     assert resolve(flags, {"ETCD_EXPERIMENTAL_MAX_LEARNERS": "5"}).max_learners == 5
 
 
-def test_another_name_in_a_variable_counts_before_the_file(write: Write) -> None:
+def test_variable_overrides_a_file_setting_given_under_an_alias(write: Write) -> None:
     assert resolve(write("experimental-max-learners: 3"), {"ETCD_MAX_LEARNERS": "5"}).max_learners == 5
 
 
 @pytest.mark.parametrize("by", ["flag", "variable"])
-def test_as_etcd_the_file_counts_alone(write: Write, by: str) -> None:
+def test_in_etcd_mode_the_config_file_overrides_all_other_settings(write: Write, by: str) -> None:
     file = write(RKE2)["config-file"]
     arguments = ["--quota-backend-bytes=5", *([f"--config-file={file}"] if by == "flag" else [])]
     environment = {"ETCD_DATA_DIR": "/elsewhere", "KVSTORE_NAME": "x", "ETCD_SNAPSHOT_COUNT": "3"}
@@ -214,5 +216,5 @@ def test_as_etcd_the_file_counts_alone(write: Write, by: str) -> None:
     )
 
 
-def test_a_file_without_a_directory_has_etcds(write: Write) -> None:
+def test_in_etcd_mode_a_file_without_a_data_dir_uses_etcds_default(write: Write) -> None:
     assert settings(["--data-dir=x", f"--config-file={write('name: a')['config-file']}"], {}).data_dir == Path("a.etcd")

@@ -12,7 +12,7 @@ from tests.support.name_server import NameServer
 PLAIN = {"_etcd-client._tcp.a.test": [("m2.a.test", 1), ("m1.a.test", 2)]}
 
 
-def test_the_members_come_in_the_order_of_their_priority() -> None:
+def test_members_are_ordered_by_srv_priority() -> None:
     with NameServer(PLAIN) as dns:
         assert find_members("a.test", dns=dns.address) == ["http://m2.a.test:1", "http://m1.a.test:2"]
         assert resolve({"discovery-srv": "a.test", "discovery-dns": dns.address}, {}).endpoints == (
@@ -21,7 +21,7 @@ def test_the_members_come_in_the_order_of_their_priority() -> None:
         )
 
 
-def test_secure_records_win() -> None:
+def test_tls_records_take_precedence_over_plain_records() -> None:
     with NameServer(PLAIN | {"_etcd-client-ssl._tcp.a.test": [("s.a.test", 3)]}) as dns:
         assert find_members("a.test", dns=dns.address) == ["https://s.a.test:3"]
 
@@ -31,7 +31,7 @@ def test_a_domain_may_have_several_clusters() -> None:
         assert find_members("a.test", "server", name="b", dns=dns.address) == ["http://m.a.test:4"]
 
 
-def test_what_is_missing_is_named() -> None:
+def test_errors_name_the_missing_record_or_invalid_name_server() -> None:
     with NameServer(PLAIN) as dns:
         with pytest.raises(
             DiscoveryError, match=r"no SRV record _etcd-client-ssl\._tcp\.b\.test or _etcd-client\._tcp"

@@ -1,4 +1,4 @@
-"""Settings, token options and kvctl read durations alike."""
+"""Settings, token options and kvctl all parse durations the same way."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -11,7 +11,7 @@ from kvstore.settings.config import resolve
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90s", 90), ("1h30m", 5400), ("30d", 30 * 86400), ("2w1d", 15 * 86400)])
-def test_every_reader_accepts_every_unit(text, seconds):
+def test_every_duration_parser_accepts_every_unit(text, seconds):
     now = datetime(2026, 1, 1, tzinfo=UTC)
     assert resolve({"auto-compaction-retention": text}, {}).auto_compaction_retention == seconds
     assert parse_auth_token(f"jwt,sign-method=HS256,priv-key=key,ttl={text}").ttl == seconds

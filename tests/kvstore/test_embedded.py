@@ -17,7 +17,7 @@ from tests.support.cluster import clean_environment
 from tests.support.waiting import wait_for
 
 
-def test_its_data_stay(tmp_path: Path) -> None:
+def test_data_persists_across_restarts_in_a_private_folder(tmp_path: Path) -> None:
     member = Member(tmp_path / "data")
     for color in (None, b"green"):
         with member, SyncClient(member.address) as client:
@@ -26,7 +26,7 @@ def test_its_data_stay(tmp_path: Path) -> None:
     assert (tmp_path / "data").stat().st_mode & 0o77 == 0
 
 
-def test_without_a_folder_nothing_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_temporary_folder_is_deleted_when_the_member_stops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     with Member() as one, Member() as other:
         assert len(list(tmp_path.iterdir())) == 2
@@ -37,7 +37,7 @@ def test_without_a_folder_nothing_stays(tmp_path: Path, monkeypatch: pytest.Monk
     assert not list(tmp_path.iterdir())
 
 
-def test_a_wrong_setting_is_raised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_setting_raises_on_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     with pytest.raises(SettingsError, match="--election-timeout"):
         Member(election_timeout="1").start()
@@ -46,7 +46,7 @@ def test_a_wrong_setting_is_raised(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert not list(tmp_path.iterdir())
 
 
-def test_a_port_that_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_in_use_raises_if_given_and_is_retried_if_chosen_automatically(monkeypatch: pytest.MonkeyPatch) -> None:
     with Member() as first:
         taken = int(first.address.partition(":")[2])
         with pytest.raises(OSError, match="already in use"):
@@ -54,11 +54,11 @@ def test_a_port_that_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
         free = embedded._free_port
         ports = iter([taken, taken])
         monkeypatch.setattr(embedded, "_free_port", lambda: next(ports, None) or free())
-        with Member() as second:  # somebody was faster, twice
+        with Member() as second:  # the first two ports that it picks are taken
             assert second.address != first.address
 
 
-def test_a_member_that_fails_ends_without_the_program() -> None:
+def test_member_failure_does_not_terminate_the_program() -> None:
     with Member() as member, SyncClient(member.address, timeout=0.5) as client:
         client.put("a", "1", timeout=30)
         member._loop.call_soon_threadsafe(_fail, OSError("the disk is gone"))
@@ -69,7 +69,7 @@ def test_a_member_that_fails_ends_without_the_program() -> None:
             client.put("a", "2")
 
 
-def test_it_stops_with_the_program(tmp_path: Path) -> None:
+def test_member_stops_when_the_program_exits(tmp_path: Path) -> None:
     program = "from kvstore.embedded import Member; member = Member(); member.start(); print(member.address)"
     environment = {**clean_environment(), "TMPDIR": str(tmp_path), "PYTHONPATH": os.pathsep.join(sys.path)}
     done = subprocess.run(

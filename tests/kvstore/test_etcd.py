@@ -1,4 +1,4 @@
-"""What starts an etcd starts us: the program under the name `etcd`, with the arguments that real tools give it."""
+"""kvstore can replace etcd: installed under the name `etcd`, it starts with the arguments that real tools pass."""
 
 import json
 import os
@@ -56,7 +56,7 @@ auto-compaction-retention: "1"
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A folder for PATH, with our program linked as `etcd`."""
+    """A folder for PATH in which `etcd` is a link to kvstore's etcd-compatible program."""
     folder = tmp_path / "bin"
     folder.mkdir()
     program = folder / "kvstore-etcd"
@@ -78,7 +78,7 @@ class Started:
         )
 
     def wait_for_line(self, text: str) -> None:
-        """As pifpaf does; every line is JSON with etcd's keys."""
+        """Wait for a matching log line, as pifpaf does. Every line must be JSON with etcd's keys."""
         assert self.process.stderr is not None
         for line in self.process.stderr:
             assert {"level", "ts", "caller", "msg"} <= set(json.loads(line))
@@ -96,7 +96,7 @@ def urls() -> list[str]:
     return [f"http://localhost:{port}" for port in free_ports(2)]
 
 
-def test_as_pifpaf_starts_it(path: Path, urls: list[str]) -> None:
+def test_member_starts_with_the_arguments_that_pifpaf_passes(path: Path, urls: list[str]) -> None:
     client, peer = urls
     folder = path.parent / "work"
     folder.mkdir()
@@ -114,8 +114,8 @@ def test_as_pifpaf_starts_it(path: Path, urls: list[str]) -> None:
         etcd.process.kill()
 
 
-def test_as_patronis_tests_start_it(path: Path, urls: list[str]) -> None:
-    """They leave the ports to the defaults; here the environment moves them, which is etcd's way too."""
+def test_member_starts_with_the_arguments_that_patronis_tests_pass(path: Path, urls: list[str]) -> None:
+    """Patroni's tests use the default ports. This test moves the ports with etcd's environment variables."""
     client, peer = urls
     etcd = Started(
         path,
@@ -132,7 +132,7 @@ def test_as_patronis_tests_start_it(path: Path, urls: list[str]) -> None:
         etcd.process.kill()
 
 
-def test_version_is_in_etcds_words(path: Path) -> None:
+def test_version_is_printed_in_etcds_format(path: Path) -> None:
     for flag in ("--version", "-version"):
         done = subprocess.run(
             ["etcd", flag], env=environment(path), capture_output=True, text=True, check=True, timeout=30
@@ -140,8 +140,8 @@ def test_version_is_in_etcds_words(path: Path) -> None:
         assert re.match(r"etcd Version: \d+\.\d+\.\d+\nGit SHA: kvstore-", done.stdout)
 
 
-def test_version_ends_quietly_when_nobody_reads_on() -> None:
-    """etcd --version | head -1"""
+def test_version_exits_quietly_when_its_output_pipe_closes() -> None:
+    """This happens in `etcd --version | head -1`."""
     command = [sys.executable, "-m", "kvstore.cli.etcd", "--version"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -168,7 +168,7 @@ def test_a_wrong_command_line_exits_2_with_one_line(path: Path, arguments: list[
     assert len(done.stderr.splitlines()) == 1
 
 
-def test_flags_as_go_reads_them(tmp_path: Path) -> None:
+def test_flags_are_parsed_in_go_style(tmp_path: Path) -> None:
     config = settings(
         ["-name", "a", "--pre-vote=false", "--initial-cluster-token", "-x-"], {"ETCD_SNAPSHOT_COUNT": "7"}
     )
@@ -178,7 +178,7 @@ def test_flags_as_go_reads_them(tmp_path: Path) -> None:
     assert settings(["--log-format=console", "--data-dir=d"], {}).data_dir == Path("d")
 
 
-def test_the_sample_file_is_taken(tmp_path: Path) -> None:
+def test_etcds_sample_config_file_is_accepted(tmp_path: Path) -> None:
     file = tmp_path / "etcd.conf.yml"
     file.write_text(SAMPLE.format(folder=tmp_path))
     config = settings(["--config-file", str(file)], {})
@@ -205,10 +205,12 @@ def test_every_flag_of_a_real_etcd_is_known() -> None:
         (["--max-concurrent-streams=7"], "max_concurrent_streams", 7),
     ],
 )
-def test_names_of_newer_and_older_etcds(arguments: list[str], field: str, value: object) -> None:
+def test_flag_names_of_newer_and_older_etcd_releases_are_accepted(
+    arguments: list[str], field: str, value: object
+) -> None:
     assert getattr(settings(arguments, {}), field) == value
 
 
-def test_an_unknown_gate_is_named() -> None:
+def test_error_names_an_unknown_feature_gate() -> None:
     with pytest.raises(SettingsError, match=r"--feature-gates: 'Nope=true' is not Gate=true"):
         settings(["--feature-gates=Nope=true"], {})

@@ -20,13 +20,13 @@ def recorder() -> ModuleType:
     return module
 
 
-def test_each_declared_point_stands_in_the_code_once() -> None:
+def test_each_declared_failpoint_is_used_exactly_once() -> None:
     used = Counter(place.name for place in recorder().places())
     assert sorted(set(used) - set(POINTS)) == [], "not declared"
     assert sorted(set(POINTS) - set(used)) == [], "declared, and nowhere in the code"
     assert [name for name, count in used.items() if count > 1] == [], "in two places: which one is meant?"
 
 
-def test_the_page_lists_them() -> None:
+def test_failpoints_page_is_up_to_date() -> None:
     module = recorder()
     assert module.PAGE.read_text() == module.page(), "run `python -m tools.record_failpoints`"

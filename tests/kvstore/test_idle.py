@@ -1,4 +1,4 @@
-"""What an idle member does not load: each of these takes megabytes, of every member, for as long as it runs."""
+"""An idle member does not import optional libraries, each of which costs megabytes for as long as the member runs."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 from kvstore.gateway.ports import Shared
 from tests.support.ports import free_ports
 
-# Until a certificate, a password, a token or a request over HTTP/1.1 asks for them.
+# These modules are imported only when needed, such as for a certificate, a password, a token or an HTTP/1.1 request.
 WITHOUT = {
     *("bcrypt", "cryptography", "jwt", "email", "h11", "multiprocessing", "prometheus_client", "starlette", "uvicorn"),
     *("wsproto", "click", "rich", "tenacity", "typer", "yaml", "google.protobuf.json_format"),
@@ -28,7 +28,7 @@ sys.exit(code)
 
 
 class Serving:
-    """A member with default settings, in a process that tells at its end what it has loaded."""
+    """A member with default settings, in a process that prints its imported modules when it exits."""
 
     def __init__(self, path: Path) -> None:
         self.client_port, peer_port = free_ports(2)
@@ -64,7 +64,7 @@ class Serving:
         return set(json.loads(out))
 
     async def is_healthy_twice(self) -> bool:
-        """Over one connection."""
+        """Request /health twice on one connection, and return whether the member is healthy."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.client_port)
         for _ in range(2):
             writer.write(b"GET /health HTTP/1.1\r\nhost: a\r\n\r\n")
@@ -73,19 +73,19 @@ class Serving:
         return answer.startswith(b"HTTP/1.1 200 OK\r\n") and b'"health":"true"' in answer
 
 
-async def test_an_idle_member_has_not_loaded_what_nobody_asked_for(tmp_path: Path) -> None:
+async def test_idle_member_imports_no_optional_modules(tmp_path: Path) -> None:
     async with Serving(tmp_path) as serving:
         loaded = await serving.loaded()
     assert WITHOUT & loaded == set()
 
 
-async def test_the_first_requests_over_http_are_answered_by_what_they_load(tmp_path: Path) -> None:
+async def test_first_http_requests_load_the_gateway_and_succeed(tmp_path: Path) -> None:
     async with Serving(tmp_path) as serving:
         assert all(await asyncio.gather(*(serving.is_healthy_twice() for _ in range(5))))
         assert {"uvicorn", "starlette", "prometheus_client"} <= await serving.loaded()
 
 
-async def test_what_cannot_be_loaded_leaves_no_connection_waiting() -> None:
+async def test_connections_are_aborted_if_the_gateway_fails_to_import() -> None:
     ports: Any = Mock(handovers=AsyncMock(side_effect=ImportError("the installation was changed")))
     shared = Shared(ports)
     first, later = Mock(), Mock()

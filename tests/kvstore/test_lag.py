@@ -1,4 +1,4 @@
-"""The lag that the big delete's test relies on: it sees a loop that stands still."""
+"""LoopLag detects a stalled event loop. The test of big deletes relies on it."""
 
 import asyncio
 import time
@@ -10,7 +10,7 @@ from kvstore.server.lag import VARIABLE, LoopLag, wants_lag
 
 
 async def worst(lag: LoopLag) -> float:
-    """What a report says; the task must have been woken once more since the stall."""
+    """Return the longest reported stall in milliseconds, after letting the monitor's task wake up once more."""
     await asyncio.sleep(0.02)
     with capture_logs() as logs:
         lag.report()
@@ -18,17 +18,17 @@ async def worst(lag: LoopLag) -> float:
 
 
 @pytest.mark.load_sensitive
-async def test_sees_a_blocked_loop_and_begins_anew() -> None:
+async def test_stall_is_reported_and_reset_after_each_report() -> None:
     lag = LoopLag()
     try:
         await asyncio.sleep(0.01)
-        time.sleep(0.15)  # on purpose: the loop is what must stand still
+        time.sleep(0.15)  # block the event loop on purpose
         assert await worst(lag) > 100
         assert await worst(lag) < 100
     finally:
         lag.close()
 
 
-async def test_off_unless_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lag_monitor_is_off_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(VARIABLE, raising=False)
     assert not wants_lag()

@@ -11,7 +11,7 @@ from kvstore.errors import RESPONSE_MEMORY_FULL, KvError
 MIB = 1 << 20
 
 
-def test_a_reservation_is_refused_unless_it_is_small() -> None:
+def test_full_budget_refuses_all_but_small_reservations() -> None:
     budget = ResponseBudget(16 * MIB)
     first, second = Reservation(budget), Reservation(budget)
     first.add(16 * MIB)
@@ -56,13 +56,13 @@ def test_above_the_ceiling_even_new_backlogs_are_dropped() -> None:
         {"proc/self/cgroup": "3:cpu:/x\n2:memory:/x", "sys/fs/cgroup/memory/memory.limit_in_bytes": f"{MIB}"},
     ],
 )
-def test_the_default_follows_the_cgroup(tmp_path: Path, files: dict[str, str]) -> None:
+def test_usable_memory_is_read_from_the_cgroup_limit(tmp_path: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert usable_bytes(tmp_path) == MIB
 
 
-def test_the_default_follows_the_resource_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_budget_is_derived_from_the_process_resource_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (128 * MIB, resource.RLIM_INFINITY))
     assert ResponseBudget().limit == 32 * MIB

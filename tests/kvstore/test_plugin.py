@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
-def test_the_example_project(tmp_path: Path) -> None:
+def test_example_project_passes_its_tests(tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-m",
@@ -43,7 +43,7 @@ def test_the_example_project(tmp_path: Path) -> None:
     assert "4 passed" in done.stdout
 
 
-def test_every_store_is_new() -> None:
+def test_each_store_starts_empty_on_a_new_address() -> None:
     addresses = set()
     with Stores() as stores:
         for _ in range(5):
@@ -57,7 +57,7 @@ def test_every_store_is_new() -> None:
 
 
 @pytest.mark.slow
-def test_members_are_killed_and_paused() -> None:
+def test_cluster_fixture_can_kill_and_pause_members() -> None:
     with Cluster(3) as cluster, SyncClient(str(cluster)) as client:
         first = cluster.leader()
         first.pause()
@@ -73,7 +73,7 @@ def test_members_are_killed_and_paused() -> None:
 
 
 @pytest.mark.slow
-def test_a_leader_that_is_cut_off_is_replaced() -> None:
+def test_partitioned_leader_is_replaced() -> None:
     with Cluster(3) as cluster:
         first = cluster.leader()
         cluster.partition(first)
@@ -81,7 +81,7 @@ def test_a_leader_that_is_cut_off_is_replaced() -> None:
         assert second is not first
         with SyncClient(second.address) as client, SyncClient(first.address) as alone:
             client.put("a", "1")
-            with pytest.raises(ClientError):  # a timeout, or by now it knows that it does not lead
+            with pytest.raises(ClientError):  # either a timeout, or the old leader has stepped down
                 alone.get("a", timeout=0.1)
             assert alone.get("a", serializable=True).value is None
             cluster.heal()

@@ -1,7 +1,7 @@
-"""Any other etcd client can be imported beside ours: our descriptors live in a pool of our own.
+"""Another etcd client can be imported alongside kvstore's, because kvstore has its own protobuf descriptor pool.
 
-Another client's generated code registers the same files and packages in protobuf's default pool. Here
-such code is made from our own .proto files, with one field more, as protoc writes it and unchanged.
+Another client's generated code registers the same files and packages in protobuf's default pool. The test imitates such
+code by running protoc on kvstore's .proto files with one extra field.
 """
 
 import subprocess
@@ -44,7 +44,9 @@ print("both work")
 @pytest.mark.parametrize(
     "order", [("etcdserverpb.rpc_pb2", "kvstore.pb.rpc_pb2"), ("kvstore.pb.rpc_pb2", "etcdserverpb.rpc_pb2")]
 )
-def test_another_clients_code_works_beside_ours(tmp_path: Path, order: tuple[str, str]) -> None:
+def test_another_etcd_clients_generated_code_can_be_imported_alongside_ours(
+    tmp_path: Path, order: tuple[str, str]
+) -> None:
     protos = tmp_path / "proto"
     for name in ("mvccpb/kv.proto", "authpb/auth.proto", "etcdserverpb/rpc.proto"):
         (protos / name).parent.mkdir(parents=True)

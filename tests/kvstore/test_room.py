@@ -1,4 +1,4 @@
-"""Maintenance is refused beforehand, with the amount that it needs, if it would take the last disk space or memory."""
+"""Maintenance that would exhaust the disk or memory is refused up front, with the amount that it needs."""
 
 import asyncio
 import errno
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 MIB = 1 << 20
 
 
-def test_a_refusal_states_the_amounts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refusal_states_the_needed_and_free_amounts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     room.require_disk("copy", tmp_path / "not" / "yet", 1, reserve=0)
     monkeypatch.setattr(room, "free_disk_bytes", lambda _: 100 * MIB)
     room.require_disk("copy", tmp_path, 36 * MIB)
@@ -44,7 +44,7 @@ def test_the_page_cache_of_a_cgroup_counts_as_free(tmp_path: Path) -> None:
     assert available_bytes(tmp_path) == 50 * MIB
 
 
-async def test_a_member_with_a_nearly_full_disk_refuses_maintenance_and_serves(
+async def test_member_with_a_nearly_full_disk_refuses_maintenance_but_accepts_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Live(tmp_path, 1) as live:
@@ -59,7 +59,7 @@ async def test_a_member_with_a_nearly_full_disk_refuses_maintenance_and_serves(
         await member.kv.Put(pb.PutRequest(key=b"it serves"))
 
 
-def test_a_lack_of_descriptors_is_not_called_a_disk_failure() -> None:
+def test_lack_of_file_descriptors_is_not_reported_as_a_disk_failure() -> None:
     line = explain(StorageError(f"/data/log: append failed: {OSError(errno.EMFILE, os.strerror(errno.EMFILE))}"))
     assert line.startswith("out of file descriptors")
     assert "the disk failed" not in line
@@ -72,7 +72,7 @@ async def test_defragmenting_waits_until_pruned_history_is_deleted(tmp_path: Pat
         await server.history.set(HistoryBudget(bytes=0), "", 0)
         for _ in range(3):
             written = await member.kv.Put(pb.PutRequest(key=b"key", value=os.urandom(MIB)))
-        server.compactor.running = True  # as if it were still busy with earlier history
+        server.compactor.running = True  # as if the compactor were still busy with earlier history
         await member.kv.Compact(pb.CompactionRequest(revision=written.header.revision))
         await until(lambda: server.store.first_revision)
         defragmenting = asyncio.create_task(server.defragmenter.run())

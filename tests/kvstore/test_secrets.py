@@ -21,11 +21,11 @@ from tests.support.cluster import Cluster
         ("https://host/a?region=eu&X-Amz-Signature=hush&b=c", "https://host/a?region=eu&X-Amz-Signature=REDACTED&b=c"),
     ],
 )
-def test_a_command_line_keeps_all_but_its_secrets(given: str, shown: str) -> None:
+def test_only_the_secrets_of_a_command_line_are_redacted(given: str, shown: str) -> None:
     assert redact_arguments(given.split()) == shown.split()
 
 
-def test_a_log_line_stays_json() -> None:
+def test_redacted_log_line_is_still_valid_json() -> None:
     line = '{"a": "http://host", "b": "root@here", "url": "s3://id:%s@bucket?token=%s"}'
     assert redact_urls(line % ("hush", "hush")) == (line % ("", "REDACTED")).replace("id:", "REDACTED")
 
@@ -40,7 +40,7 @@ def test_a_syntax_error_does_not_quote_the_file(tmp_path: Path) -> None:
 def test_a_member_does_not_show_its_join_token(tmp_path: Path) -> None:
     cluster = Cluster(1, tmp_path, flags=["--join-token=hush-hush", "--log-level=debug"])
     [member] = cluster.members
-    member.wrapper = ["env"]  # a process with a command line of its own
+    member.wrapper = ["env"]  # run a separate process, so that the member has its own command line
     with cluster, urlopen(f"{member.client_url}/debug/vars") as response:
         shown = response.read().decode()
     assert "--join-token=REDACTED" in shown

@@ -1,4 +1,4 @@
-"""Every setting of the code is in docs/reference/settings.md, as the code has it; and none that is not."""
+"""docs/reference/settings.md lists exactly the settings that the code defines."""
 
 import importlib.util
 import re
@@ -19,7 +19,7 @@ def recorder() -> ModuleType:
     return module
 
 
-def test_the_page_is_what_the_code_says() -> None:
+def test_settings_page_is_up_to_date() -> None:
     module = recorder()
     assert module.PAGE.read_text() == module.page(), "run `python -m tools.record_settings`"
 

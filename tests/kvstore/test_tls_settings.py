@@ -1,4 +1,4 @@
-"""TLS settings: what belongs together is taken, what contradicts itself is refused with one line."""
+"""Consistent TLS settings are accepted, and contradictory ones are rejected with a one-line error."""
 
 import ssl
 from pathlib import Path
@@ -73,13 +73,13 @@ PEER_ASKED = PEER | {"peer-trusted-ca-file": "a"}
         ({"peer-client-key-file": "x"}, "--peer-client-key-file: --peer-client-cert-file is also required"),
     ],
 )
-def test_what_is_refused(flags: dict[str, str], text: str) -> None:
+def test_incomplete_or_conflicting_tls_settings_are_rejected(flags: dict[str, str], text: str) -> None:
     with pytest.raises(SettingsError) as refused:
         resolve(flags, {})
     assert str(refused.value).startswith(text)
 
 
-def test_what_becomes_of_them() -> None:
+def test_tls_flags_become_server_and_channel_options() -> None:
     config = resolve(
         PEER_ASKED
         | ASKED
@@ -110,7 +110,7 @@ def test_what_becomes_of_them() -> None:
 @pytest.mark.parametrize(
     "flag", ["peer-skip-client-san-verification", "experimental-peer-skip-client-san-verification"]
 )
-def test_a_peer_may_come_from_anywhere(flag: str, tmp_path: Path) -> None:
+def test_peer_san_verification_can_be_skipped(flag: str, tmp_path: Path) -> None:
     for given, checked in (("true", False), ("false", True)):
         tls = server_tls(resolve(PEER_ASKED | {flag: given}, {}).peer_tls)
         assert tls is not None
@@ -126,7 +126,7 @@ def test_a_peer_may_come_from_anywhere(flag: str, tmp_path: Path) -> None:
     assert not tls.of_its_address
 
 
-def test_certificates_of_ones_own() -> None:
+def test_auto_tls_uses_self_signed_certificates_unless_a_certificate_is_given() -> None:
     urls = {name: text for name, text in (CLIENT | PEER).items() if "file" not in name}
     config = resolve(urls | {"auto-tls": "true", "peer-auto-tls": "true", "data-dir": "d"}, {})
     assert config.client_tls is not None
@@ -142,7 +142,7 @@ def test_certificates_of_ones_own() -> None:
     assert "--auto-tls has no effect: --cert-file is given" in config.notes
 
 
-def test_every_suite_is_known_to_openssl() -> None:
+def test_every_cipher_suite_is_known_to_openssl() -> None:
     known = {cipher["name"] for cipher in _every_cipher()}
     names = openssl_names(["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256"])
     assert names == ("ECDHE-RSA-AES128-GCM-SHA256",)
@@ -157,7 +157,7 @@ def _every_cipher() -> list[dict[str, str]]:
     return context.get_ciphers()  # type: ignore[return-value]
 
 
-def test_a_peer_port_with_a_certificate_uses_tls_and_says_so() -> None:
+def test_http_peer_url_with_a_certificate_uses_tls_and_gets_a_note() -> None:
     config = resolve(PEER | {"listen-peer-urls": "http://0.0.0.0:2380"}, {})
     assert peer_port_tls(config) is not None
     assert any("uses TLS because of --peer-cert-file" in note for note in config.notes)

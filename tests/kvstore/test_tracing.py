@@ -1,4 +1,4 @@
-"""Traces, as a collector gets them from a running member: whose they continue, and what a change's parts are."""
+"""Tests the traces that a member exports: their parent spans, and the child spans of a write."""
 
 import importlib
 import json
@@ -30,7 +30,7 @@ PARTS = ["propose", "fsync", "commit", "apply"]
 
 
 class Collector:
-    """Speaks OTLP on a port of this machine."""
+    """An OTLP collector on a local port."""
 
     def __init__(self) -> None:
         self._resources: Queue[Any] = Queue()
@@ -50,7 +50,7 @@ class Collector:
         return collector_pb.ExportTraceServiceResponse()
 
     def spans(self, count: int) -> tuple[dict[str, str], list[Any]]:
-        """The attributes of the member, and the next spans, by their beginning."""
+        """Return the member's resource attributes, and at least `count` further spans, ordered by start time."""
         found: list[Any] = []
         while len(found) < count:
             resource = self._resources.get(timeout=WAIT_SECONDS)
@@ -66,12 +66,13 @@ def collector() -> Iterator[Collector]:
     collector.server.stop(None).wait()
 
 
-def test_parts_end_with_their_request_also_if_apply_is_measured_late(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_child_spans_end_with_their_request_even_if_apply_is_measured_late(monkeypatch: pytest.MonkeyPatch) -> None:
     memory = importlib.import_module("opentelemetry.sdk.trace.export.in_memory_span_exporter").InMemorySpanExporter()
     tracing = importlib.import_module("kvstore.member.tracing").Tracing(
         TracingSettings("", "", "", 0), memory, lambda: 1, lambda: 1
     )
-    moments = iter([1.0, 1.5, 3.0])  # it comes, it is answered, and 1 s later the member tells how long apply took
+    # The times at which the request arrives, the response is sent, and the member reports the duration of apply.
+    moments = iter([1.0, 1.5, 3.0])
     monkeypatch.setattr("kvstore.common.histogram.Histogram.now", lambda: next(moments))
     headers = {"traceparent": f"00-{TRACE}-{CALLER}-01"}
     call: Any = SimpleNamespace(request=b"", text=lambda name: headers.get(name, ""), reply=lambda response: None)
@@ -85,7 +86,7 @@ def test_parts_end_with_their_request_also_if_apply_is_measured_late(monkeypatch
     assert {span.end_time for span in (*parts, request)} == {request.end_time}
 
 
-def test_from_the_caller_to_the_disk(collector: Collector, tmp_path: Path) -> None:
+def test_trace_continues_the_callers_span_through_each_stage_of_a_write(collector: Collector, tmp_path: Path) -> None:
     flags = ["--enable-distributed-tracing", f"--distributed-tracing-address=127.0.0.1:{collector.port}"]
     sampled, unsampled = f"00-{TRACE}-{CALLER}-01", f"00-{TRACE}-{CALLER}-00"
     with Cluster(1, tmp_path, flags=flags, environment={"OTEL_BSP_SCHEDULE_DELAY": "50"}) as cluster:
@@ -103,7 +104,7 @@ def test_from_the_caller_to_the_disk(collector: Collector, tmp_path: Path) -> No
         (index,) = [one.value.int_value for one in put.attributes if one.key == "raft.index"]
         assert index > before.raftAppliedIndex
         assert {part.parent_span_id for part in parts} == {put.span_id}
-        # Together they are the request, without a gap.
+        # The child spans cover the request's span without gaps.
         moments = [put.start_time_unix_nano, *[part.end_time_unix_nano for part in parts]]
         assert [part.start_time_unix_nano for part in parts] == moments[:-1]
         assert moments[-1] == put.end_time_unix_nano

@@ -1,6 +1,7 @@
-"""Bugs that etcd once had, and what its clients silently rely on: each has a test here, or is looked up in TRAPS.
+"""Regression tests for past etcd bugs, and for behaviour that etcd's clients rely on implicitly.
 
-Numbers are etcd's issues. The table is checked: a test that is renamed or removed is missed here.
+TRAPS maps each case to its tests, in this file or elsewhere. The numbers are etcd's issue numbers. A test here fails if
+a listed test is renamed or removed.
 """
 
 import ast
@@ -32,14 +33,16 @@ TRAPS = {
     "#13766 applied index and data out of step": [
         "kvstore/state/test_crash.py::test_applied_index_matches_the_data_after_a_crash_during_a_flush"
     ],
-    "#18667 #21432 a range at a compacted revision inside a txn": [f"{HERE}::test_a_compacted_range_in_a_txn"],
+    "#18667 #21432 a range at a compacted revision inside a txn": [
+        f"{HERE}::test_members_agree_on_a_txn_that_reads_a_compacted_revision"
+    ],
     "#14571 members diverge by what is their own": [
         "kvstore/state/test_determinism.py::test_three_members_agree_at_every_index"
     ],
     "#17780 the revision goes down after a crash in a compaction": [
         "kvstore/state/test_crash.py::test_crash_during_compaction_keeps_the_visible_state_and_compaction_resumes"
     ],
-    "#14685 a crash while it defragments": [f"{HERE}::test_killed_while_it_defragments"],
+    "#14685 a crash while it defragments": [f"{HERE}::test_acknowledged_writes_survive_a_kill_during_defragmentation"],
     "#18055 two snapshots asked for at once": ["kvstore/backup/test_save.py::test_concurrent_snapshots_are_limited"],
     "#20418 a stale read after a pause": [
         "e2e/test_failures.py::test_paused_leader_serves_no_stale_read_after_it_resumes"
@@ -56,7 +59,7 @@ TRAPS = {
         "e2e/test_snapshots.py::test_paused_member_catches_up_by_snapshot_and_its_watch_continues",
         "kvstore/mvcc/test_watch_swap.py::test_progress_is_withheld_until_the_events_of_a_snapshot_are_delivered",
     ],
-    "#17247 an event twice after a txn": [f"{HERE}::test_a_txn_is_delivered_once"],
+    "#17247 an event twice after a txn": [f"{HERE}::test_events_of_a_txn_are_delivered_exactly_once"],
     "#17529 events lost when it starves": [
         "kvstore/mvcc/test_watch.py::test_slow_watcher_overtaken_by_compaction_is_canceled_and_never_skips_events"
     ],
@@ -64,10 +67,12 @@ TRAPS = {
         "kvstore/mvcc/test_watch.py::test_the_delete_at_the_compaction_revision_is_seen"
     ],
     "all events of a revision in one response": [
-        f"{HERE}::test_a_txn_is_delivered_once",
         "kvstore/mvcc/test_watch.py::test_large_revision_is_fragmented_only_for_watches_that_request_it",
+        f"{HERE}::test_events_of_a_txn_are_delivered_exactly_once",
     ],
-    "created before events; events is field 11; progress by hand has id -1": [f"{HERE}::test_a_watch_as_bytes"],
+    "created before events; events is field 11; progress by hand has id -1": [
+        f"{HERE}::test_watch_responses_use_etcds_field_numbers_on_the_wire"
+    ],
     "prev_kv is absent on a create": [
         "kvstore/mvcc/test_watch.py::test_prev_kv_is_from_the_previous_revision_if_a_key_changes_twice_in_one"
     ],
@@ -79,15 +84,23 @@ TRAPS = {
     "pings each five seconds are allowed": [
         "kvstore/rpc/test_front.py::test_idle_connections_may_ping_every_five_seconds"
     ],
-    "max receive is max-request-bytes and 512 KiB": [f"{HERE}::test_how_large_a_request_may_be"],
-    "/version has digits only": ["kvstore/gateway/test_gateway.py::test_health_version_and_debug_vars_are_served_and_other_paths_return_404"],
-    "int64 are JSON strings": ["kvstore/gateway/test_json.py::test_response_is_serialized_with_base64_bytes_and_quoted_integers"],
-    "gateway errors have error, message and code": ["kvstore/gateway/test_json.py::test_error_response_has_error_message_code_and_details"],
+    "max receive is max-request-bytes and 512 KiB": [f"{HERE}::test_request_size_limits_match_etcds"],
+    "/version has digits only": [
+        "kvstore/gateway/test_gateway.py::test_health_version_and_debug_vars_are_served_and_other_paths_return_404"
+    ],
+    "int64 are JSON strings": [
+        "kvstore/gateway/test_json.py::test_response_is_serialized_with_base64_bytes_and_quoted_integers"
+    ],
+    "gateway errors have error, message and code": [
+        "kvstore/gateway/test_json.py::test_error_response_has_error_message_code_and_details"
+    ],
     "an empty store is at revision 1, and no change is no revision": [
         "kvstore/mvcc/test_store.py::test_an_empty_store_is_at_revision_1_and_stays_there_without_changes"
     ],
     "headers of Cluster have no revision": ["kvstore/services/test_services.py::test_member_list_has_no_revision"],
-    "a snapshot is bbolt, with a SHA-256 behind it": ["kvstore/backup/test_save.py::test_snapshot_is_streamed_in_etcds_format"],
+    "a snapshot is bbolt, with a SHA-256 behind it": [
+        "kvstore/backup/test_save.py::test_snapshot_is_streamed_in_etcds_format"
+    ],
     "duplicate keys, also in the branch not taken": [
         "kvstore/state/test_checks.py::test_duplicate_keys_are_detected_in_either_txn_branch"
     ],
@@ -102,7 +115,7 @@ TRAPS = {
 
 
 @pytest.mark.parametrize("trap", TRAPS)
-def test_every_trap_has_its_test(trap: str) -> None:
+def test_every_listed_test_exists(trap: str) -> None:
     for test in TRAPS[trap]:
         file, _, name = test.partition("::")
         tree = ast.parse((TESTS / file).read_text())
@@ -110,8 +123,8 @@ def test_every_trap_has_its_test(trap: str) -> None:
         assert name in names, f"{test} is not there"
 
 
-async def test_a_compacted_range_in_a_txn(tmp_path: Path) -> None:
-    """Whatever a member has removed by then: all of them refuse it, or all of them answer the same."""
+async def test_members_agree_on_a_txn_that_reads_a_compacted_revision(tmp_path: Path) -> None:
+    """The result must not depend on how much each member has physically removed or flushed."""
     members = [State(tmp_path / name) for name in "abc"]
     answers: list[list[Any]] = []
     for which, member in enumerate(members):
@@ -137,8 +150,8 @@ async def test_a_compacted_range_in_a_txn(tmp_path: Path) -> None:
         member.close()
 
 
-async def test_a_txn_is_delivered_once(tmp_path: Path) -> None:
-    """To who is there, to who catches up from memory or from the store, and to who goes on behind it."""
+async def test_events_of_a_txn_are_delivered_exactly_once(tmp_path: Path) -> None:
+    """This covers live watches, watches that catch up from memory or from the store, and watches that start later."""
     watched = Watched(tmp_path / "s")
     live = watched.client()
     live.create(b"k", b"l")
@@ -168,8 +181,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def test_how_large_a_request_may_be(cluster: Cluster) -> None:
-    """Above 1.5 MiB the server refuses it by name, above 512 KiB more gRPC does."""
+def test_request_size_limits_match_etcds(cluster: Cluster) -> None:
+    """Above 1.5 MiB the member rejects a request as too large. Above 2 MiB the gRPC layer rejects it."""
     kv, limit = cluster.kv(), 1536 * 1024
     assert kv.Put(pb.PutRequest(key=b"k", value=bytes(limit - 200))).header.revision
     for size, code, text in (
@@ -184,8 +197,8 @@ def test_how_large_a_request_may_be(cluster: Cluster) -> None:
         assert text in error.details()
 
 
-def test_a_watch_as_bytes(cluster: Cluster) -> None:
-    """Not by our own classes, which would be wrong on both ends: tag by tag."""
+def test_watch_responses_use_etcds_field_numbers_on_the_wire(cluster: Cluster) -> None:
+    """The test parses the raw tags, because a mistake in the generated classes would affect both ends alike."""
     with grpc.insecure_channel(cluster.members[0].target) as channel:
         revision = KVStub(channel).Put(pb.PutRequest(key=b"w", value=b"v")).header.revision
         create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"w", start_revision=revision))
@@ -193,7 +206,7 @@ def test_a_watch_as_bytes(cluster: Cluster) -> None:
 
         def requests() -> Iterator[bytes]:
             yield create.SerializeToString()
-            synced.wait()  # nobody is told of progress before
+            synced.wait()  # a progress request gets no response until the watch has caught up
             yield pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
             end.wait()
 
@@ -210,7 +223,7 @@ def test_a_watch_as_bytes(cluster: Cluster) -> None:
 
 
 def fields_of(message: bytes) -> set[int]:
-    """The numbers of the fields of an encoded message."""
+    """Return the field numbers in an encoded message."""
     found, at = set(), 0
 
     def varint() -> int:
@@ -233,7 +246,7 @@ def fields_of(message: bytes) -> set[int]:
     return found
 
 
-def test_killed_while_it_defragments(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_kill_during_defragmentation(tmp_path: Path) -> None:
     with Cluster(1, tmp_path) as running:
         [member] = running.members
         kv = running.kv()

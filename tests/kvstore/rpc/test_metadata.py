@@ -1,4 +1,4 @@
-"""Metadata in both directions: what it may hold, how large it may be, and who the caller is."""
+"""Tests gRPC metadata in both directions: its allowed contents, its size limits, and the caller's identity."""
 
 import asyncio
 import re
@@ -12,7 +12,7 @@ import pytest
 from tests.kvstore.rpc.ends import Ends, echo, error_of, method, own, soon, status_of
 from tests.support.waiting import until
 
-# A key twice keeps both values in their order; bytes of any kind travel under a name that ends so.
+# A repeated key keeps its values in order. A key that ends in "-bin" can carry arbitrary bytes.
 ALL_KINDS: list[tuple[str, str | bytes]] = [
     ("x-one", "1"),
     ("x-twice", "first"),
@@ -27,7 +27,7 @@ FORMS = [list, tuple, lambda pairs: grpc.aio.Metadata(*pairs)]
 
 
 @pytest.mark.also_tls
-async def test_invocation_metadata(ends: Ends) -> None:
+async def test_handler_receives_the_clients_metadata(ends: Ends) -> None:
     seen: list[Any] = []
 
     async def look(request: bytes, context: Any) -> bytes:
@@ -37,7 +37,7 @@ async def test_invocation_metadata(ends: Ends) -> None:
     channel = await ends.connect(unary_unary=look)
     for form in FORMS:
         await method(channel, "unary_unary")(b"", metadata=form(ALL_KINDS))
-        # The server of another implementation may group the values of a key; the order of one key's values stays.
+        # A server may group the values by key, but it must keep the order of each key's values.
         assert sorted(own(seen[-1]), key=lambda pair: pair[0]) == sorted(ALL_KINDS, key=lambda pair: pair[0])
         assert all(isinstance(value, bytes) == key.endswith("-bin") for key, value in own(seen[-1]))
     names = {key for key, _ in seen[-1]}
@@ -47,8 +47,8 @@ async def test_invocation_metadata(ends: Ends) -> None:
 
 
 @pytest.mark.parametrize("wrong", [("X-Upper", "1"), ("x-text", "a\nb"), ("x space", "1"), ("", "1")], ids=repr)
-async def test_wrong_metadata_is_refused_where_it_is_given(ends: Ends, wrong: tuple[str, str]) -> None:
-    """It is the caller's mistake: an exception, and nothing is sent."""
+async def test_invalid_metadata_raises_in_the_client(ends: Ends, wrong: tuple[str, str]) -> None:
+    """Nothing is sent, and the channel stays usable."""
     channel = await ends.connect(unary_unary=echo)
     with pytest.raises((ValueError, grpc.aio.InternalError)):
         await method(channel, "unary_unary")(b"", metadata=[wrong])
@@ -56,7 +56,7 @@ async def test_wrong_metadata_is_refused_where_it_is_given(ends: Ends, wrong: tu
 
 
 @pytest.mark.also_tls
-async def test_a_servers_metadata(ends: Ends) -> None:
+async def test_client_receives_initial_and_trailing_metadata(ends: Ends) -> None:
     """Initial metadata arrives before the first message, and trailing metadata with the status."""
     go = asyncio.Event()
 
@@ -90,8 +90,8 @@ async def test_a_servers_metadata(ends: Ends) -> None:
 
 
 @pytest.mark.parametrize("value", [" a", "a ", "  ", " a b "], ids=repr)
-async def test_spaces_around_a_value_may_be_lost(ends: Ends, value: str) -> None:
-    """HTTP/2 forbids them, and gRPC allows to remove them. The call must succeed."""
+async def test_spaces_around_a_metadata_value_may_be_stripped(ends: Ends, value: str) -> None:
+    """HTTP/2 forbids leading and trailing spaces, and gRPC permits stripping them. The call must still succeed."""
     if ends.pair.server != ends.pair.client:
         pytest.xfail("grpcio sends spaces at the ends of a header's value, and libnghttp2 refuses them as HTTP/2 says")
     seen: list[Any] = []
@@ -108,7 +108,7 @@ async def test_spaces_around_a_value_may_be_lost(ends: Ends, value: str) -> None
         assert pairs in ([("x-spaced", value)], [("x-spaced", value.strip())], [])
 
 
-async def test_initial_metadata_is_sent_once(ends: Ends) -> None:
+async def test_initial_metadata_can_be_sent_only_once(ends: Ends) -> None:
     errors: list[BaseException] = []
 
     async def twice(request: bytes, context: Any) -> bytes:
@@ -126,7 +126,7 @@ async def test_initial_metadata_is_sent_once(ends: Ends) -> None:
     assert [str(error) for error in errors] == ["Send initial metadata failed: already sent"]
 
 
-async def test_metadata_with_an_error(ends: Ends) -> None:
+async def test_failed_call_carries_initial_and_trailing_metadata(ends: Ends) -> None:
     async def fail(request: bytes, context: Any) -> bytes:
         if request == b"headers first":
             await context.send_initial_metadata((("x-initial", "1"),))
@@ -142,7 +142,7 @@ async def test_metadata_with_an_error(ends: Ends) -> None:
 
 
 @pytest.mark.also_tls
-async def test_who_calls(ends: Ends) -> None:
+async def test_context_reports_the_peer_address_and_transport_security(ends: Ends) -> None:
     peers: list[str] = []
     authentic: list[Any] = []
 
@@ -164,8 +164,8 @@ async def test_who_calls(ends: Ends) -> None:
         assert auth in ({}, {"transport_security_type": [b"insecure"], "security_level": [b"TSI_SECURITY_NONE"]})
 
 
-async def test_metadata_over_the_limit_ends_that_call_only(ends: Ends) -> None:
-    """Headers that are too large must not end the connection, nor the other calls on it (finding 06)."""
+async def test_oversized_request_metadata_fails_only_its_own_call(ends: Ends) -> None:
+    """The connection and its other calls must continue."""
     release = asyncio.Event()
 
     async def wait(request: bytes, context: Any) -> AsyncIterator[bytes]:
@@ -193,14 +193,14 @@ async def test_metadata_over_the_limit_ends_that_call_only(ends: Ends) -> None:
 
 
 def with_bytes(handlers: dict[str, Any]) -> dict[str, Any]:
-    """An RpcServer always calls the serialisers, which generated code always has."""
+    """Add identity serializers to the handlers, because RpcServer expects the serializers that generated code has."""
     return {
         name: handler._replace(request_deserializer=bytes, response_serializer=bytes)
         for name, handler in handlers.items()
     }
 
 
-async def test_a_servers_metadata_over_the_clients_limit(ends: Ends) -> None:
+async def test_oversized_response_metadata_fails_only_its_own_call(ends: Ends) -> None:
     async def tell(request: bytes, context: Any) -> bytes:
         context.set_trailing_metadata([(f"x-{number}", "y" * 4000) for number in range(int(request))])
         return b"answer"
@@ -214,7 +214,7 @@ async def test_a_servers_metadata_over_the_clients_limit(ends: Ends) -> None:
     assert await method(channel, "unary_unary")(b"1") == b"answer"
 
 
-async def test_a_context_tells_what_was_set(ends: Ends) -> None:
+async def test_context_returns_the_code_details_and_metadata_that_were_set(ends: Ends) -> None:
     seen: list[Any] = []
 
     async def look(request: bytes, context: Any) -> bytes:

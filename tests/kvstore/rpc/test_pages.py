@@ -1,4 +1,4 @@
-"""HTTP/2 without gRPC: with TLS, clients such as curl get pages and the JSON gateway that way."""
+"""Tests plain HTTP/2 on the gRPC port, which clients such as curl use over TLS for pages and the JSON gateway."""
 
 import asyncio
 import contextlib
@@ -27,7 +27,7 @@ GRPC = [(b"content-type", b"application/grpc"), (b"te", b"trailers")]
 
 
 class Client(asyncio.Protocol):
-    """One connection. It keeps what it receives, by stream."""
+    """An HTTP/2 client connection that records the headers and body of each stream."""
 
     def __init__(self) -> None:
         self.connection = nghttp2.client_connection(
@@ -144,7 +144,7 @@ class Port:
 
 
 async def pages(scope: Any, receive: Any, send: Any) -> None:
-    """Answers with the request. /big answers with more than a window holds, and /bug not at all."""
+    """An ASGI app that echoes the request line. /big returns more than a window holds, and /bug raises."""
     if scope["path"] == "/bug":
         raise RuntimeError("bug")
     body = f"{scope['method']} {scope['path']} {scope['query_string'].decode()}".encode()
@@ -164,7 +164,7 @@ async def served(certificates: Certificates, secure: bool = True) -> AsyncIterat
         await port.rpc.stop(0)
 
 
-async def test_pages_and_calls_on_one_connection(certificates: Certificates) -> None:
+async def test_http_requests_and_grpc_calls_share_a_connection(certificates: Certificates) -> None:
     async with served(certificates) as port:
         client = await port.connect()
         assert await client.answer(client.ask("GET", "/a%20b?c=d")) == (200, b"GET /a b c=d")
@@ -181,7 +181,7 @@ async def test_pages_and_calls_on_one_connection(certificates: Certificates) -> 
         client.transport.close()
 
 
-async def test_a_stream_goes_on_and_ends_with_its_reader(certificates: Certificates) -> None:
+async def test_streaming_response_continues_until_the_client_resets_it(certificates: Certificates) -> None:
     async with served(certificates) as port:
         client = await port.connect()
         watch = client.ask("POST", "/v3/watch", b'{"create_request":{}}', end=False)
@@ -193,14 +193,14 @@ async def test_a_stream_goes_on_and_ends_with_its_reader(certificates: Certifica
         nghttp2.reset(client.connection, watch, nghttp2.ErrorCode.CANCEL)
         client.flush()
         await asyncio.wait_for(port.streams[0].is_closed.wait(), SECONDS)
-        # A lost connection ends it too.
+        # A lost connection also closes the stream.
         watch = client.ask("POST", "/v3/watch", b'{"create_request":{}}')
         await client.until(lambda: client.bodies.get(watch) == line)
         client.transport.abort()
         await asyncio.wait_for(port.streams[1].is_closed.wait(), SECONDS)
 
 
-async def test_what_is_wrong_is_one_streams_end(certificates: Certificates) -> None:
+async def test_handler_error_or_oversized_header_affects_only_its_own_stream(certificates: Certificates) -> None:
     async with served(certificates) as port:
         client = await port.connect()
         broken = client.ask("GET", "/bug")
@@ -212,9 +212,7 @@ async def test_what_is_wrong_is_one_streams_end(certificates: Certificates) -> N
         client.transport.close()
 
 
-async def test_a_request_that_does_not_arrive_is_cut(
-    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_incomplete_request_times_out(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.rpc.server.asgi.REQUEST_SECONDS", 0.05)
     async with served(certificates) as port:
         client = await port.connect()
@@ -224,8 +222,10 @@ async def test_a_request_that_does_not_arrive_is_cut(
         client.transport.close()
 
 
-async def test_a_request_has_time_as_long_as_more_of_it_arrives(certificates: Certificates) -> None:
-    """As for a megabyte over a slow link. Once it is answered, as a watch is, nothing more has to come."""
+async def test_request_timeout_is_extended_while_data_keeps_arriving(certificates: Certificates) -> None:
+    """A large upload over a slow link needs this. Once the response has begun, as for a watch, the timeout is
+    lifted.
+    """
     async with served(certificates) as port:
         client = await port.connect()
         watch = client.ask("POST", "/v3/watch", b'{"create_request"', end=False)
@@ -248,7 +248,7 @@ async def test_a_request_has_time_as_long_as_more_of_it_arrives(certificates: Ce
         client.transport.close()
 
 
-async def test_a_stop_does_not_wait_for_streams(certificates: Certificates) -> None:
+async def test_stop_does_not_wait_for_streaming_responses(certificates: Certificates) -> None:
     async with served(certificates) as port:
         client = await port.connect()
         watch = client.ask("POST", "/v3/watch", b'{"create_request":{}}')
@@ -257,7 +257,7 @@ async def test_a_stop_does_not_wait_for_streams(certificates: Certificates) -> N
         assert port.streams[0].is_closed.is_set()
 
 
-async def test_without_tls_http2_is_grpc(certificates: Certificates) -> None:
+async def test_plaintext_http2_serves_only_grpc(certificates: Certificates) -> None:
     async with served(certificates, secure=False) as port:
         client = await port.connect()
         assert (await client.answer(client.ask("GET", "/a")))[0] == 405
@@ -265,7 +265,7 @@ async def test_without_tls_http2_is_grpc(certificates: Certificates) -> None:
         client.transport.close()
 
 
-async def test_clients_of_grpc_notice_nothing(certificates: Certificates) -> None:
+async def test_grpc_clients_work_on_a_port_that_also_serves_pages(certificates: Certificates) -> None:
     async with served(certificates) as port:
         tls = ChannelTls(ca_file=certificates.ca)
         async with make_channel(port.url, ChannelOptions(tls=tls), "native") as channel:

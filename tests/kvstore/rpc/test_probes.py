@@ -9,7 +9,7 @@ def is_pong(found):
     return found.kind == PING
 
 
-async def test_a_probe_is_acknowledged_after_later_pings(raw):
+async def test_bandwidth_probe_is_acknowledged_after_later_pings(raw):
     async with await Socket.open((await raw()).port) as peer:
         for stream_id in (1, 3):
             peer.send(frame(PING, 0, 0, PROBE), frame(PING, 0, 0, b"ordinary"))
@@ -18,7 +18,7 @@ async def test_a_probe_is_acknowledged_after_later_pings(raw):
             await peer.until(lambda found: found.kind == DATA)
 
 
-async def test_a_probe_is_acknowledged_when_a_response_waits_for_a_window(raw, monkeypatch):
+async def test_bandwidth_probe_is_acknowledged_when_a_response_is_blocked_by_flow_control(raw, monkeypatch):
     monkeypatch.setattr(session, "PROBE_SECONDS", 3600)
     async with await Socket.open((await raw()).port) as peer:
         peer.send(frame(PING, 0, 0, PROBE), headers(1))

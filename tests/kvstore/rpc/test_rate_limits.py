@@ -1,4 +1,4 @@
-"""The stages of the rate limiter, with a clock that the test sets, and slow reading."""
+"""Tests the escalation stages of the rate limiter with a fake clock, and the throttled reading of connections."""
 
 import asyncio
 from typing import Any
@@ -34,7 +34,7 @@ class Limited:
         pass
 
     def send(self, count: int, peer: str = "loud", seconds: float | None = None) -> tuple[int, list[Any]]:
-        """Return how many of the calls are admitted, and the others."""
+        """Submit `count` calls. Return the number of admitted calls, and the list of calls that were not admitted."""
         calls: list[Any] = [LocalCall(b"request", Origin(peer=peer, seconds=seconds)) for _ in range(count)]
         for call in calls:
             call.slow_down = Mock()
@@ -76,7 +76,9 @@ async def test_a_delayed_refusal_comes_before_the_deadline(monkeypatch: pytest.M
     await until(refused[-1].answer.done, "the refusal")
 
 
-async def test_the_calls_of_a_flooding_client_join_those_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_of_a_flooding_client_are_held_and_batched_with_other_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(rate_limits, "HOLD_SECONDS", 3600)
     monkeypatch.setattr(rate_limits, "HELD_MAX", 3)
     limited = Limited()
@@ -88,7 +90,7 @@ async def test_the_calls_of_a_flooding_client_join_those_of_others(monkeypatch: 
     assert limited.send(1, seconds=1)[0] == 1, "a call is not held beyond its deadline"
 
 
-async def test_a_held_call_proceeds_by_itself_and_costs_its_client_no_rate() -> None:
+async def test_held_call_is_released_by_a_timer_and_does_not_reduce_its_clients_rate() -> None:
     limited = Limited()
     limited.send(RATE + PROMPT_REFUSALS + 1)
     limited.now += 1
@@ -108,7 +110,7 @@ async def test_too_many_messages_slow_the_connection() -> None:
     assert stream.slow_down.called
 
 
-async def test_idle_clients_are_forgotten() -> None:
+async def test_state_of_idle_clients_is_evicted() -> None:
     limited = Limited()
     for number in range(3000):
         limited.now += 1
@@ -116,7 +118,7 @@ async def test_idle_clients_are_forgotten() -> None:
     assert len(limited.limiter._clients) <= 1024
 
 
-async def test_slowed_connections_take_turns_and_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_throttled_connections_are_read_round_robin_without_losing_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slow_reading, "TURN_SECONDS", 0)
     monkeypatch.setattr(slow_reading, "PIECE_BYTES", 2)
     turns, received, readers = Turns(asyncio.get_running_loop()), [], {}

@@ -1,4 +1,4 @@
-"""What a relay must pass on beside bytes: who the client is, and that it does not read."""
+"""A relay passes on the client's address and its backpressure, as well as its bytes."""
 
 import struct
 
@@ -6,7 +6,7 @@ from tests.kvstore.rpc.raw import DATA, SETTINGS, WINDOW, Socket, call, frame
 from tests.support.waiting import until
 
 
-async def test_what_a_client_does_not_read_waits_in_the_member(raw):
+async def test_unread_response_stays_queued_in_the_member_rather_than_the_relay(raw):
     front = await raw(relays=1)
     front.answers[b"large"] = bytes(64 << 20)
     async with await Socket.open(front.port) as peer:
@@ -14,7 +14,7 @@ async def test_what_a_client_does_not_read_waits_in_the_member(raw):
         peer.send(call(1, b"large"))
         await until(lambda: front.batches)
         [session] = front.server._shared.sessions
-        for _ in range(200):  # each would let another part through
+        for _ in range(200):  # without backpressure, each call would flush another part of the large response
             assert await front.ask(b"other") == b"other"
         assert session.outbox.queued_bytes > 32 << 20
         assert session.peer.startswith("ipv4:127.0.0.1:")

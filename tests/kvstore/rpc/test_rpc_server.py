@@ -1,4 +1,4 @@
-"""RpcServer, which services are written against, with each implementation and through a real socket."""
+"""Tests RpcServer, the interface that services use, with each implementation and over a real socket."""
 
 import asyncio
 import logging
@@ -25,7 +25,7 @@ async def front(ends: Ends) -> Front:
 
 
 @pytest.mark.also_tls
-async def test_a_call_is_answered_once(front: Front) -> None:
+async def test_only_the_first_reply_to_a_call_is_sent(front: Front) -> None:
     assert await front.ask(b"hello") == b"hello"
     assert await front.ask(b"") == b""
     assert front.batches == [[b"hello"], [b""]]
@@ -38,8 +38,8 @@ async def test_an_error_keeps_its_code_and_text(front: Front) -> None:
 
 
 @pytest.mark.also_tls
-async def test_many_calls_at_once_are_all_answered(front: Front, ends: Ends) -> None:
-    """Calls of one turn of the loop come as one list. With grpc.aio that is only a few."""
+async def test_concurrent_calls_all_get_their_responses(front: Front, ends: Ends) -> None:
+    """The calls of one event loop turn reach the handler as one batch. With grpc.aio, a batch has only a few calls."""
     messages = [b"%d" % i for i in range(500)]
     assert await asyncio.gather(*[front.ask(message) for message in messages]) == messages
     assert sorted(message for batch in front.batches for message in batch) == sorted(messages)
@@ -47,7 +47,7 @@ async def test_many_calls_at_once_are_all_answered(front: Front, ends: Ends) -> 
         assert len(front.batches) < 250, "what one read brought is one list"
 
 
-async def test_a_call_tells_about_its_caller(front: Front) -> None:
+async def test_call_exposes_its_metadata_deadline_and_peer(front: Front) -> None:
     asked = front.ask(b"hold", metadata=[("hasleader", "true"), ("some-bin", b"\x00\xff")], timeout=50)
     await until(lambda: front.held)
     [call] = front.held
@@ -66,7 +66,7 @@ async def test_a_call_tells_about_its_caller(front: Front) -> None:
     await without
 
 
-async def test_a_cancelled_call_is_known_and_its_answer_goes_nowhere(front: Front) -> None:
+async def test_cancelled_call_is_marked_and_its_late_reply_is_dropped(front: Front) -> None:
     call = front.ask(b"hold")
     await until(lambda: front.held)
     call.cancel()
@@ -77,16 +77,17 @@ async def test_a_cancelled_call_is_known_and_its_answer_goes_nowhere(front: Fron
 
 @pytest.mark.load_sensitive
 async def test_a_call_whose_deadline_passes_is_cancelled(front: Front) -> None:
-    assert (
-        await front.ask(b"first") == b"first"
-    )  # now it is connected, and the next call does not have to wait for that
+    # Connect first, so that the next call does not spend its deadline on connecting.
+    assert await front.ask(b"first") == b"first"
     assert (await error_of(front.ask(b"hold", timeout=0.3))).code is grpc.StatusCode.DEADLINE_EXCEEDED
     await until(lambda: front.held and front.held[0].cancelled)
     front.held[0].fail(COMPACTED)
     assert await front.ask(b"next") == b"next"
 
 
-async def test_a_bug_in_a_handler_is_an_answer(front: Front, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_exception_in_a_handler_fails_the_call_with_internal(
+    front: Front, capfd: pytest.CaptureFixture[str]
+) -> None:
     status = await error_of(front.ask(b"boom"))
     assert status.code is grpc.StatusCode.INTERNAL
     assert "internal error" in (status.details or "")
@@ -110,8 +111,8 @@ async def test_a_message_over_the_limit_is_refused_before_it_is_read(front: Fron
 
 
 @pytest.mark.also_tls
-async def test_generated_services(front: Front, caplog: pytest.LogCaptureFixture) -> None:
-    """A KvError becomes its status. Malformed bytes and missing methods are answered too, without a traceback."""
+async def test_generated_servicer_errors_map_to_statuses(front: Front, caplog: pytest.LogCaptureFixture) -> None:
+    """A KvError becomes its status. Malformed requests and unknown methods get a status too, and log no traceback."""
     stub = rpc_pb2_grpc.ClusterStub(front.channel)
 
     async def said(call: Any) -> tuple[int, str | None]:
@@ -142,7 +143,7 @@ async def test_generated_services(front: Front, caplog: pytest.LogCaptureFixture
     assert "Traceback" not in caplog.text
 
 
-async def test_generated_streams(front: Front) -> None:
+async def test_generated_servicers_can_stream(front: Front) -> None:
     snapshot = rpc_pb2_grpc.MaintenanceStub(front.channel).Snapshot(rpc_pb2.SnapshotRequest())
     assert [(await snapshot.read()).remaining_bytes for _ in range(5)] == list(range(5))
     status = await error_of(snapshot.read())
@@ -153,7 +154,7 @@ async def test_generated_streams(front: Front) -> None:
 
 
 @pytest.mark.also_tls
-async def test_a_stream_echoes_in_order_and_ends(front: Front) -> None:
+async def test_stream_echoes_in_order_and_closes_after_a_half_close(front: Front) -> None:
     call = front.chat()
     messages = [b"%d" % i for i in range(200)]
     for message in messages:
@@ -166,7 +167,7 @@ async def test_a_stream_echoes_in_order_and_ends(front: Front) -> None:
     assert (handler.got, handler.half_closed_count) == (messages, 1)
 
 
-async def test_a_stream_tells_about_its_client(front: Front) -> None:
+async def test_stream_exposes_its_metadata_and_peer(front: Front) -> None:
     call = front.channel.stream_stream("/t.T/Chat")(metadata=[("hasleader", "true")])
     await call.write(b"a")
     await call.read()
@@ -177,7 +178,7 @@ async def test_a_stream_tells_about_its_client(front: Front) -> None:
     await soon(handler.is_closed.wait())
 
 
-async def test_a_stream_ends_with_an_error_after_what_is_queued(front: Front) -> None:
+async def test_stream_error_follows_the_queued_messages(front: Front) -> None:
     call = front.chat()
     await call.write(b"error")
     assert [await call.read() for _ in range(50)] == [b"last"] * 50
@@ -186,7 +187,7 @@ async def test_a_stream_ends_with_an_error_after_what_is_queued(front: Front) ->
     await soon(front.opened[0].is_closed.wait())
 
 
-async def test_a_stream_ends_with_an_error_before_any_message(front: Front) -> None:
+async def test_stream_can_fail_before_its_first_message(front: Front) -> None:
     call = front.chat()
     await call.write(b"refuse")
     status = await error_of(call.read())
@@ -194,7 +195,7 @@ async def test_a_stream_ends_with_an_error_before_any_message(front: Front) -> N
     await soon(front.opened[0].is_closed.wait())
 
 
-async def test_a_bug_in_a_stream_handler_ends_the_stream(front: Front) -> None:
+async def test_exception_in_a_stream_handler_fails_the_stream_with_internal(front: Front) -> None:
     call = front.chat()
     await call.write(b"boom")
     assert (await error_of(call.read())).code is grpc.StatusCode.INTERNAL
@@ -202,13 +203,13 @@ async def test_a_bug_in_a_stream_handler_ends_the_stream(front: Front) -> None:
 
 
 @pytest.mark.also_tls
-async def test_queued_bytes_measure_a_slow_reader(front: Front) -> None:
+async def test_queued_bytes_grow_while_the_client_does_not_read(front: Front) -> None:
     call = front.chat()
     await call.write(b"one")
     assert await call.read() == b"one"
     [handler] = front.opened
     await call.write(b"flood")
-    # A client that does not read gets no more than its window. That of grpcio grows to 4 MiB and more by itself.
+    # A client that does not read receives at most its window. grpcio's window grows to 4 MiB or more by itself.
     await until(lambda: handler.stream.queued_bytes > 1_000_000)
     before = handler.drained_count
     for _ in range(100):
@@ -219,7 +220,7 @@ async def test_queued_bytes_measure_a_slow_reader(front: Front) -> None:
     assert await call.read() == b"two"
 
 
-async def test_drained_comes_once_for_each_time(front: Front) -> None:
+async def test_drained_is_called_once_each_time_the_queue_empties(front: Front) -> None:
     call = front.chat()
     for number in range(1, 6):
         await call.write(b"x")
@@ -227,7 +228,7 @@ async def test_drained_comes_once_for_each_time(front: Front) -> None:
         await until(lambda number=number: front.opened[0].drained_count == number)
 
 
-async def test_a_client_that_goes_closes_its_stream(front: Front, caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_cancellation_closes_the_stream_handler(front: Front, caplog: pytest.LogCaptureFixture) -> None:
     calls = [front.chat() for _ in range(20)]
     for call in calls:
         await call.write(b"x")
@@ -242,7 +243,7 @@ async def test_a_client_that_goes_closes_its_stream(front: Front, caplog: pytest
     assert "Traceback" not in caplog.text
 
 
-async def test_stop_answers_calls_that_wait_longer_than_its_grace(front: Front, ends: Ends) -> None:
+async def test_stop_fails_calls_that_outlast_the_grace_period(front: Front, ends: Ends) -> None:
     call = front.ask(b"hold")
     await until(lambda: bool(front.held))
     await asyncio.wait_for(front.server.stop(0.05), SECONDS)
@@ -252,7 +253,7 @@ async def test_stop_answers_calls_that_wait_longer_than_its_grace(front: Front, 
         assert status.details == STOPPED.message
 
 
-async def test_stop_ends_streams_and_does_not_wait_for_them(front: Front, caplog: pytest.LogCaptureFixture) -> None:
+async def test_stop_closes_streams_without_waiting_for_them(front: Front, caplog: pytest.LogCaptureFixture) -> None:
     call = front.chat()
     await call.write(b"x")
     await call.read()
@@ -264,7 +265,7 @@ async def test_stop_ends_streams_and_does_not_wait_for_them(front: Front, caplog
 
 
 @pytest.mark.also_tls
-async def test_stop_lets_calls_under_way_end(front: Front) -> None:
+async def test_stop_lets_calls_in_flight_finish(front: Front) -> None:
     asked = front.ask(b"hold")
     await until(lambda: front.held)
     stopping = asyncio.ensure_future(front.server.stop(1000))
@@ -275,8 +276,8 @@ async def test_stop_lets_calls_under_way_end(front: Front) -> None:
     assert (await error_of(front.ask(b"late"))).code is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_what_is_refused_for_now(front: Front) -> None:
-    """`refusal` is asked for each list of calls, each stream and each call of generated code."""
+async def test_refusal_hook_rejects_every_kind_of_call(front: Front) -> None:
+    """The server consults `refusal` for each batch of calls, each stream and each call to a generated servicer."""
     asked: list[str] = []
 
     def refusal(method: str) -> KvError | None:
@@ -301,8 +302,7 @@ async def test_what_is_refused_for_now(front: Front) -> None:
     assert await front.ask(b"after") == b"after"
 
 
-async def test_one_servers_streams_and_calls_share_a_connection(front: Front) -> None:
-    """A client that cannot keep up with a stream still gets answers to its calls."""
+async def test_stuck_stream_does_not_block_other_calls_on_its_connection(front: Front) -> None:
     stuck = front.chat()
     await stuck.write(b"flood")
     assert len(await stuck.read()) == 65536

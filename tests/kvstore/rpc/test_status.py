@@ -1,4 +1,4 @@
-"""How calls end: codes, texts, errors in handlers, and methods that do not exist."""
+"""Tests the final status of calls: codes, messages, exceptions in handlers, and unknown methods."""
 
 import asyncio
 import copy
@@ -28,13 +28,13 @@ TEXTS = [
 
 
 async def consumed(requests: Any) -> None:
-    """While a client of grpcio is still writing, it reports "Internal error from Core" instead of the status."""
+    """Read all requests. A grpcio client that is still writing reports "Internal error from Core", not the status."""
     if not isinstance(requests, bytes):
         assert [request async for request in requests] == [b""]
 
 
 @pytest.mark.parametrize("text", TEXTS, ids=lambda text: repr(text)[:14])
-async def test_a_text_arrives_as_it_was(ends: Ends, text: str) -> None:
+async def test_status_message_arrives_unchanged(ends: Ends, text: str) -> None:
     if text != text.strip(" ") and (ends.pair.server, ends.pair.client) == (GRPCIO, NATIVE):
         pytest.xfail("grpcio sends spaces at the ends of a header's value, and libnghttp2 refuses them as HTTP/2 says")
 
@@ -51,7 +51,7 @@ async def test_a_text_arrives_as_it_was(ends: Ends, text: str) -> None:
 
 
 @pytest.mark.also_tls
-async def test_each_code(ends: Ends) -> None:
+async def test_each_status_code_reaches_the_client(ends: Ends) -> None:
     by_number = {code.value[0]: code for code in Code}
 
     async def fail(request: bytes, context: Any) -> bytes:
@@ -65,8 +65,8 @@ async def test_each_code(ends: Ends) -> None:
             assert (status.code, status.details) == (code, f"code {number}")
 
 
-async def test_set_code_and_details(ends: Ends) -> None:
-    """The handler raises nothing. Its unary answer is dropped, and what a stream has sent arrives."""
+async def test_set_code_fails_the_call_without_an_exception(ends: Ends) -> None:
+    """A unary response is dropped, but the messages that a stream has already sent arrive."""
 
     async def quiet(request: bytes, context: Any) -> bytes:
         context.set_code(Code.FAILED_PRECONDITION)
@@ -87,7 +87,7 @@ async def test_set_code_and_details(ends: Ends) -> None:
     assert (status.code, status.details) == (Code.FAILED_PRECONDITION, "not yet")
 
 
-async def test_details_of_success(ends: Ends) -> None:
+async def test_details_of_a_successful_call_are_dropped(ends: Ends) -> None:
     async def fine(request: bytes, context: Any) -> bytes:
         context.set_details("all went well")
         return b"answer"
@@ -98,8 +98,7 @@ async def test_details_of_success(ends: Ends) -> None:
     assert (await call.code(), await call.details()) == (Code.OK, ""), "success has no text"
 
 
-async def test_abort_ends_the_handler(ends: Ends) -> None:
-    """It raises, and the call is over. Even if the handler catches that, the client sees the abort."""
+async def test_abort_is_final_even_if_the_handler_catches_its_exception(ends: Ends) -> None:
     seen: list[str] = []
 
     async def stubborn(request: bytes, context: Any) -> bytes:
@@ -127,7 +126,7 @@ async def test_abort_ends_the_handler(ends: Ends) -> None:
     assert seen == ["abort Locally aborted."] * 3 + ["Abort already called!"]
 
 
-async def test_abort_in_each_arity(ends: Ends) -> None:
+async def test_abort_sends_its_status_in_each_arity(ends: Ends) -> None:
     async def unary(requests: Any, context: Any) -> bytes:
         await consumed(requests)
         await context.abort(Code.ABORTED, "enough", (("x-why", "test"),))
@@ -151,10 +150,10 @@ async def test_abort_in_each_arity(ends: Ends) -> None:
         assert (status.code, status.details, own(status.trailing)) == want
 
 
-async def test_an_exception_is_unknown(
+async def test_exception_in_a_handler_fails_the_call_with_unknown(
     ends: Ends, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """As with grpc.aio's server. An RpcServer answers INTERNAL instead (test_rpc_server.py)."""
+    """This matches grpc.aio's server. An RpcServer responds with INTERNAL instead (test_rpc_server.py)."""
 
     async def unary(requests: Any, context: Any) -> bytes:
         await consumed(requests)
@@ -190,7 +189,7 @@ async def test_an_exception_after_set_code_keeps_the_code(ends: Ends) -> None:
     assert (status.code, status.details) == (Code.DATA_LOSS, "Unexpected <class 'ValueError'>: of the test")
 
 
-async def test_what_nobody_serves(ends: Ends) -> None:
+async def test_unknown_method_fails_with_unimplemented(ends: Ends) -> None:
     channel = await ends.connect(unary_unary=echo)
     for path in ("/t.T/Nope", "/x.Y/Nope"):
         status = await error_of(channel.unary_unary(path)(b"x"))
@@ -201,7 +200,7 @@ async def test_what_nobody_serves(ends: Ends) -> None:
     assert await method(channel, "unary_unary")(b"next") == b"next"
 
 
-async def test_the_first_handler_that_knows_the_method_serves_it(ends: Ends) -> None:
+async def test_first_registered_handler_of_a_method_serves_it(ends: Ends) -> None:
     async def other(request: bytes, context: Any) -> bytes:
         return b"other"
 
@@ -215,7 +214,7 @@ async def test_the_first_handler_that_knows_the_method_serves_it(ends: Ends) -> 
     assert await channel.unary_unary("/t.Other/unary_unary")(b"x") == b"other"
 
 
-async def test_an_error_is_grpcs_own_class(ends: Ends) -> None:
+async def test_failed_call_raises_grpcios_aio_rpc_error(ends: Ends) -> None:
     async def fail(request: bytes, context: Any) -> bytes:
         await context.abort(Code.NOT_FOUND, "gone", (("x-a", "1"),))
         raise AssertionError
@@ -234,8 +233,7 @@ async def test_an_error_is_grpcs_own_class(ends: Ends) -> None:
     assert pickle.loads(pickle.dumps(error)).details() == copy.copy(error).details() == "gone"
 
 
-async def test_a_stream_answers_after_its_end(ends: Ends) -> None:
-    """After the end, read() returns EOF or raises the error again, and code() returns the same code."""
+async def test_reading_a_finished_stream_repeats_eof_or_its_error(ends: Ends) -> None:
 
     async def fail(request: bytes, context: Any) -> AsyncIterator[bytes]:
         yield b"one"
@@ -252,7 +250,7 @@ async def test_a_stream_answers_after_its_end(ends: Ends) -> None:
     assert [await fine.read(), await fine.read(), await fine.read()] == [b"one", EOF, EOF]
 
 
-async def test_a_call_that_nobody_awaits_is_no_trouble(ends: Ends, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_call_that_is_never_awaited_logs_no_warning(ends: Ends, caplog: pytest.LogCaptureFixture) -> None:
     async def fail(request: bytes, context: Any) -> bytes:
         await context.abort(Code.NOT_FOUND, "gone")
         raise AssertionError
@@ -265,8 +263,7 @@ async def test_a_call_that_nobody_awaits_is_no_trouble(ends: Ends, caplog: pytes
     assert "never retrieved" not in caplog.text
 
 
-async def test_a_unary_answer_that_is_not_bytes(ends: Ends) -> None:
-    """The call must end as if the handler had failed."""
+async def test_response_serializer_error_fails_the_call_with_unknown(ends: Ends) -> None:
 
     def cannot(answer: object) -> bytes:
         raise TypeError("of the test")
@@ -279,7 +276,7 @@ async def test_a_unary_answer_that_is_not_bytes(ends: Ends) -> None:
     assert (status.code, status.details) == (Code.UNKNOWN, "Unexpected <class 'TypeError'>: of the test")
 
 
-async def test_a_request_that_cannot_be_read(ends: Ends) -> None:
+async def test_request_deserializer_error_fails_the_call_with_unknown(ends: Ends) -> None:
     handler = grpc.unary_unary_rpc_method_handler(echo, int, None)
     server = ends.server()
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("t.Odd", {"M": handler}),))

@@ -1,4 +1,7 @@
-"""A machine that has vanished is told from a client that does not read. See also tests/jepsen/test_vanished.py."""
+"""TCP liveness distinguishes a vanished machine from a client that does not read.
+
+See also tests/jepsen/test_vanished.py.
+"""
 
 import asyncio
 import socket
@@ -10,7 +13,7 @@ from kvstore.rpc.server.tcp_liveness import UNREACHABLE_SECONDS, TcpLiveness
 
 
 class Transport(asyncio.BaseTransport):
-    """A connection for which the test speaks instead of the kernel."""
+    """A fake transport whose TCP_INFO values are set by the test."""
 
     family = socket.AF_INET
     retransmits = 0
@@ -22,10 +25,10 @@ class Transport(asyncio.BaseTransport):
         return struct.pack("2x3B19xI", self.retransmits, 0, self.retransmits, 1)
 
 
-def test_a_short_loss_after_a_long_silence_ends_nothing() -> None:
+def test_brief_packet_loss_after_a_long_idle_time_is_tolerated() -> None:
     transport, presence = Transport(), TcpLiveness()
     assert not presence.is_unreachable(transport, 0)
-    transport.retransmits = 3  # an hour later the network is away for some seconds
+    transport.retransmits = 3  # an hour later, the network is down for a few seconds
     assert not presence.is_unreachable(transport, 3600)
     assert not presence.is_unreachable(transport, 3600 + UNREACHABLE_SECONDS - 1)
     transport.retransmits = 0
@@ -35,8 +38,8 @@ def test_a_short_loss_after_a_long_silence_ends_nothing() -> None:
     assert presence.is_unreachable(transport, 3600 + 2 * UNREACHABLE_SECONDS + 1)
 
 
-async def test_who_does_not_read_has_not_vanished() -> None:
-    """The client's kernel answers each time it is asked whether there is room again."""
+async def test_client_that_does_not_read_is_still_reachable() -> None:
+    """The client's kernel still acknowledges each zero-window probe."""
     presence = TcpLiveness()
     [listening] = listen("127.0.0.1:0")
     accepted: asyncio.Future[asyncio.Transport] = asyncio.get_running_loop().create_future()
@@ -51,7 +54,7 @@ async def test_who_does_not_read_has_not_vanished() -> None:
         transport = await accepted
         tcp = transport.get_extra_info("socket")
         backoff = 0
-        while backoff < 3:  # times that the kernel has asked in vain whether there is room
+        while backoff < 3:  # the number of zero-window probes that found the window still closed
             assert not presence.is_unreachable(transport, backoff * 3600.0)
             backoff = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[4]
             await asyncio.sleep(0.001)

@@ -56,7 +56,7 @@ class Caller:
         self._session: ssl.SSLSession | None = None
 
     async def connect(self, port: int) -> ssl.SSLSocket | None:
-        """A connection on which the server has responded; None if it was refused."""
+        """Return a connection on which the server has responded, or None if the server rejected the client."""
         return await asyncio.to_thread(self._connect, port)
 
     def _connect(self, port: int) -> ssl.SSLSocket | None:
@@ -130,20 +130,21 @@ async def test_grpcio_refuses_a_removed_ca(own: Certificates, stack: ExitStack, 
         await server.stop(0)
 
 
-async def test_only_a_removal_closes_connections_and_handshakes_under_way(own: Certificates) -> None:
+async def test_tls_reload_closes_connections_only_if_a_ca_was_removed(own: Certificates) -> None:
     live = LiveTls(replace(tls_of(own), client_ca_file=trust(own, own.ca)))
     accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
     server = await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", ssl=live.context)
     context = ChannelTls(ca_file=own.ca, cert_file=own.client.cert, key_file=own.client.key).context()
     clients = [await asyncio.open_connection(*server.sockets[0].getsockname(), ssl=context) for _ in range(2)]
-    writers = [await accepted.get() for _ in clients]  # a writer closes its connection when it is collected
+    # Keep the writers, because a garbage-collected writer closes its connection
+    writers = [await accepted.get() for _ in clients]
     early, late = [writer.transport for writer in writers]
     assert live.admission.admits(early)
 
     trust(own, own.ca, own.other_ca)
     own.renew_server()
     live.refresh()
-    trust(own)  # an empty file cannot be used
+    trust(own)  # an empty CA file is invalid, so the reload ignores it
     live.refresh()
     assert not early.is_closing()
 
@@ -162,7 +163,7 @@ async def test_only_a_removal_closes_connections_and_handshakes_under_way(own: C
     [lambda own: trust(own, own.other_ca), lambda own: own.revoke(own.server)],
     ids=["removed CA", "revoked"],
 )
-async def test_a_channel_leaves_a_server_that_is_no_longer_trusted(
+async def test_channel_disconnects_from_a_server_that_is_no_longer_trusted(
     own: Certificates, distrust: Callable[[Certificates], Path]
 ) -> None:
     server = make_server(ServerOptions(tls=tls_of(own)), "native")
@@ -184,8 +185,10 @@ async def test_a_channel_leaves_a_server_that_is_no_longer_trusted(
     await server.stop(0)
 
 
-async def test_every_python_accepts_the_same_chains(own: Certificates, tmp_path: Path, stack: ExitStack) -> None:
-    """These certificates lack extensions that Python 3.13 demands by default. It would also accept a partial chain."""
+async def test_certificate_chain_verification_is_the_same_on_every_python_version(
+    own: Certificates, tmp_path: Path, stack: ExitStack
+) -> None:
+    """By default, Python 3.13 demands extensions that these certificates lack, and accepts a partial chain."""
     intermediate = Authority(tmp_path, "intermediate", own.authority)
     pair = intermediate.sign("leaf")
     pair.cert.write_bytes(pair.cert.read_bytes() + intermediate.path.read_bytes())

@@ -1,4 +1,4 @@
-"""An app as programs use it: options, argument names, waiting, event loops, reads, and tests without a cluster."""
+"""Tests App as programs use it: options, argument names, waiting for results, event loops, reads and inline runs."""
 
 import asyncio
 import functools
@@ -101,7 +101,7 @@ async def ids(state: str = "") -> list[str]:
         ("retry", [3]),
     ],
 )
-def test_an_option_that_cannot_work_is_refused_where_it_is_given(option: str, values: list[Any]) -> None:
+def test_invalid_task_option_is_rejected_immediately(option: str, values: list[Any]) -> None:
     for value in values:
         with pytest.raises(InvalidRequest, match=option):
             anything.using(**{option: value})
@@ -116,7 +116,7 @@ def test_durations_and_times_are_converted() -> None:
     assert Retry(after=datetime(2020, 1, 1, tzinfo=UTC)).after == 0
 
 
-async def test_a_call_that_cannot_work_is_refused_without_a_request() -> None:
+async def test_invalid_call_is_rejected_without_sending_a_request() -> None:
     for call, text in (
         (app.submit(double), "do not fit the task double: missing a required argument: 'price'"),
         (app.submit(double, 1, prize=1), "prize"),
@@ -164,7 +164,7 @@ async def test_results_have_their_declared_types(worker: Worker) -> None:
 # Groups, schedules and the quota
 
 
-async def test_a_large_group_is_submitted_whole_or_not_at_all(member: RunningMember) -> None:
+async def test_large_group_is_submitted_atomically(member: RunningMember) -> None:
     await app.submit(double.using(queue="other"), 1)
     assert member.server.store.feature_level >= schema.LEVEL_DELIVERY
     tasks = [anything.task("x" * 4000)] * 600
@@ -176,7 +176,7 @@ async def test_a_large_group_is_submitted_whole_or_not_at_all(member: RunningMem
     assert (await app.client.tasks.queues())[0].waiting == 600
 
 
-async def test_an_unchanged_schedule_keeps_its_next_time(member: RunningMember) -> None:
+async def test_unchanged_schedule_keeps_its_next_run_time(member: RunningMember) -> None:
     async def next_ms(every: Any) -> int:
         await app.schedule("s", anything.task(), every=every)
         return (await app.client.tasks.schedules())[0].next_ms
@@ -233,7 +233,7 @@ async def test_result_waits_through_an_outage(member: RunningMember, worker: Wor
     assert await waiting == 4
 
 
-async def test_result_says_why_there_is_none(member: RunningMember) -> None:
+async def test_result_raises_on_a_timeout_or_an_unknown_task(member: RunningMember) -> None:
     with pytest.raises(TimeoutError):
         await (await app.submit(anything)).result(0)
     with pytest.raises(NotFound, match="gone; a finished task is deleted after its `keep`"):
@@ -243,7 +243,7 @@ async def test_result_says_why_there_is_none(member: RunningMember) -> None:
 # Event loops and processes
 
 
-async def test_an_app_works_on_many_loops_and_closes_their_connections(member: RunningMember) -> None:
+async def test_app_works_on_several_event_loops_and_closes_their_connections(member: RunningMember) -> None:
     clients = []
 
     async def submit() -> Any:
@@ -270,13 +270,13 @@ async def test_an_app_works_on_both_sides_of_a_fork(member: RunningMember) -> No
 # Reading keys
 
 
-async def test_a_task_reads_keys_wherever_it_runs(worker: Worker) -> None:
+async def test_task_can_read_keys_in_a_thread_a_coroutine_or_a_child_process(worker: Worker) -> None:
     for function in (count, count_async, count_in_child):
         await (await app.submit(function, "n")).result(60)
     assert (await app.client.get("n")).value == b"3"
 
 
-async def test_a_read_is_a_condition_of_the_writes(member: RunningMember) -> None:
+async def test_tasks_writes_commit_only_if_the_keys_it_read_are_unchanged(member: RunningMember) -> None:
     async def commits(*, check: bool) -> bool:
         attempt = Attempt("a", 1, print, app=app)
         before = await attempt.aget("read", check=check)
@@ -296,7 +296,7 @@ async def test_a_read_is_a_condition_of_the_writes(member: RunningMember) -> Non
 # Without a cluster
 
 
-def test_a_task_runs_inline() -> None:
+def test_task_runs_inline_without_a_cluster() -> None:
     @App().task
     async def sell(item: str) -> int:
         await count_async(f"sold/{item}")

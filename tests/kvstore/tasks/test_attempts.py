@@ -1,4 +1,4 @@
-"""Whatever a task does harms only its attempt, and only its own faults use up its retries."""
+"""A misbehaving task harms only its own attempt, and only a task's own failures use up its retries."""
 
 import asyncio
 import sys
@@ -98,7 +98,7 @@ async def test_any_exception_fails_only_its_attempt(app: App) -> None:
 
 @pytest.fixture
 def whole_member() -> Iterator[Member]:
-    """Unlike `member`, it limits the size of requests."""
+    """An embedded member that, unlike the `member` fixture, limits the size of requests."""
     with Member() as member:
         yield member
 
@@ -124,7 +124,7 @@ async def test_a_completion_that_cannot_be_sent_fails_the_attempt(whole_member: 
             assert "Error" in await error_of(await app.submit(spoil, how))
 
 
-async def test_a_function_that_cannot_be_stopped_loses_its_slot(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unstoppable_functions_are_abandoned_up_to_a_limit(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.tasks.runner.CANCEL_SECONDS", 0.01)
     monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 0.02)
     monkeypatch.setattr("kvstore.tasks.worker.ABANDONED_MAX", 3)
@@ -156,7 +156,7 @@ async def test_a_function_that_cannot_be_stopped_loses_its_slot(app: App, monkey
         await until(lambda: not worker.abandoned)
 
 
-async def test_a_task_chooses_its_retry(app: App, member: RunningMember) -> None:
+async def test_task_controls_its_retries_with_retry_and_non_retryable(app: App, member: RunningMember) -> None:
     @app.task(retries=5)
     def choosy() -> None:
         raise Retry("not yet", after=600) if current().number == 1 else NonRetryable("never")
@@ -170,7 +170,7 @@ async def test_a_task_chooses_its_retry(app: App, member: RunningMember) -> None
         assert (await handle.info()).attempt == 2
 
 
-async def test_an_unknown_name_waits_for_a_worker_that_knows_it(app: App, member: RunningMember) -> None:
+async def test_unknown_task_is_delayed_until_a_worker_has_registered_it(app: App, member: RunningMember) -> None:
     async with working(app):
         handle = app.handle((await app.client.tasks.submit([Task(name="new", retries=0)])).ids[0])
         await reaches(handle, "delayed")
@@ -199,7 +199,7 @@ async def test_a_cluster_that_ignores_delays_does_not_make_the_worker_spin(app: 
     assert steps[:5] == ["release", "wait", "release", "wait", "release"]
 
 
-async def test_conflicts_use_no_attempts(app: App, member: RunningMember) -> None:
+async def test_transaction_conflicts_do_not_use_up_attempts(app: App, member: RunningMember) -> None:
     runs = []
 
     @app.task(retries=0)
@@ -220,7 +220,7 @@ async def test_conflicts_use_no_attempts(app: App, member: RunningMember) -> Non
     assert len(runs) > 12
 
 
-async def test_an_outage_beyond_the_lease_and_run_timeout_costs_nothing(app: App, member: RunningMember) -> None:
+async def test_outage_longer_than_the_lease_and_run_timeout_uses_up_no_attempt(app: App, member: RunningMember) -> None:
     finish = asyncio.Event()
 
     @app.task(retries=0, run_timeout=600)
@@ -233,14 +233,16 @@ async def test_an_outage_beyond_the_lease_and_run_timeout_costs_nothing(app: App
         await until(lambda: any(job.started_at for job in worker._jobs.values()))
         member.server.leader_id, member.server.write_error = 0, NO_LEADER
         finish.set()
-        await asyncio.sleep(2.2)  # the outage itself
+        await asyncio.sleep(2.2)  # the outage lasts longer than the lease's TTL
         member.server.clock += 601
         member.server.leases.role_changed(True, member.server.raft_term)
         member.server.leader_id, member.server.write_error = member.server.member_id, None
         assert await handle.result(20) == 1
 
 
-async def test_an_attempt_that_ended_unnoticed_is_stopped(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_heartbeat_stops_an_attempt_that_the_cluster_has_already_failed(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 0.02)
     tokens = []
 
@@ -252,11 +254,11 @@ async def test_an_attempt_that_ended_unnoticed_is_stopped(app: App, monkeypatch:
     async with working(app, concurrency=1):
         handle = await app.submit(endless)
         await until(lambda: tokens)
-        await app.client.tasks.fail(handle.id, tokens[0], is_final=True)  # this notifies nobody
+        await app.client.tasks.fail(handle.id, tokens[0], is_final=True)  # the worker is not notified of this failure
         await ping(app)
 
 
-async def test_a_superseded_stream_is_not_told_that_its_attempts_are_over(app: App, member: RunningMember) -> None:
+async def test_superseded_worker_stream_gets_no_cancellations_for_its_attempts(app: App, member: RunningMember) -> None:
     await app.submit(app.functions["ping"])
     async with app.client.session() as session:
         stream = app.client.tasks.work(session.lease, ["default"], 1, reports_starts=True)
@@ -264,11 +266,12 @@ async def test_a_superseded_stream_is_not_told_that_its_attempts_are_over(app: A
         async for message in stream:
             assert not message.cancelled
             if message.attempts:
-                member.server.tasks.ledger.workers[session.lease].row.stream ^= 1  # as if it had registered elsewhere
+                # Pretend that the worker has registered on another stream.
+                member.server.tasks.ledger.workers[session.lease].row.stream ^= 1
                 stream.beat({message.attempts[0].token: ""})
 
 
-async def test_suspects_run_one_at_a_time(app: App) -> None:
+async def test_tasks_suspected_of_killing_workers_run_one_at_a_time(app: App) -> None:
     inside, most = set(), []
 
     @app.task
@@ -342,8 +345,8 @@ async def test_a_failure_is_logged_with_its_whole_traceback(app: App, monkeypatc
     assert all(f"number {number}" in line["exception"] for number in range(10))
 
 
-async def test_django_connections_do_not_outlive_their_use(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Django is not among the test dependencies, so this stands in for the parts of it that the worker calls."""
+async def test_django_connections_are_cleaned_up_around_each_task(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test replaces the parts of Django that the worker calls with stand-ins."""
     steps = []
     broken = SimpleNamespace(connection=object(), cursor=lambda: 1 / 0, close=lambda: steps.append("close broken"))
     database = SimpleNamespace(
@@ -360,7 +363,7 @@ async def test_django_connections_do_not_outlive_their_use(app: App, monkeypatch
 
 
 @pytest.mark.parametrize("run_timeout", [0, 0.5])
-async def test_a_read_outlasts_an_outage(app: App, run_timeout: float, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_in_a_task_survives_an_outage(app: App, run_timeout: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.tasks.change.OUTAGE_SECONDS", 0.01)
     monkeypatch.setattr("kvstore.tasks.change.RETRY_SECONDS", 0.01)
     runs, reads, get = [], [], Client.get
@@ -382,7 +385,7 @@ async def test_a_read_outlasts_an_outage(app: App, run_timeout: float, monkeypat
     assert len(runs) == (2 if run_timeout else 1)
 
 
-def test_an_exception_group_controls_the_retries() -> None:
+def test_retry_and_non_retryable_are_honoured_inside_an_exception_group() -> None:
     final = Failure.of(ExceptionGroup("", [Retry(), ExceptionGroup("", [NonRetryable()])]))
     assert (final.is_final, final.is_requested) == (True, False)
     later = Failure.of(ExceptionGroup("", [Retry(after=1), Retry(), Retry(after=60)]))
@@ -390,9 +393,12 @@ def test_an_exception_group_controls_the_retries() -> None:
 
 
 @pytest.mark.load_sensitive
-async def test_a_short_heartbeat_timeout_gets_more_heartbeats(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_short_heartbeat_timeout_makes_heartbeats_more_frequent(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 3600)
-    # A keeper that gets one pulse and then none would consider the worker blocked, and take over its stream.
+    # Disable pulses to the keeper process. After a single pulse, it would consider the worker blocked and take over the
+    # worker's stream.
     monkeypatch.setattr("kvstore.tasks.keeper.Keeper.pulse", lambda *_: None)
 
     @app.task(heartbeat_timeout=2)

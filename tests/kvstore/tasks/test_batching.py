@@ -1,4 +1,4 @@
-"""What makes short tasks cheap: shared requests without idempotency keys, and threads without futures."""
+"""Tests the optimizations for short tasks: batched requests without idempotency keys, and threads without futures."""
 
 import asyncio
 import subprocess
@@ -19,7 +19,7 @@ from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
 
-async def test_tasks_that_were_assigned_together_complete_in_one_entry(
+async def test_tasks_assigned_together_complete_in_one_log_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.tasks.linger.LINGER_SECONDS", 60)
@@ -37,13 +37,13 @@ async def test_tasks_that_were_assigned_together_complete_in_one_entry(
         assert [len(ids) for ids in ended if ids] == [4]
 
 
-async def test_a_report_does_not_wait_for_a_long_attempt() -> None:
+async def test_completion_report_does_not_wait_for_a_long_running_attempt() -> None:
     linger = ReportLinger()
     linger.running = 2
     await asyncio.wait_for(linger.finished(), 20)
 
 
-async def test_only_a_task_whose_id_may_be_unknown_to_a_repeat_needs_a_key(
+async def test_submit_uses_an_idempotency_key_only_if_the_task_id_cannot_deduplicate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys: list[str] = []
@@ -62,7 +62,7 @@ async def test_only_a_task_whose_id_may_be_unknown_to_a_repeat_needs_a_key(
             assert len(keys) == count
 
 
-async def test_threads_are_reused_and_a_call_that_hangs_holds_up_no_other() -> None:
+async def test_threads_are_reused_and_a_hung_call_blocks_no_other_call() -> None:
     threads, release, used = Threads(), threading.Event(), list[threading.Thread]()
 
     def call(hangs: bool) -> Callable[[], None]:

@@ -25,7 +25,9 @@ async def child_pid(megabytes: int = 0) -> int:
     return (await (await app.submit(describe_child, megabytes)).result(60))["pid"]
 
 
-async def test_a_child_is_reused_until_a_timeout_kills_all_that_it_started(member: RunningMember, tmp_path: Path):
+async def test_child_process_is_reused_until_a_timeout_kills_it_and_its_descendants(
+    member: RunningMember, tmp_path: Path
+):
     async with working(app):
         found = await (await app.submit(describe_child)).result(60)
         assert (found["endpoints"], found["hook"]) == (member.url, f"process {found['pid']}")
@@ -41,7 +43,9 @@ async def test_a_child_is_reused_until_a_timeout_kills_all_that_it_started(membe
         await until(lambda: not any(map(is_alive, processes)))
 
 
-async def test_children_that_are_dead_or_spent_are_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_child_process_is_replaced_if_it_dies_or_reaches_a_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("UNRULY_EXITS", str(tmp_path))
     async with working(app, max_tasks_per_child=2, max_memory_per_child=150 << 20):
         killed = psutil.Process(await child_pid())

@@ -117,7 +117,7 @@ def echo(hint: Any) -> TaskFunction[..., Any]:
     ],
     ids=str,
 )
-def test_a_value_arrives_unchanged(hint: Any, value: Any) -> None:
+def test_value_of_each_supported_type_round_trips(hint: Any, value: Any) -> None:
     function = echo(hint)
     (arrived,), _ = function.decode_arguments(function.task(value).payload)
     assert repr(arrived) == repr(value)
@@ -125,14 +125,14 @@ def test_a_value_arrives_unchanged(hint: Any, value: Any) -> None:
 
 
 @pytest.mark.parametrize("hint", [Any, int, bytes, "Unknown", list[int], int | datetime, Callable[[], int], T])
-def test_json_data_is_sent_and_received_as_before(hint: Any) -> None:
+def test_plain_json_data_is_sent_unchanged_whatever_the_annotation(hint: Any) -> None:
     function = echo(hint)
     for value, payload in (([1, "é"], b'[[[1,"\\u00e9"]],{}]'), ("text", b'[["text"],{}]'), (None, b"[[null],{}]")):
         assert function.task(value).payload == payload
         assert function.decode_arguments(payload) == ([value], {})
 
 
-def test_other_languages_can_send_the_plain_forms() -> None:
+def test_plain_json_from_other_languages_is_decoded_to_the_annotated_types() -> None:
     payload = b'[[["2026-12-24T18:00:00.000007Z", 1.1, {"born": "2026-12-24", "new": 1}]], {}]'
     (arrived,), _ = echo(tuple[datetime, Decimal, Dog | None]).decode_arguments(payload)
     assert arrived == (NOW, Decimal("1.1"), Dog(NOW.date()))
@@ -154,14 +154,14 @@ def test_other_languages_can_send_the_plain_forms() -> None:
     ],
     ids=str,
 )
-def test_a_value_that_would_not_arrive_is_refused(hint: Any, value: Any, text: str) -> None:
+def test_value_that_would_not_round_trip_is_rejected(hint: Any, value: Any, text: str) -> None:
     with pytest.raises(InvalidOption, match=text):
         echo(hint).task(value)
     with pytest.raises(InvalidOption, match="the result of the task"):
         echo(hint).encode_result(value)
 
 
-def test_every_kind_of_parameter_has_its_own_type() -> None:
+def test_every_kind_of_parameter_is_decoded_by_its_own_annotation() -> None:
     @App().task
     def function(first: UUID, /, second: date, *more: Decimal, last: bytes = b"", **others: Color) -> str:
         return repr((first, second, more, last, others))
@@ -187,7 +187,7 @@ def pay(session: str, amount: Decimal, note: str = "") -> list[str]:
     return [repr(amount), repr(note)]
 
 
-def test_a_wrapper_with_named_parameters_says_what_a_position_stands_for() -> None:
+def test_wrappers_named_parameters_map_positional_arguments_to_annotations() -> None:
     @App().task
     @functools.wraps(pay)
     def wrapper(amount: Any, note: str = "") -> list[str]:
@@ -196,7 +196,7 @@ def test_a_wrapper_with_named_parameters_says_what_a_position_stands_for() -> No
     assert InlineAttempt().run(wrapper, Decimal(5), "12") == ["Decimal('5')", "'12'"]
 
 
-def test_a_wrapper_that_hides_positions_gets_advice() -> None:
+def test_ambiguous_positional_arguments_of_a_wrapper_advise_using_keywords() -> None:
     @App().task
     @functools.wraps(pay)
     def wrapper(*args: Any, **kwargs: Any) -> list[str]:
@@ -210,7 +210,7 @@ def test_a_wrapper_that_hides_positions_gets_advice() -> None:
 
 
 @pytest.mark.parametrize("is_root", [False, True])
-def test_a_model_tells_an_unset_field_from_none(is_root: bool) -> None:
+def test_pydantic_model_keeps_unset_fields_distinct_from_none(is_root: bool) -> None:
     patch = Patch(name=None, parts={"a": [Patch(mail=None)]})
     sent = pydantic.RootModel[list[Patch]]([patch]) if is_root else patch
     arrived = InlineAttempt().run(echo(type(sent)), sent)

@@ -1,4 +1,4 @@
-"""JSON has only text keys, which must not cost a dict any of its entries."""
+"""A dict must not lose entries when its keys are converted to JSON strings."""
 
 from datetime import date
 from typing import Any
@@ -29,7 +29,7 @@ def signature(hint: Any) -> Signature:
         (dict[date, str], {DAY: "a", "2027-01-31": "b"}),
     ],
 )
-def test_keys_that_would_become_one_are_refused(hint: Any, value: Any) -> None:
+def test_keys_that_would_collide_in_json_are_rejected(hint: Any, value: Any) -> None:
     with pytest.raises(InvalidOption, match="two keys"):
         signature(hint).encode_arguments([value], {})
     with pytest.raises(InvalidOption, match="two keys"):
@@ -45,7 +45,7 @@ def test_keys_that_would_become_one_are_refused(hint: Any, value: Any) -> None:
         (dict[tuple[int, int] | str, int], {(1, 2): 1, "[1, 2]": 2}),
     ],
 )
-def test_the_keys_of_a_union_keep_their_types(hint: Any, value: Any) -> None:
+def test_keys_annotated_with_a_union_keep_their_types(hint: Any, value: Any) -> None:
     echo = signature(hint)
     assert echo.decode_arguments(echo.encode_arguments([value], {})) == ([value], {})
     assert echo.decode_result(echo.encode_result(value)) == value

@@ -1,4 +1,4 @@
-"""What an app learns about failed tasks, its declared schedules, and what being throttled costs."""
+"""Tests how an app learns about failed tasks, how it declares schedules, and that throttling uses up no attempts."""
 
 import asyncio
 import logging
@@ -55,7 +55,7 @@ def describe_results() -> list[str]:
 
 
 @pytest.mark.parametrize("isolated", [False, True])
-async def test_handlers_and_final_tasks_learn_what_failed(app: App, isolated: bool) -> None:
+async def test_failure_handlers_and_final_group_tasks_receive_the_failures(app: App, isolated: bool) -> None:
     app.task_defaults["on_failure"] = app.task(isolated=isolated)(record_failure).task("failed/")
     invert = app.task(name="invert", retries=1, backoff=0.5)(lambda number: 1 / number)
     final = app.task(isolated=isolated, allow_failures=True)(describe_results)
@@ -97,7 +97,7 @@ async def test_a_deadline_stops_a_running_task(app: App) -> None:
         await handle.result(0)
 
 
-async def test_a_completion_over_a_limit_is_not_retried(app: App) -> None:
+async def test_completion_over_a_size_limit_is_not_retried(app: App) -> None:
     @app.task
     def exceed(kind: str) -> str:
         if kind == "raised":
@@ -130,7 +130,7 @@ async def test_being_throttled_costs_no_attempt(app: App, monkeypatch: pytest.Mo
     )
 
     async def throttled(*args: Any, **kwargs: Any) -> Any:
-        if in_completion:  # the worker waits a second after each, which adds up to more than the run timeout
+        if in_completion:  # The worker waits a second after each error, which adds up to more than the run timeout.
             raise in_completion.pop()
         return await complete(*args, **kwargs)
 
@@ -171,8 +171,10 @@ async def test_log_records_name_their_task(app: App, caplog: pytest.LogCaptureFi
     assert (record.kvstore_task_id, record.kvstore_task_name, record.kvstore_task_attempt) == (handle.id, "speak", 1)
 
 
-async def test_an_embedded_worker_logs_failures_with_logging(app: App, caplog: pytest.LogCaptureFixture) -> None:
-    configuration = structlog.get_config()  # which the embedded member has made
+async def test_embedded_worker_reports_failures_through_standard_logging(
+    app: App, caplog: pytest.LogCaptureFixture
+) -> None:
+    configuration = structlog.get_config()  # the embedded member has configured structlog
     structlog.reset_defaults()
     try:
         await app.submit(app.task(name="divide", retries=0)(lambda: 1 / 0))
@@ -199,7 +201,7 @@ async def test_options_without_effect_are_refused(app: App, monkeypatch: pytest.
     function.using(on_failure=made_yesterday)
 
 
-async def test_a_pause_does_not_undo_a_concurrent_change(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pausing_a_schedule_does_not_undo_a_concurrent_change(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     read = TaskCalls._schedules
 
     async def overtaken(*args: Any) -> Any:

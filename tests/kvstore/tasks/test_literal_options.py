@@ -1,4 +1,4 @@
-"""Ids, zeros and limits mean what they say."""
+"""Task ids, zero values and limits are honoured exactly as given."""
 
 import asyncio
 import math
@@ -38,7 +38,7 @@ async def test_the_tasks_of_a_group_keep_their_ids_and_their_order(member: Runni
             await app.submit_group([same.using(id="twice").task(1)] * 2, last, "", "")
 
 
-def test_a_zero_is_not_taken_for_the_default() -> None:
+def test_zero_option_is_not_replaced_by_the_default() -> None:
     function = App().task(name="any", backoff=2)(print)
     task = function.using(backoff=0, keep=0).task()
     assert (task.backoff_ms, task.backoff_max_ms, task.keep_ms) == (1, 1, 1)
@@ -61,7 +61,7 @@ async def test_a_worker_does_not_prefetch_while_a_queue_has_a_limit(member: Runn
             await until(lambda: [worker.row.capacity for worker in ledger.workers.values()] == [1])
 
 
-async def test_errors_count_for_the_quota_until_they_are_gone(member: RunningMember) -> None:
+async def test_stored_error_text_counts_towards_the_quota_until_it_is_cleared(member: RunningMember) -> None:
     totals = member.server.tasks.ledger.totals
     async with Client(member.url) as client, client.session() as session:
         await client.tasks.submit([Task(id="t")])
@@ -83,7 +83,7 @@ async def test_errors_count_for_the_quota_until_they_are_gone(member: RunningMem
         assert totals.bytes == before
 
 
-async def test_a_queue_may_be_given_as_text_and_dead_letters_found_by_that_word(member: RunningMember) -> None:
+async def test_queues_accepts_a_string_and_state_dead_finds_dead_letters(member: RunningMember) -> None:
     async with App(member.url) as app, working(app, queues="images", ttl=2.5):
         fail = app.task(name="fail", queue="images", retries=math.inf)(lambda: 1 / 0)
         handle = await app.submit(fail.using(retries=0))

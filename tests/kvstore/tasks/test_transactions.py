@@ -1,4 +1,4 @@
-"""Transactions with tasks have every operation, and report what happened."""
+"""Transactions that submit tasks support every txn operation, and report their outcome."""
 
 import inspect
 
@@ -32,7 +32,7 @@ async def app(member):
         yield app
 
 
-def test_a_change_has_each_operation_of_a_txn():
+def test_change_has_a_method_for_each_txn_operation():
     names = {name for name, one in vars(txn).items() if (inspect.getdoc(one) or "").startswith("Build a")}
     assert {"put", "increment", "submit", "txn"} <= names <= set(dir(Change))
 
@@ -64,7 +64,7 @@ async def test_a_transaction_fails_if_a_key_that_it_read_has_changed(app):
 
 
 @pytest.mark.parametrize("options", [{"id": "order"}, {"unique_key": "order"}])
-async def test_a_duplicate_says_so(app, options):
+async def test_duplicate_submission_is_reported_as_a_duplicate(app, options):
     once = mail.using(**options)
     first, second = await app.submit(once), await app.submit(once)
     assert (first.duplicate, second.duplicate, second.id) == (False, True, first.id)
@@ -81,12 +81,12 @@ async def test_a_duplicate_says_so(app, options):
 
 
 @pytest.mark.parametrize("size", [2, 600])
-async def test_a_duplicate_group_says_so(app, size):
+async def test_duplicate_group_is_reported_as_a_duplicate(app, size):
     handles = [await app.submit_group([mail.task() for _ in range(size)], mail.using(id="all")) for _ in range(2)]
     assert [one.duplicate for one in handles] == [False, True]
 
 
-async def test_a_txn_with_a_task_is_repeated_by_its_idempotency_key(app):
+async def test_txn_with_a_task_is_deduplicated_by_its_idempotency_key(app):
     results = [
         await app.client.txn(then=[txn.increment("n"), txn.submit(mail.task())], idempotency_key="k") for _ in range(2)
     ]
@@ -99,7 +99,7 @@ async def test_a_txn_with_a_task_is_repeated_by_its_idempotency_key(app):
 
 
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
-async def test_done_raises_a_refusal_and_skips_a_duplicate_task(app, kind):
+async def test_done_raises_if_a_write_is_rejected_and_skips_a_duplicate_task(app, kind):
     client, once = app.client, mail.using(unique_key="one")
     await client.publish("orders", "a cat")
     await app.submit(once)
@@ -112,7 +112,7 @@ async def test_done_raises_a_refusal_and_skips_a_duplicate_task(app, kind):
     assert len((await client.tasks.find("idle"))[0]) == 2
 
 
-async def test_a_limit_is_raised_by_the_call_that_passes_it(app):
+async def test_call_that_exceeds_a_transaction_limit_raises_immediately(app):
     calls = {
         "tasks": lambda number: current().submit(mail, number),
         "operations": lambda number: current().increment(f"n/{number}"),
@@ -144,7 +144,7 @@ async def test_a_refused_increment_fails_the_attempt_and_writes_nothing(app):
     assert not (await app.client.get("sold")).kvs
 
 
-def test_writes_that_cannot_share_a_transaction_are_refused_at_the_call():
+def test_conflicting_writes_in_one_transaction_raise_immediately():
     attempt = InlineAttempt({"n": "4"})
     attempt.increment("n")
     attempt.message("orders", "first")
@@ -159,7 +159,7 @@ def test_writes_that_cannot_share_a_transaction_are_refused_at_the_call():
     assert attempt.submit(mail.using(unique_key="u")) == attempt.submit(mail.using(unique_key="u"))
 
 
-def test_a_deleted_range_and_a_nested_txn_conflict_at_the_call():
+def test_conflict_with_a_deleted_range_or_a_nested_txn_raises_immediately():
     attempt = InlineAttempt()
     attempt.delete("gone/", prefix=True)
     attempt.put("kept/1")
@@ -174,7 +174,7 @@ def test_a_deleted_range_and_a_nested_txn_conflict_at_the_call():
 
 
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
-async def test_done_passes_a_full_queue_and_warns_of_a_task_that_it_gets_twice(member, app, kind):
+async def test_done_can_submit_to_a_full_queue_and_warns_about_a_reused_task(member, app, kind):
     client, once, task = app.client, mail.using(unique_key="one"), mail.task()
     await client.txn(then=[txn.message("orders", "", key=key) for key in "ab"])
     await app.submit(once)
@@ -191,7 +191,8 @@ async def test_done_passes_a_full_queue_and_warns_of_a_task_that_it_gets_twice(m
                 assert await reader.done(await anext(messages), [txn.submit(task)])
             assert [one["task"] for one in logs if "submitted before" in one["event"]] == warnings
     for offset in (await client.get("kvstore/subscriptions/reader")).kvs:
-        with pytest.raises(errors.QuotaExceeded):  # it drains nothing
+        # This txn does not advance the offset, so it is not exempt from the quota.
+        with pytest.raises(errors.QuotaExceeded):
             await client.txn(then=[txn.put(offset.key, offset.value), txn.submit(mail.task())])
 
 

@@ -126,7 +126,7 @@ async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
             yield member
 
 
-async def test_a_task_returns_what_its_function_does(member: RunningMember) -> None:
+async def test_task_result_is_the_return_value_of_its_function(member: RunningMember) -> None:
     waiting = await app.submit(add, 40, right=2)
     async with working():
         assert await waiting.result(20) == 42
@@ -136,7 +136,7 @@ async def test_a_task_returns_what_its_function_does(member: RunningMember) -> N
     assert await add(1, 2) == 3, "the function itself can still be called"
 
 
-async def test_a_failure_is_tried_again_and_told_at_the_end(member: RunningMember) -> None:
+async def test_failed_attempt_is_retried_and_a_final_failure_is_raised(member: RunningMember) -> None:
     async with working():
         once = await app.submit(fail_once)
         while (await once.info()).state != "delayed":
@@ -154,7 +154,7 @@ async def test_a_result_that_the_cluster_refuses_fails_the_task(member: RunningM
             await (await app.submit(writes_nowhere)).result(20)
 
 
-async def test_a_transaction_that_does_not_hold_fails_the_attempt(member: RunningMember) -> None:
+async def test_false_transaction_condition_fails_the_attempt(member: RunningMember) -> None:
     async with working():
         assert await (await app.submit(take_once, "k")).result(20) is None
         with pytest.raises(TaskFailed, match="a condition of the task's transaction was false"):
@@ -163,7 +163,7 @@ async def test_a_transaction_that_does_not_hold_fails_the_attempt(member: Runnin
         assert sorted(one.name for one in tasks) == ["add", "take_once", "take_once"]
 
 
-async def test_keys_and_tasks_in_one_transaction(member: RunningMember) -> None:
+async def test_transaction_writes_keys_and_submits_tasks_atomically(member: RunningMember) -> None:
     for expected in (True, False):
         async with app.transaction() as change:
             change.when(txn.version("orders/7").equals(0))
@@ -189,7 +189,7 @@ async def test_the_last_task_of_a_group_gets_the_results_in_order(
         assert await (await app.submit_group([add.task(1), add.task(2)], total_in_child)).result(60) == 5
 
 
-async def test_a_schedule_submits_for_us(member: RunningMember) -> None:
+async def test_schedule_submits_its_task_when_due(member: RunningMember) -> None:
     await app.schedule("tidy", add.task(1, right=1), every=60)
     (schedule,) = await app.client.tasks.schedules()
     assert (schedule.name, schedule.task, schedule.queue, schedule.every) == ("tidy", "add", "default", 60)
@@ -214,20 +214,22 @@ async def test_cancelling_stops_the_function(member: RunningMember) -> None:
         assert seen["stopped"]
 
 
-async def test_a_task_that_is_ending_cannot_be_stopped(member: RunningMember, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancellation_does_not_interrupt_a_task_that_is_completing(
+    member: RunningMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
     complete = TaskCalls.complete
     async with working() as worker:
 
         async def cancelled_meanwhile(calls: TaskCalls, id_: str, token: int, *rest: Any) -> Completed:
             worker._dispatch(None, None, TaskWorkResponse(cancelled=[token]))  # type: ignore[arg-type]
-            await asyncio.sleep(0)  # a task that was cancelled would end here
+            await asyncio.sleep(0)  # a cancellation would take effect here
             return await complete(calls, id_, token, *rest)
 
         monkeypatch.setattr(TaskCalls, "complete", cancelled_meanwhile)
         assert await (await app.submit(add, 1)).result(5) == 2
 
 
-async def test_a_worker_that_stops_gives_back_what_it_cannot_finish(member: RunningMember) -> None:
+async def test_stopping_worker_releases_unfinished_tasks(member: RunningMember) -> None:
     worker = Worker(app, grace=0.1)
     running = asyncio.create_task(worker.run())
     handle = await app.submit(wait_for_ever)
@@ -238,7 +240,7 @@ async def test_a_worker_that_stops_gives_back_what_it_cannot_finish(member: Runn
     assert (info.state, info.attempt) == ("waiting", 0)
 
 
-async def test_the_program_does_not_wait_for_a_function_that_hangs(member: RunningMember, tmp_path: Path) -> None:
+async def test_worker_process_exits_without_waiting_for_a_hung_function(member: RunningMember, tmp_path: Path) -> None:
     (tmp_path / "hanging.py").write_text(HANGING)
     handle = app.handle((await app.client.tasks.submit([Task(name="hang")])).ids[0])
     process = await asyncio.create_subprocess_exec(
@@ -258,7 +260,7 @@ async def test_the_program_does_not_wait_for_a_function_that_hangs(member: Runni
     assert (await handle.info()).state == "waiting"
 
 
-async def test_a_process_that_dies_costs_one_attempt(member: RunningMember) -> None:
+async def test_child_process_crash_fails_only_its_attempt(member: RunningMember) -> None:
     async with working():
         pid = await (await app.submit(in_child, "live")).result(60)
         assert pid != os.getpid()
@@ -269,7 +271,7 @@ async def test_a_process_that_dies_costs_one_attempt(member: RunningMember) -> N
         assert await (await app.submit(in_child, "live")).result(60) != os.getpid()
 
 
-async def test_a_worker_whose_lease_ends_begins_anew(member: RunningMember) -> None:
+async def test_worker_whose_lease_is_revoked_stops_its_tasks_and_registers_again(member: RunningMember) -> None:
     async with working():
         await app.submit(wait_for_ever)
         await until(lambda: "started" in seen)
@@ -279,7 +281,7 @@ async def test_a_worker_whose_lease_ends_begins_anew(member: RunningMember) -> N
         assert await (await app.submit(add, 1)).result(20) == 2
 
 
-async def test_the_first_task_waits_until_all_members_know_tasks(
+async def test_first_submit_is_rejected_until_all_members_support_tasks(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     views = [None, MemberView(version="3.6.0"), MemberView(version="3.6.0", has_tasks=True)]
@@ -300,7 +302,7 @@ async def test_the_first_task_waits_until_all_members_know_tasks(
     await app.submit(add, 1)
 
 
-async def test_requests_that_make_no_sense_are_refused_by_name(member: RunningMember) -> None:
+async def test_invalid_requests_are_rejected_with_the_reason(member: RunningMember) -> None:
     tasks = app.client.tasks
     for task, text in (
         (Task(priority=256), "a priority must be 0 to 255"),
@@ -340,7 +342,7 @@ async def test_requests_that_make_no_sense_are_refused_by_name(member: RunningMe
         await app.submit(add, b"bytes")  # type: ignore[arg-type]
 
 
-async def test_tasks_taken_ahead_wait_for_their_turn_and_go_back_at_a_stop(member: RunningMember) -> None:
+async def test_prefetched_tasks_wait_for_a_slot_and_are_released_on_stop(member: RunningMember) -> None:
     first = await app.submit(wait_for_ever)
     others = [await app.submit(add, number) for number in range(3)]
     async with working(concurrency=1, prefetch=2) as worker:

@@ -48,7 +48,9 @@ def use_multiprocessing() -> int:
 
 @app.task(isolated=True, retries=0)
 def start_family(path: str) -> None:
-    """Write the ids of three processes to the file, and return when it is deleted."""
+    """Start two subprocesses, write their ids and this process's id to the file, and return when the file is
+    deleted.
+    """
     started = [subprocess.Popen(["sleep", "3600"], start_new_session=detached) for detached in (False, True)]
     draft = Path(f"{path}.draft")
     draft.write_text(" ".join(map(str, [os.getpid(), *[one.pid for one in started]])))

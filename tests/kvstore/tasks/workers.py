@@ -24,7 +24,7 @@ async def working(app: App, **options: Any) -> AsyncIterator[Worker]:
 
 
 async def family(path: Path) -> list[psutil.Process]:
-    """Wait for the processes of the task `start_family`."""
+    """Wait until the task `start_family` has started its processes, and return them."""
     await until(path.exists)
     return [psutil.Process(int(pid)) for pid in path.read_text().split()]
 

@@ -124,7 +124,7 @@ def is_in_sight(browser: Browser, selector: str) -> bool:
     return bool(browser.run(f"{box}.top >= 0 && {box}.bottom <= Math.min({footer}.top, innerHeight)"))
 
 
-def test_names_and_values_stay_text(browser: Browser) -> None:
+def test_markup_and_control_characters_in_keys_and_values_are_shown_as_text(browser: Browser) -> None:
     browser.click("header a", "Keys")
     browser.click(".rows a", f"{MARKUP}/")
     browser.click(".rows a", "<b>")
@@ -151,7 +151,7 @@ def test_folders_are_counted_and_searched(browser: Browser, client: SyncClient) 
     assert browser.run("document.querySelectorAll('.rows a').length") == sum("77" in str(one) for one in range(MANY))
 
 
-def test_small_folders_are_read_many_at_a_time(browser: Browser, client: SyncClient) -> None:
+def test_small_folders_are_counted_with_few_requests(browser: Browser, client: SyncClient) -> None:
     for folder in range(120):
         client.txn(then=[txn.put(f"small/{folder:03}/{number}", "") for number in range(folder % 60 + 1)])
     go(browser, "#/keys?in=small/")
@@ -214,7 +214,9 @@ def test_binary_keys_and_values_can_be_written(browser: Browser, client: SyncCli
 
 
 @pytest.mark.parametrize("key", [f"-it's $HOME \\ {OVERRIDE}", BINARY])
-def test_the_command_does_the_same(browser: Browser, client: SyncClient, run: Run, key: str | bytes) -> None:
+def test_footer_command_does_the_same_as_the_ui_action(
+    browser: Browser, client: SyncClient, run: Run, key: str | bytes
+) -> None:
     client.put(key, "old")
     encoded = key if isinstance(key, bytes) else key.encode()
     go(browser, "#/keys?key=" + "".join(f"%{byte:02x}" for byte in encoded))
@@ -233,13 +235,13 @@ def test_the_command_does_the_same(browser: Browser, client: SyncClient, run: Ru
     client.delete(key)
 
 
-def test_the_keys_as_they_were(browser: Browser, client: SyncClient, run: Run) -> None:
+def test_keys_can_be_browsed_at_past_revisions(browser: Browser, client: SyncClient, run: Run) -> None:
     client.put("past/door", "green")
     second = client.put("past/door", "red").header.revision
     client.put("past/lamp", "on")
     go(browser, "#/keys?in=past/&key=past/door")
     browser.wait_text("red", ".value")
-    browser.click("button", "◀")  # before the lamp
+    browser.click("button", "◀")  # go back to before past/lamp was put
     browser.wait_text(f"revision {second}", "output")
     browser.wait("document.querySelectorAll('.rows a').length === 1")
     browser.click("button", "◀")
@@ -253,7 +255,7 @@ def test_the_keys_as_they_were(browser: Browser, client: SyncClient, run: Run) -
     browser.wait_text("did not exist at that time", "main")
 
 
-def test_what_has_changed(browser: Browser, client: SyncClient, run: Run) -> None:
+def test_changes_view_shows_past_changes_live_changes_and_diffs(browser: Browser, client: SyncClient, run: Run) -> None:
     first = client.put("news/a", "1").header.revision
     client.put("news/a", "2")
     client.delete("news/a")
@@ -285,7 +287,7 @@ def test_the_old_value_cannot_be_edited_after_a_save(browser: Browser, client: S
     browser.wait_text("new", ".value")
 
 
-def test_a_key_gets_a_lease(browser: Browser, client: SyncClient) -> None:
+def test_lease_can_be_attached_to_and_detached_from_a_key(browser: Browser, client: SyncClient) -> None:
     browser.click("header a", "Leases")
     browser.fill("[name=ttl]", "600")
     browser.click("button", "Grant lease")
@@ -305,9 +307,9 @@ def test_a_key_gets_a_lease(browser: Browser, client: SyncClient) -> None:
     client.lease_revoke(lease)
 
 
-def test_leases_and_tasks(browser: Browser, client: SyncClient, member: Member) -> None:
+def test_lease_can_be_revoked_and_task_can_be_cancelled(browser: Browser, client: SyncClient, member: Member) -> None:
     lease = post(member, "lease/grant", TTL=600)["ID"]
-    post(member, "kv/put", key="bGVhc2Vk", lease=lease)  # leased
+    post(member, "kv/put", key="bGVhc2Vk", lease=lease)  # the key is "leased" in base64
     browser.click("header a", "Leases")
     browser.wait_text("leased", "tbody")
     browser.click("button", "Revoke")
@@ -324,7 +326,7 @@ def test_leases_and_tasks(browser: Browser, client: SyncClient, member: Member) 
     browser.wait_text("cancelled", ".state")
 
 
-def test_topics_and_dead_letters(browser: Browser, client: SyncClient, run: Run) -> None:
+def test_topics_view_lists_groups_and_retries_a_dead_letter(browser: Browser, client: SyncClient, run: Run) -> None:
     client.publish("orders", "a <b>cat</b>", key="ann", id="order 7", headers={"from": "shop"})
     with client.consume("mail", topic="orders") as messages:
         messages.failed(next(iter(messages)), "no such address", final=True)
@@ -347,7 +349,7 @@ def test_topics_and_dead_letters(browser: Browser, client: SyncClient, run: Run)
     browser.wait("document.querySelector('td[data-label=Waiting]').innerText === '2'")
 
 
-def test_a_refused_save_is_visible_and_not_in_the_footer(browser: Browser, client: SyncClient) -> None:
+def test_rejected_save_shows_an_error_and_adds_no_footer_command(browser: Browser, client: SyncClient) -> None:
     client.put("refused", "first")
     go(browser, "#/keys?key=refused")
     browser.click("button", "Edit")
@@ -369,7 +371,7 @@ def test_a_refused_save_is_visible_and_not_in_the_footer(browser: Browser, clien
     assert 'put --keep-ttl --ignore-lease "refused" "mine"' in command(browser)
 
 
-def test_quotas(browser: Browser, client: SyncClient) -> None:
+def test_prefix_quota_can_be_set_and_removed(browser: Browser, client: SyncClient) -> None:
     client.put("limited/<b>", "v")
     browser.click("header a", "Quotas")
     browser.wait_text("No prefix has a quota")
@@ -385,10 +387,11 @@ def test_quotas(browser: Browser, client: SyncClient) -> None:
     assert not client.quotas().prefixes
 
 
-def test_a_refused_action_is_not_in_the_footer(browser: Browser) -> None:
+def test_rejected_action_adds_no_footer_command(browser: Browser) -> None:
     browser.click("header a", "Leases")
     browser.fill("[name=ttl]", "9000000001")
-    browser.run("document.querySelector('[name=ttl]').removeAttribute('max')")  # so that the member refuses it
+    # Remove the form's own check, so that the member rejects the TTL.
+    browser.run("document.querySelector('[name=ttl]').removeAttribute('max')")
     browser.click("button", "Grant lease")
     browser.wait_text("too large lease TTL", ".problem")
     assert "grant" not in all_commands(browser)
@@ -479,7 +482,7 @@ def test_a_deletion_and_a_creation_can_be_undone(browser: Browser, client: SyncC
     assert [(kv.key, kv.value) for kv in client.get("undone/", prefix=True).kvs] == [(b"undone/deleted", b"old")]
 
 
-def test_json_is_formatted_without_changing_it(browser: Browser, client: SyncClient) -> None:
+def test_json_is_pretty_printed_without_changing_the_stored_value(browser: Browser, client: SyncClient) -> None:
     stored = r'{"id":12345678901234567890123,"2":[1.10,1e400,{ }],"1":"ä\u00e4, \"{:"}'
     formatted = (
         '{\n  "id": 12345678901234567890123,\n  "2": [\n    1.10,\n    1e400,\n    {}\n  ],\n'
@@ -517,7 +520,8 @@ def test_message_headers_are_shown_as_headers(browser: Browser, client: SyncClie
 
 def test_internal_keys_are_hidden_by_default(browser: Browser, client: SyncClient) -> None:
     first = client.put("a/before", "").header.revision
-    keys = [f"{folder}/{number:02}" for number in range(60) for folder in ("a", "z")]  # on both sides of kvstore/
+    # These keys sort before and after kvstore/
+    keys = [f"{folder}/{number:02}" for number in range(60) for folder in ("a", "z")]
     client.txn(then=[txn.put(key, "") for key in keys])
     client.txn(then=[txn.put(f"kvstore/flood/{number}", "") for number in range(120)])
     go(browser, f"#/changes?from={first}")
@@ -535,7 +539,7 @@ def test_internal_keys_are_hidden_by_default(browser: Browser, client: SyncClien
     browser.wait_text("kvstore/flood/0", "main")
 
 
-def test_schedules(browser: Browser, client: SyncClient, run: Run) -> None:
+def test_schedules_are_listed_and_can_be_deleted(browser: Browser, client: SyncClient, run: Run) -> None:
     task = make_task("report", [], {}, {"queue": "reports"})
     client.tasks.set_schedule("nightly<b>", task, cron="0 3 * * *", time_zone="Europe/Berlin")
     client.tasks.set_schedule("often", task, every=5400, paused=True)
@@ -585,7 +589,7 @@ def edit(browser: Browser, **fields: str) -> None:
 
 
 def report_level(browser: Browser, level: int) -> None:
-    """Make the page believe in a feature level, and collect its transactions in `sent`."""
+    """Make the page see the given feature level, and record its txn requests in the JavaScript variable `sent`."""
     browser.run(f"""{{
         const send = fetch;
         window.sent = "";
@@ -649,7 +653,7 @@ def test_a_key_that_expires_during_an_edit_does_not_become_permanent(browser: Br
     browser.wait_text("The key had a TTL", ".problem")
 
 
-def test_a_repeated_write_is_applied_once(browser: Browser, client: SyncClient) -> None:
+def test_write_repeated_after_a_lost_response_is_applied_once(browser: Browser, client: SyncClient) -> None:
     browser.click("header a", "Leases")
     browser.fill("[name=ttl]", "600")
     before = set(client.leases().ids)
@@ -681,7 +685,9 @@ def test_lists_are_searched_beyond_their_first_page(browser: Browser, client: Sy
         assert column(browser, heading) == [name]
 
 
-def test_all_dead_letters_are_retried(browser: Browser, client: SyncClient, member: Member) -> None:
+def test_retry_all_retries_dead_letters_beyond_the_first_page(
+    browser: Browser, client: SyncClient, member: Member
+) -> None:
     client.txn(then=[txn.message("doomed", "", key=str(number)) for number in range(30)])  # more than one page
     with client.consume("doomed", topic="doomed") as messages:
         for _, message in zip(range(30), messages, strict=False):
@@ -693,7 +699,7 @@ def test_all_dead_letters_are_retried(browser: Browser, client: SyncClient, memb
     assert len(post(member, "tasks/list", queue="kvstore/subscription/doomed", state="WAITING")["tasks"]) == 30
 
 
-def test_a_dead_letter_is_dismissed(browser: Browser, member: Member) -> None:
+def test_dead_letter_can_be_dismissed(browser: Browser, member: Member) -> None:
     post(member, "tasks/submit", tasks=[{"id": "late", "queue": "unserved", "start_timeout_ms": 1}])
     wait_for(lambda: post(member, "tasks/get", id="late")["status"]["state"] == "FAILED", "the dead letter")
     go(browser, "#/tasks?id=late")
@@ -737,8 +743,8 @@ def test_a_hung_member_is_not_shown_as_healthy(browser: Browser, member: Member)
     assert not browser.text(".banner")
 
 
-def test_metrics(browser: Browser) -> None:
-    go(browser, "#/rates")  # the view's former URL
+def test_metrics_view_shows_cpu_and_memory(browser: Browser) -> None:
+    go(browser, "#/rates")  # an alias of the view's URL
     browser.wait_text("% of a core")
     browser.wait_text("MiB")
 
@@ -753,7 +759,7 @@ def test_members_show_what_the_shipped_log_can_restore(chromium: Browser, tmp_pa
         chromium.run("1")  # receive the browser's pending events
 
 
-def test_users_log_in(browser: Browser, member: Member) -> None:
+def test_login_is_required_once_authentication_is_enabled(browser: Browser, member: Member) -> None:
     post(member, "auth/user/add", name="root", password="it's")
     post(member, "auth/role/add", name="root")
     post(member, "auth/user/grant", user="root", role="root")
