@@ -51,9 +51,7 @@ class Network:
         ip(f"netns delete {name}")
 
     def update(self, services: list[Any], slices: list[Any]) -> None:
-        """Update DNS and the proxy from the Services and the EndpointSlices that the controller manager made
-        for them.
-        """
+        """Update DNS and the proxy from the Services and their EndpointSlices."""
         names, backends = {}, {}
         for service in services:
             name, address = service["metadata"]["name"], service["spec"]["clusterIP"]

@@ -75,9 +75,7 @@ class Writer:
 
 
 class Release:
-    """The steps of the test. A step's docstring is its title in the report, and its return value is the reported
-    result.
-    """
+    """The steps of the test. The report shows each step's docstring as its title, followed by its return value."""
 
     def __init__(self, api: Api, nodes: Nodes) -> None:
         self._api = api

@@ -81,8 +81,9 @@ class Containers(Network):
 
 
 class ContainerMember(Member):
-    """A member in a container. `process` is the `docker run` client, which exits with it, and `pid` is the
-    container's.
+    """A member in a container.
+
+    `process` is the `docker run` client, which exits with the container. `pid` is the container's first process.
     """
 
     def __init__(self, network: Containers, name: str, path: Path, *arguments: Any) -> None:

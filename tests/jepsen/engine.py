@@ -145,8 +145,9 @@ class Engine:
         return done.stdout
 
     def build(self) -> None:
-        """Build the image from this checkout. It uses the wheels of `make wheels`, as a private engine reaches no
-        index.
+        """Build the image from this checkout.
+
+        The wheels of `make wheels` are used if they exist, because a private engine cannot reach a package index.
         """
         local = self.docker("images", "-q", "--filter", f"label={MADE_HERE}", BUILDER).strip() != ""
         if self.own and not local:

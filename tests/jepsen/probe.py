@@ -85,9 +85,7 @@ def _faked_clock() -> str:
 
 
 def probe() -> dict[str, str]:
-    """Map each capability to why it is missing, or to "" if available. Takes about 200 ms, and cleans up
-    after itself.
-    """
+    """Map each capability to why it is missing, or to "" if available. Takes about 200 ms and leaves no trace."""
     found = {"docker engine": lacking()}
     found["strace inject"] = _run("strace -qq -o /dev/null -e inject=fsync:retval=0 true")
     found["disk image"] = _disk_image() if os.geteuid() == 0 else "not root"

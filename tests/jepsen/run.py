@@ -116,8 +116,9 @@ def flags_of(names: Iterable[str]) -> list[str]:
 def make_system(
     network: Network, count: int, path: Path, *, disks: bool = False, ours: bool = True, more: Iterable[str] = ()
 ) -> System:
-    """Create members in the network without starting them. `disks` gives each its own disk; for etcd, `ours`
-    is False.
+    """Create members in the network without starting them.
+
+    With `disks`, each member gets its own disk image. `ours` is False if the members run etcd.
     """
     hosts = [network.address[f"m{number}"] for number in range(1, count + 1)]
     flags = [*FLAGS, *more] if ours else [flag for flag in FLAGS if flag.startswith("--snapshot-count")]

@@ -66,9 +66,7 @@ def in_completion(op, attempts):
 
 
 async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
-    """Apply a seed's random operations. Return the results, the events, the key-related rows, and a hash of
-    all rows.
-    """
+    """Apply a seed's random operations. Return the results, events, key-related rows and a hash of all rows."""
     state, rng = State(path), Random(seed)
     quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
     await state.apply(FeatureLevel(level=level), pb.LeaseGrantRequest(ID=LEASE, TTL=100))

@@ -191,8 +191,9 @@ class Watcher:
             self.acknowledged.append((begin, time.monotonic(), node.name, number))
 
     def _sample(self) -> None:
-        """Detect two simultaneous primaries. The first node is queried twice, so that a failover is not mistaken for
-        that.
+        """Detect two simultaneous primaries.
+
+        The first node is queried again after the second, so that a failover between two queries is not a false alarm.
         """
         first, second = self._nodes
         while not self._stop.wait(POLL_SECONDS):
@@ -297,9 +298,7 @@ class Run:
         return self._wait(self._watcher.primary, "a primary")
 
     def _wait_synchronous(self, primary: Node) -> None:
-        """Wait until Patroni has recorded the other node as a synchronous standby. It allows no failover
-        before that.
-        """
+        """Wait until Patroni has recorded the other node as a synchronous standby, which a failover requires."""
 
         def synchronous() -> bool:
             with urllib.request.urlopen(f"http://127.0.0.1:{primary.rest}/cluster", timeout=5) as answer:

@@ -28,9 +28,7 @@ ROUNDS = 5
 
 
 def etcdctl(command: Path, servers: Cluster, times: int) -> dict[str, Any]:
-    """Read the data with a new etcdctl process each time. Output on stderr reveals a retry, so it counts as a
-    failure.
-    """
+    """Read the data with a new etcdctl process each time. Output on stderr means a retry, and counts as a failure."""
     line = [str(command), f"--endpoints={','.join(servers.endpoints)}", "get", "--prefix", READ["prefix"]]
     keys = [f"{READ['prefix']}{number:05}" for number in range(READ["count"])]
     expected = "".join(f"{key}\n{(key * READ['size'])[: READ['size']]}\n" for key in keys)
@@ -87,9 +85,7 @@ def reads(sides: dict[str, Cluster], command: Path, times: int) -> bool:
 
 
 def catch_ups(sides: list[Cluster]) -> list[float]:
-    """Return, for each cluster, the median seconds that a watch takes to catch up. The clusters are measured
-    in turn.
-    """
+    """Return each cluster's median time, in seconds, for a watch to catch up. The clusters take turns."""
     seconds: list[list[float]] = [[] for _ in sides]
     for _ in range(ROUNDS):
         for servers, times in zip(sides, seconds, strict=True):

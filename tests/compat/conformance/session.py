@@ -17,7 +17,7 @@ Each line of a script is one of:
 {id1}... are member IDs. Numbers 4 and 5 are for added members, and {new} is the ID of the latest one. {lease1}... are
 the granted leases, and {tmp} is a folder for files. Commands go to m1 unless they name other endpoints.
 
-The transcript is the script plus its output: `| ` precedes each line of stdout, `! ` each line of stderr, and `= N` is a
+The transcript is the script plus its output: `| ` marks a line of stdout, `! ` a line of stderr, and `= N` a
 nonzero exit code. Values that differ between runs (IDs, terms, sizes, times, ports, hashes) become placeholders in <>.
 etcdctl sorts members by ID, and an added member's ID depends on the time, so the transcript sorts them by name.
 """

@@ -100,9 +100,7 @@ def put(**options: Any) -> pb.RequestOp:
 
 
 def writes(side: Side) -> None:
-    """Send requests of every kind, including malformed ones, to see whether the alarm or the other error is
-    reported.
-    """
+    """Send valid and malformed requests of every kind, to see which error takes precedence during an alarm."""
     delete = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"a"))
     read = pb.RequestOp(request_range=pb.RangeRequest(key=b"a"))
     for request in (

@@ -83,8 +83,9 @@ def storage_tests(release: str) -> Path:
 
 
 def robustness(release: str) -> Path:
-    """Build robustness.test, etcdctl and an etcd with failpoints. Return their folder; its tests/ has the
-    certificates.
+    """Build robustness.test, etcdctl and an etcd with failpoints, and return their folder.
+
+    The suite finds its certificates in the subfolder tests/.
     """
     folder, go = _module("etcd-robustness", release, *PARTS.values())
     package = folder / "tests/robustness"

@@ -47,9 +47,7 @@ def entries_of(directory: Path) -> dict[int, Record]:
 
 
 def requests(directories: list[Path]) -> Iterator[Request]:
-    """Yield the cluster's requests in order. All logs are merged, since a member that installed a snapshot
-    has a gap.
-    """
+    """Yield the cluster's requests in order. All logs are merged, since installing a snapshot leaves a gap."""
     logs = [entries_of(directory) for directory in directories]
     newest: dict[int, tuple[int, int]] = {}
     for index in range(1, max(max(log, default=0) for log in logs) + 1):

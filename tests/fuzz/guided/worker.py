@@ -122,9 +122,7 @@ class Worker:
         atheris.Fuzz()
 
     def replay(self) -> None:
-        """Check the corpus without atheris, and count the lines that it reaches in the target's kvstore and
-        raft code.
-        """
+        """Check the corpus without atheris, and count the lines that it reaches in the target's own modules."""
         for seed in self._target.seeds():
             self.check(seed)
         ours = [one for one in self.functions() if one.__module__.startswith(("kvstore.", "raft."))]

@@ -33,9 +33,7 @@ def check_queue(calls: list[Call]) -> list[str]:
 
 
 def _order(calls: list[Call]) -> list[str]:
-    """Check FIFO order: a peek never skips an older element that was in the queue for the whole duration of
-    the peek.
-    """
+    """Check FIFO order: a peek never skips an older element that was queued throughout the peek."""
     complaints = []
     ends: dict[int, int] = {}  # element -> when its first dequeue was sent
     for call in calls:

@@ -220,8 +220,9 @@ class SyncError(OnDisk):
 
 
 class BitFlip(Fault):
-    """Flips a bit in the synced log of each member of a stopped minority. Each must refuse to start until it
-    is undone.
+    """Stops a minority and flips a bit in each member's synced log.
+
+    Those members must refuse to start until the bit is restored.
     """
 
     layer = "process"

@@ -254,9 +254,7 @@ class Lagging(Partition):
 
 
 def truncate_logs(members: list[Member]) -> None:
-    """Write until these members have truncated all entries that an absent member can have, so that it needs a
-    snapshot.
-    """
+    """Write until these members have truncated their logs so far that any other member needs a snapshot."""
     push(members, size=PUSH_BYTES)  # so that the newest segments hold entries that the absent member lacks
     newest = {one.name: max(_segments(one)) for one in members}
 

@@ -126,9 +126,7 @@ class S21(Lagging):
 
 
 class S32(Together):
-    """The leader is removed, one member is killed and one is partitioned, so only two of the remaining four
-    can talk.
-    """
+    """The leader is removed, one member is killed and one is partitioned. Two of the four members stay connected."""
 
     parts = (removed("leader", learner=True), PROCESSES["kill-one"], PARTITIONS["isolate"])
     needs = ("iptables DROP",)

@@ -89,9 +89,7 @@ class Watch(Workload):
         return [self._watcher(number, endpoints, writer, seed) for number in range(WATCHERS)]
 
     async def _watcher(self, number: int, endpoints: Sequence[Endpoint], writer: Writer, seed: int) -> None:
-        """Open one stream after another. A stream's first watch covers all keys, and resumes where the last one
-        stopped.
-        """
+        """Open one stream after another. Each has a watch of all keys that resumes where the previous one stopped."""
         rng = random.Random(f"{seed}/watch/{number}")
         start = 1
         while not self._last or start <= self._last:

@@ -27,9 +27,7 @@ URL = "http://leader:2380"
 
 
 def store_options(steps: int) -> StoreOptions:
-    """Return options with which work yields after `steps` steps instead of after a time, so that seeds replay
-    exactly.
-    """
+    """Return store options that yield after `steps` steps rather than by the clock, so that seeds replay exactly."""
     return StoreOptions(slice_ns=steps, clock=count().__next__)
 
 
@@ -98,8 +96,9 @@ class Leader:
         return await self.methods.call(path, request, self._origin(seconds, key))
 
     async def stream(self, path: str, requests: list[bytes], seconds: float, take: Callable[[bytes], None]) -> None:
-        """Send the requests on a stream, keep it open for `seconds`, and pass each response to `take`. May raise
-        KvError.
+        """Send the requests on a stream that stays open for `seconds`, and pass each response to `take`.
+
+        Raise KvError if the stream fails.
         """
 
         async def sent() -> AsyncIterator[bytes]:

@@ -177,9 +177,7 @@ class Run:
         return await self._leader.call(f"/{package}.{method}", request.SerializeToString())
 
     async def _prepare(self) -> None:
-        """Prepare the store. Some seeds enable authentication, and some empty stores stay at the lowest
-        feature level.
-        """
+        """Prepare the store. Some seeds enable auth, and some empty stores stay at the lowest feature level."""
         rng, ask = self._rng, self._ask
         # A member that never starts has an unknown version, which keeps the level low
         if self.store == "empty" and rng.random() < 0.25:
@@ -199,9 +197,7 @@ class Run:
         await self._leader.server.store.flush()
 
     async def _refill(self) -> None:
-        """Refill a large store once random deletes and revokes have emptied it, so that later requests still
-        find data.
-        """
+        """Refill a large store that random deletes and revokes have emptied, so that later requests find data."""
         ask = self._ask
         if self.counts["fills"] == FILLS_MAX.get(self.store, 0):
             return
@@ -218,9 +214,7 @@ class Run:
             await ask("KV/Txn", pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
 
     async def _recover(self) -> None:
-        """Undo whatever would make the member reject all further requests. Sometimes restart it after a long
-        downtime.
-        """
+        """Undo whatever would make the member reject all further requests, and sometimes restart it much later."""
         leader = self._leader
         if self._rng.random() < 0.12:
             await self._quiet()

@@ -1,6 +1,4 @@
-"""The member under test: a real KvServer with all services and their access checks, in virtual time, without
-sockets.
-"""
+"""The member under test: a real KvServer with all services and access checks, in virtual time and without sockets."""
 
 import asyncio
 import random

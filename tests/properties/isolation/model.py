@@ -84,9 +84,7 @@ class User:
         return self.is_root if is_cluster_queue(queue) else self.may_write(queue_key(queue))
 
     def may_see(self, task: Task) -> bool:
-        """Return whether the user may see the task. A message's payload is the changed key, so that must be
-        readable.
-        """
+        """Return whether the user may see the task. A message also needs read on its payload, the changed key."""
         return self.may_read_queue(task.queue) and (not is_subscription(task.queue) or self.may_read(task.payload))
 
     def may_see_error(self, task: Task) -> bool:

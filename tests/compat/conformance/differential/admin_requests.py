@@ -37,9 +37,7 @@ class LeaseRequests:
 
 
 class ClusterRequests:
-    """Random Cluster requests. They add only learners, since a voter that never starts would cost a single member its
-    quorum.
-    """
+    """Random Cluster requests. Only learners are added, since an absent voter would cost a lone member its quorum."""
 
     def __init__(self, draw: Draw) -> None:
         self._draw = draw

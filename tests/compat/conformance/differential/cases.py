@@ -128,9 +128,7 @@ class Names:
         return (*step.metadata, ("token", token)) if token else step.metadata
 
     def sent(self, message: Message) -> Message:
-        """Return a copy of a request with this server's actual values. A lease ID that it has yet to choose
-        becomes 0.
-        """
+        """Return a copy of a request with this server's actual values. A lease ID not chosen yet becomes 0."""
         copy = self._rewritten(message, self._number, self._sent_key, self._sent_string)
         if isinstance(copy, pb.LeaseGrantRequest) and LEASE <= copy.ID < MEMBER:
             copy.ID = 0

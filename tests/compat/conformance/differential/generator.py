@@ -189,9 +189,7 @@ class Generator:
         return [*steps, sync()]
 
     def _expiry_case(self) -> Case:
-        """Return a case in which a lease expires. The case waits for the expiry, so that no result depends on
-        timing.
-        """
+        """Return a case that waits for a lease to expire, so that no result depends on timing."""
         draw, lease = self._draw, draw_lease(self._draw)
         steps = [
             Step(WATCH, self._kv.create(b"\0", b"\0")),

@@ -135,9 +135,7 @@ def _errors(whole: dict[str, Coverage], kinds: dict[str, Coverage]) -> Iterator[
 
 
 def _why_not(name: str, counts: dict[str, int], reason: str) -> str:
-    """Explain why an RPC or error text has a count of zero. `reason` applies if it is zero for all reference
-    servers.
-    """
+    """Explain why an RPC or error text has a count of zero. `reason` is used if all counts are zero."""
     reasons = [LACKS[reference].get(name, "") for reference, count in counts.items() if not count]
     if not any(counts.values()):
         reasons.append(reason)

@@ -123,8 +123,9 @@ class Side:
         return minor != self._minor
 
     def sign_in(self) -> None:
-        """Log in as root for the runner's own requests if auth is on. UserList detects that, as 3.4 lacks
-        AuthStatus.
+        """If auth is on, log in as root for the runner's own requests.
+
+        UserList is used to detect that auth is on, because etcd 3.4 has no AuthStatus.
         """
         self.admin = ()
         try:

@@ -62,9 +62,7 @@ class Waiting:
     def _own(
         self, side: Side, names: Names, step: Step, future: "Future[Answer]", before: dict[bytes, KeyValue]
     ) -> int:
-        """Wait until the call has created its key, and return the key's create revision. Return 0 if the call
-        returns.
-        """
+        """Wait for the call's key and return its create revision. Return 0 if the call finishes first."""
         message: Any = names.sent(step.message)
         known = b"%b/%x" % (message.name, message.lease) if message.lease else b""
         old = before.get(known)

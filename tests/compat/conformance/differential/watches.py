@@ -246,8 +246,9 @@ class Streams:
             self._play.coverage.excused["revoked watch"] += 1
 
     def catch_up(self) -> None:
-        """Wait until no watch lags. Watches catch up in order, so an event on a new watch shows that older
-        ones have.
+        """Wait until no watch lags.
+
+        Watches catch up in order, so an event on a new watch shows that the older watches have caught up.
         """
         play = self._play
         if not play.lagging or play.revision == play.compact_revision:

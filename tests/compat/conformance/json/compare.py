@@ -39,9 +39,7 @@ class HttpSide:
         self._connection = http.client.HTTPConnection(urlsplit(url).netloc)
 
     def ask(self, request: Request) -> Answer:
-        """Send a request. Only membership changes on etcd are retried, because 3.5.1 sometimes never responds
-        to them.
-        """
+        """Send a request. Only membership changes on etcd are retried, since 3.5.1 sometimes drops them."""
         attempts, seconds = (4, 5) if self._is_etcd and "/member/" in request.path else (1, 30)
         for attempt in range(attempts):
             try:

@@ -63,9 +63,7 @@ def a_write_is_sent_to_a_leader_that_hangs(side: Side) -> None:
 
 
 def a_write_is_sent_to_a_leader_that_died(side: Side) -> None:
-    """Send a write just after the leader was killed. A new leader is elected much later, when another member
-    restarts.
-    """
+    """Send a write just after the leader was killed, and delay the next election by keeping another member down."""
 
     def attempt(side: Side) -> list[str]:
         leader = side.leader()

@@ -58,8 +58,9 @@ def _joined(head: Head) -> list[Header]:
 
 
 def _comparable(headers: list[Header]) -> tuple[list[Header], list[Header]]:
-    """Normalize headers for comparison: the cache may reorder the timeout and idempotency key, and drops an
-    empty key.
+    """Normalize headers for comparison.
+
+    The cache may reorder the timeout and the idempotency key, and treats an empty key as absent.
     """
     moved = [header for header in headers if header[0] in (TIMEOUT, KEY) and header != (KEY, b"")]
     return [header for header in headers if header[0] not in (TIMEOUT, KEY)], sorted(moved)
