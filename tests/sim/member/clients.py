@@ -1,8 +1,8 @@
-"""Clients: tasks that call the services of the members, and record the answers.
+"""Simulated clients, which call the members' services and record the responses.
 
-Each request has an id (metadata `request-id`), so that the log shows whether it took effect, and how often. Keys
-consist of a prefix, an epoch and a number. An epoch ends after some operations, so that the history of a key stays
-short enough for the search of a linearization.
+Each request has an ID (the metadata `request-id`), so the log shows whether and how often it took effect. A key
+consists of a prefix, an epoch and a number. The epoch changes after a fixed number of operations, which keeps each
+key's history short enough for the linearizability check.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ NOTHING: Final[Mapping[str, str]] = {}
 KEYS: Final = 4
 EPOCH_OPERATIONS: Final = 250
 BACKOFF_SECONDS: Final = 0.05
-# A request that is refused with one of these has certainly had no effect.
+# A request that fails with one of these codes has certainly had no effect.
 DEFINITE: Final = frozenset(
     {
         Code.INVALID_ARGUMENT,
@@ -118,7 +118,7 @@ class Client:
         padding = self._rng.choice(["", "", "", "x" * 300])
         return f"{self._world.values}{padding}".encode()
 
-    # Kinds
+    # One method per kind of operation
 
     async def _put(self, member: Member, key: bytes) -> None:
         request = pb.PutRequest(key=key, value=self.value(), prev_kv=self._rng.chance(0.5))
@@ -142,7 +142,7 @@ class Client:
                 asked.wrote = {}
 
     async def _compare(self, member: Member, key: bytes) -> None:
-        """Read, then compare and swap: a lost update shows."""
+        """Read a key and then compare-and-swap it, which would reveal a lost update."""
         read = await self._range("range", member, pb.RangeRequest(key=key), [key])
         if read is None or self._world.stopping:
             return
@@ -171,9 +171,9 @@ class Client:
             asked.wrote = {}
 
     async def update_as_kubernetes(self) -> None:
-        """Send txns in the form that apply's fast path takes. Each expects the state that was last seen."""
+        """Send compare-and-swap txns as Kubernetes does, in the form that apply's fast path accepts."""
         world, rng = self._world, self._rng
-        known: dict[bytes, int] = {}  # mod revisions
+        known: dict[bytes, int] = {}  # key: the last mod_revision seen
         while not world.stopping:
             key = LOW + b"objects/%d" % rng.below(KEYS)
             put = pb.PutRequest(key=key, value=self.value())
@@ -204,7 +204,7 @@ class Client:
                 asked.saw[put.key] = KeyState.of(previous.prev_kv) if previous.HasField("prev_kv") else None
 
     async def _range(self, kind: str, member: Member, request: pb.RangeRequest, keys: list[bytes]) -> Asked | None:
-        """`keys`: those whose newest state the answer tells; [] if it tells an older one."""
+        """Send a range request. `keys` are the keys whose latest state it returns, or [] if it reads something else."""
         asked = self.ask(kind, member, request)
         asked.stale = request.serializable
         response = await self.finish(asked, "Range", pb.RangeResponse)
@@ -250,7 +250,7 @@ class Client:
         await self.finish(self.ask("read txn", member, request), "Txn", pb.TxnResponse)
 
     async def _bad(self, member: Member, key: bytes) -> None:
-        """Requests that must be refused without any effect."""
+        """Send an invalid request, which must be rejected without any effect."""
         value = self.value()
         requests: list[tuple[str, Any, type[Any]]] = [
             ("Put", pb.PutRequest(key=b"", value=value), pb.PutResponse),
@@ -304,7 +304,7 @@ class Client:
         timeout: float | None = None,
         metadata: Mapping[str, str] = NOTHING,
     ) -> Any:
-        """Call a member and record the outcome. Returns the response, or None."""
+        """Send the request and record its outcome. Return the response, or None if it failed."""
         world = self._world
         member = world.by_name[asked.member]
         asked.method = method
@@ -323,7 +323,7 @@ class Client:
             )
         except KvError as error:
             asked.error = error
-            if error.code in DEFINITE or error == NOT_ENOUGH_STARTED:  # which has etcd's code, Unknown
+            if error.code in DEFINITE or error == NOT_ENOUGH_STARTED:  # the latter has the code Unknown, as in etcd
                 asked.outcome = Outcome.FAILED
             elif error.code not in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
                 world.complain(f"{error!r} for {asked}")
@@ -342,7 +342,7 @@ class Client:
 
 
 async def read_a_little_old(world: World) -> None:
-    """Reads whose age is bounded, by the clock of the member that answers."""
+    """Send reads with bounded staleness. The serving member measures the bound with its own clock."""
     client = Client(world, 800)
     rng = world.options.stream("bounded reads")
     while not world.stopping:
@@ -362,7 +362,7 @@ async def read_a_little_old(world: World) -> None:
 
 
 async def compact_now_and_then(world: World, rate: float, finish: Callable[[], bool]) -> None:
-    """An operator who compacts up to some revision of late."""
+    """Compact to a recent revision at random intervals, as an operator would."""
     client = Client(world, 0)
     rng = world.options.stream("compactions")
     while not finish():

@@ -1,7 +1,8 @@
-"""Wall clocks, and the check of the cluster's time against the true one.
+"""Simulated wall clocks, and the check of cluster time against true time.
 
-In some runs every wall clock is off by minutes, and only liveness is checked. In the others one clock is off by hours
-to years, from the start or later, and the rest are right. Then the time of entries must stay near the true time.
+In some runs every wall clock is off by minutes, and only liveness is checked. In the other runs one clock is off by
+hours to years, from the start or later, and the rest are correct. There, the timestamps of log entries must stay near
+the true time.
 """
 
 from typing import Final
@@ -11,7 +12,7 @@ from raft.testing.sim.rng import SimRng
 from raft.types import Entry, EntryKind
 from tests.sim.member.loop import SECOND
 
-# The true time at which a run begins: six seconds before a new generation of idempotency keys does.
+# The true time at the start of a run: six seconds before a new generation of idempotency keys begins.
 WALL: Final = 1_700_000_094 * SECOND
 TOLERANCE: Final = 600 * SECOND  # more than monotonic clocks drift in a run, and less than any wrong offset
 
@@ -21,9 +22,10 @@ def wrong_offset(rng: SimRng) -> int:
 
 
 def check_times(log: dict[int, Entry], applied_at: dict[int, int], until: int) -> list[str]:
-    """No entry before index `until` may be ahead, and none behind once the time has been right.
+    """Check the entries before index `until`: none may be ahead of true time, or behind once the time was correct.
 
-    The first ones may be behind: two founders whose clocks differ cannot tell which is right, and take the earlier.
+    The first entries may be behind: two initial members whose clocks differ cannot tell which is right, and use the
+    earlier time.
     """
     time, was_right = 0, False
     for index in sorted(log):

@@ -1,13 +1,13 @@
-"""Directed faults, for bugs that need several things in a row and are hardly found by chance.
+"""Scripted faults, for bugs that need a specific sequence of events and that random faults rarely find.
 
-Other faults go on meanwhile, so a script gives up when the cluster is not in the state that it needs. When faults
-end, everything that it holds or cuts is released, and it does nothing more.
+Random faults continue meanwhile, so a script gives up if the cluster is not in the state that it needs. When the fault
+phase ends, a script's held messages and cut links are released, and the script does nothing more.
 
-    old_revoke      a leader's appends are held while a lease ends, so its revoke waits. Then either this leader renews
-                    the lease (S-59), or it is cut off or stalled until a new leader has renewed it, and the old revoke
-                    arrives at that one (S-58)
-    late_forward    a forwarded request arrives once more when its leader has restarted and leads again (S-65)
-    bad_moment      a new learner asks for a vote while it gets no entries, or while a voter is gone (S-92)
+- old_revoke: a leader's appends are held while a lease expires, so its revocation is delayed. Then either this leader
+renews the lease (S-59), or it is partitioned or paused until a new leader has renewed the lease, and the old revocation
+then reaches the new leader (S-58).
+- late_forward: a forwarded request is delivered again after its leader has restarted and been re-elected (S-65).
+- bad_moment: a new learner requests promotion while it receives no entries, or while a voter is down (S-92).
 """
 
 import asyncio
@@ -22,8 +22,8 @@ from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
 
-STEP_SECONDS: Final = 0.01  # between two looks at a condition
-_SOON_SECONDS: Final = 0.4  # before a lease ends its leader's appends are held
+STEP_SECONDS: Final = 0.01  # the polling interval
+_SOON_SECONDS: Final = 0.4  # how long before a lease expires the leader's appends are held
 
 
 async def old_revoke(world: World, rng: SimRng) -> None:
@@ -60,7 +60,7 @@ async def old_revoke(world: World, rng: SimRng) -> None:
 
 
 async def _depose(world: World, old: Member, links: list[Link], holds: list[Hold], stalled: bool) -> None:
-    """Wait until another member leads. Only then release what was held, so that nobody accepts it."""
+    """Partition or pause the leader until another is elected. Only then release the held appends, now stale."""
     old.note("old_revoke", "stalled" if stalled else "cut off")
     assert old.process is not None
     if stalled:
@@ -94,7 +94,7 @@ async def late_forward(world: World, rng: SimRng) -> None:
         assert now.server is not None
         now.spawn(now.server.node.transfer_leadership(leader.id))
         await _until(world, 1.0, lambda: leader.leads)
-    hold.held[:0] = first  # it overtakes whatever its sender has forwarded since
+    hold.held[:0] = first  # the duplicate overtakes everything that its sender has forwarded since
     world.network.release(hold)
 
 
@@ -116,7 +116,7 @@ async def bad_moment(world: World, rng: SimRng, learner: Member) -> None:
 
 
 def _leader(world: World, but: Member | None = None) -> Member | None:
-    """The running leader of the newest term."""
+    """Return the running leader with the highest term, other than `but`."""
     found = [
         member
         for member in world.members
@@ -130,7 +130,7 @@ def _paused(member: Member) -> bool:
 
 
 def _due_soon(world: World) -> bool:
-    """Whether a lease is about to end at the leader."""
+    """Return whether a lease is about to expire on the leader."""
     leader = _leader(world)
     if leader is None or leader.server is None or len(world.members) < 3:
         return False
@@ -153,7 +153,7 @@ def _release(world: World, holds: list[Hold]) -> None:
 
 
 async def _until(world: World, seconds: float, condition: Callable[[], bool]) -> bool:
-    """Wait for a condition. Returns False when it is not met in time, or when faults are over."""
+    """Wait for a condition. Return False on a timeout, or when the fault phase ends."""
     end = world.loop.now + int(seconds * SECOND)
     while not world.calm and world.loop.now < end:
         if condition():

@@ -1,12 +1,12 @@
-"""MemoryEngine: the rows of a store in memory, which a crash changes as it would change RocksDB without a WAL.
+"""MemoryEngine: an in-memory replacement for RocksDB, which loses data in a crash as RocksDB without a WAL does.
 
-RocksDB writes its memtables out in order. So after a crash all flushed batches are there, and perhaps some of those
-that follow. Iterators keep their view: a write copies the rows if an iterator still uses them, as a simulated store is
-small.
+RocksDB writes its memtables out in order. So a crash keeps all flushed batches, and possibly a prefix of the later
+ones. Iterators see a stable view: a write copies the rows if an iterator still uses them, which is cheap because a
+simulated store is small.
 
-The rows of a directory are a Rows object that survives the process. A file in the directory names it, so that it moves
-along when the directory is renamed. A checkpoint is one file with rows, and a store that is opened in a directory with
-only that file begins with them.
+The rows of a directory are kept in a Rows object that outlives the process. A file in the directory holds the object's
+name, so the rows follow the directory when it is renamed. A checkpoint is a single file of rows, and a store that is
+opened in a directory with only that file starts with those rows.
 """
 
 import sys
@@ -27,14 +27,14 @@ from tests.sim.member.loop import Process
 CHECKPOINT: Final = "ROWS"
 _NAME: Final = "NAME"
 _LENGTHS: Final = Struct(">II")
-_Change: TypeAlias = tuple[bytes, bytes | None]  # a put, or a deletion
-_ROW_BYTES: Final = 20  # of bookkeeping, about what RocksDB counts
+_Change: TypeAlias = tuple[bytes, bytes | None]  # (key, value); the value is None for a delete
+_ROW_BYTES: Final = 20  # overhead per row, roughly what RocksDB counts
 
 
 @final
 class MemoryBatch:
     def __init__(self) -> None:
-        self.changes: list[tuple[bytes, bytes | None, bytes | None]] = []  # low, high of a range deletion, value
+        self.changes: list[tuple[bytes, bytes | None, bytes | None]] = []  # (key, end of a range delete, value)
         self._size = 12
 
     def put(self, key: bytes, value: bytes) -> None:
@@ -76,7 +76,7 @@ class MemoryFile:
 
 @final
 class Table:
-    """Sorted rows."""
+    """An in-memory table of rows, sorted by key."""
 
     def __init__(self, keys: list[bytes] | None = None, values: dict[bytes, bytes] | None = None) -> None:
         self.keys = keys or []
@@ -122,7 +122,7 @@ class Table:
 
 @final
 class Rows:
-    """The rows in one directory. They exist whether a process runs or not."""
+    """The rows in one directory, which persist while no process is running."""
 
     def __init__(self, table: Table) -> None:
         self.durable = table
@@ -130,7 +130,7 @@ class Rows:
         self.open = False
 
     def crash(self, rng: SimRng) -> None:
-        """The process has ended. Full memtables may have been written out before, in order."""
+        """Simulate a crash: keep a random prefix of the unflushed batches, as if full memtables had been written."""
         kept = rng.choice([0, 0, rng.below(len(self.unflushed) + 1)])
         self.flush(kept)
         self.unflushed = []
@@ -143,14 +143,14 @@ class Rows:
 
 
 def checkpoint_at(path: Path) -> Rows:
-    """The rows of a directory in which no engine was opened yet."""
+    """Return the initial rows of a directory that no engine has opened yet: those of its checkpoint, if any."""
     file = path / CHECKPOINT
     return Rows(Table.decode(file.read_bytes()) if file.exists() else Table())
 
 
 @final
 class RowsOnDisk:
-    """All directories of one machine."""
+    """The rows of all store directories on one simulated machine."""
 
     def __init__(self) -> None:
         self._rows: dict[str, Rows] = {}
@@ -170,7 +170,7 @@ class RowsOnDisk:
 
 @final
 class MemoryIterator:
-    """Shows the rows as they were when it was made."""
+    """An iterator over the rows as they were when it was created."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
@@ -200,7 +200,7 @@ class NoDisk:
 
 @final
 class MemoryEngine:
-    """Has the methods of kvstore.mvcc.engine.Engine."""
+    """An in-memory implementation of the interface of kvstore.mvcc.engine.Engine."""
 
     def __init__(self, path: Path, rows: Rows, process: Process) -> None:
         if rows.open:
@@ -242,7 +242,7 @@ class MemoryEngine:
         return MemoryBatch()
 
     def write(self, batch: MemoryBatch) -> None:
-        if sys.getrefcount(self._table) > 2:  # ours and the argument's: without more, no iterator is pinned to it
+        if sys.getrefcount(self._table) > 2:  # beyond `self` and the argument, an iterator holds it
             self._table = self._table.copy()
         self._table.apply(batch)
         self._rows.unflushed.append(batch)
@@ -298,6 +298,6 @@ def _close(rows: Rows) -> None:
 
 
 def _unused(process: Process, call: Callable[[Callable[[], None]], None], rows: Rows) -> None:
-    """Called when the last reference is gone, perhaps in another process."""
+    """Schedule the closing of an engine whose last reference is gone. The finalizer may run in another process."""
     if process.alive:
         process.call_soon(call, lambda: _close(rows))

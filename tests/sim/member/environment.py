@@ -1,6 +1,6 @@
-"""Environment: what surrounds all members of one run.
+"""Environment: the state that all members of one run share.
 
-These are the options, the loop with its virtual time, the network, and everything that is noted about the run.
+It holds the options, the event loop with its virtual time, the network, and the run's trace, marks and violations.
 """
 
 import zlib
@@ -23,15 +23,15 @@ class Environment:
         self.loop = SimLoop()
         self.injected: Counter[str] = Counter()
         self.marks: Counter[str] = Counter()
-        self.hash = 0  # of all that happened
+        self.hash = 0  # a hash of the run's events, to check determinism
         self.tracing = trace is not None
         self._trace = trace
-        self.calm = False  # faults are over
+        self.calm = False  # True once the fault phase is over
         self.complaints: list[str] = []
         self.network = Network(options, self.loop, self.injected)
 
     def note(self, event: str, detail: str = "", *, member: str = "-", term: str = "-", log: str = "") -> None:
-        """`Member.note` fills in what describes the member."""
+        """Add an event to the trace and the hash. `Member.note` supplies the `member`, `term` and `log` columns."""
         line = f"{self.loop.now / MILLISECOND:11.3f} {member:>4} {event:<14} {term:>6} {log:<24} {detail}"
         if event not in _ONLY_SHOWN:
             self.hash = zlib.crc32(line.encode(), self.hash)

@@ -1,8 +1,8 @@
-"""The simulated transport between clients and members, whose connections delay, lose and break.
+"""The simulated transport between clients and members, whose connections delay and lose messages, and break.
 
-A request is lost on its way, or its answer is: both look the same to the client, whose deadline passes. Calls of a
-member that dies end as Unavailable, as a reset connection does. All calls that arrive in one tick of a member's loop
-come as one list, as in the real RPC server.
+A lost request and a lost response look the same to the client, whose deadline expires. Calls to a member that dies fail
+with Unavailable, as on a reset connection. All calls that arrive in one iteration of a member's event loop are
+delivered as one list, as in the real RPC server.
 """
 
 import asyncio
@@ -26,9 +26,9 @@ class SimCall(Call):
     def __init__(self, link: "Link", method: str, request: bytes, metadata: Mapping[str, str | bytes]) -> None:
         self.request = request
         self.method = method
-        self.answers = 0  # given by the member
+        self.answers = 0  # how many responses the member has sent
         self.done: asyncio.Future[bytes] = link.env.loop.create_future()
-        self.handler: asyncio.Task[None] | None = None  # if a coroutine serves the call
+        self.handler: asyncio.Task[None] | None = None  # set if a coroutine serves the call
         self._link = link
         self._metadata = metadata
 
@@ -65,7 +65,7 @@ class SimCall(Call):
         self._link.to_client(self.set, answer)
 
     def set(self, answer: bytes | KvError) -> None:
-        """At the client."""
+        """Deliver the response or the error to the client."""
         if not self.done.done():
             if isinstance(answer, bytes):
                 self.done.set_result(answer)
@@ -75,12 +75,12 @@ class SimCall(Call):
 
 @final
 class Link:
-    """The connections of all clients to one life of a member."""
+    """The connections of all clients to one process of a member."""
 
     def __init__(self, env: Environment, process: Process) -> None:
         self.env = env
         self.process = process
-        self.calls: dict[SimCall, None] = {}  # that the member has got and not answered
+        self.calls: dict[SimCall, None] = {}  # calls that the member has received and not responded to
         self.streams: dict[SimStream, None] = {}
         self._rng = env.options.stream(f"front {process.name}")
         self._arrived: dict[str, list[Call]] = {}
@@ -113,7 +113,7 @@ class Link:
         loop.at(-(-at // grain) * grain, callback, *arguments, context=loop.root.context)
 
     async def call(self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str] = _NOTHING) -> bytes:
-        """Called by a client. Raises KvError."""
+        """Send a unary request as a client, and return the response. Raises KvError."""
         call = SimCall(self, method, request, metadata)
         self.to_member(self._arrive, call)
         timer = self.env.loop.at(self.env.loop.now + int(timeout * SECOND), call.set, DEADLINE)
@@ -127,7 +127,7 @@ class Link:
             timer.cancel()
 
     def _cancel(self, call: SimCall) -> None:
-        """The real server cancels the handler of a call whose deadline has passed."""
+        """Cancel the handler of a call whose deadline has expired, as the real server does."""
         if call.handler is not None and call.handler.cancel():
             self.calls.pop(call, None)
 
@@ -146,12 +146,12 @@ class Link:
                 self.calls[call] = None  # type: ignore[index]
             if self.rpc is not None:
                 self.rpc.handle(method, calls)
-            else:  # it is being stopped
+            else:  # the member is stopping
                 for call in calls:
                     call.fail(RESET)
 
     def open(self, method: str, metadata: Mapping[str, str], receive: Callable[[list[bytes]], None]) -> "SimStream":
-        """Called by a client. `receive` gets the messages of the stream."""
+        """Open a stream as a client. `receive` is called with the messages that the member sends."""
         stream = SimStream(self, metadata, receive)
         self.streams[stream] = None
         if self.rpc is None or not self.process.alive:
@@ -171,7 +171,7 @@ class Link:
             stream.break_off()
 
     def died(self) -> None:
-        """The member was killed, so its kernel resets all connections."""
+        """Reset all connections, as the kernel does when the member is killed."""
         loop = self.env.loop
         arrived = [call for calls in self._arrived.values() for call in calls]
         for call in [*self.calls, *arrived]:
@@ -183,11 +183,11 @@ class Link:
 
 @final
 class SimStream(Stream):
-    """One stream. `queued_bytes` counts what the client has not read yet."""
+    """A simulated bidirectional stream. `queued_bytes` counts the bytes that the client has not read yet."""
 
     def __init__(self, link: Link, metadata: Mapping[str, str], receive: Callable[[list[bytes]], None]) -> None:
-        self.ended: asyncio.Future[KvError | None] = link.env.loop.create_future()  # for the client
-        self.read_delay = 0  # nanoseconds that the client takes for a message
+        self.ended: asyncio.Future[KvError | None] = link.env.loop.create_future()  # awaited by the client
+        self.read_delay = 0  # nanoseconds that the client takes to read one message
         self._link = link
         self._metadata = metadata
         self._receive = receive
@@ -197,7 +197,7 @@ class SimStream(Stream):
         self._queued_bytes = 0
         self._reading = False
         self._closing: KvError | bool | None = False
-        self._closed = False  # for the member
+        self._closed = False  # whether the member's side is closed
 
     # The member's side
 
@@ -241,7 +241,7 @@ class SimStream(Stream):
     # The client's side
 
     def _read(self) -> None:
-        """The client reads a message and then pauses."""
+        """Let the client read all queued messages or, if it is slow, read one message and then pause."""
         loop = self._link.env.loop
         self._reading = False
         if self.ended.done():
@@ -280,7 +280,7 @@ class SimStream(Stream):
             self._handler.received([message])
 
     def cancel(self) -> None:
-        """Called by the client."""
+        """Cancel the stream from the client's side."""
         self._end(None)
 
     def break_off(self) -> None:
@@ -303,7 +303,7 @@ class SimStream(Stream):
 
 @final
 class _Context:
-    """What generated servicers use of grpc's ServicerContext."""
+    """The subset of grpc's ServicerContext that the generated servicers use."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -320,14 +320,14 @@ class _Context:
 
 @final
 class SimRpc(RpcServer):
-    """The RPC server of one life of a member."""
+    """The simulated RPC server of one process of a member."""
 
     def __init__(self, env: Environment) -> None:
         self.factories: dict[str, StreamHandlerFactory] = {}
-        self.local = LocalMethods()  # nobody locks here
+        self.local = LocalMethods()  # stays unused: the simulation takes no locks
         self._env = env
         self._calls: dict[str, CallHandler] = {}
-        self._methods: dict[str, Any] = {}  # of generated servicers: grpc's RpcMethodHandler
+        self._methods: dict[str, Any] = {}  # grpc's RpcMethodHandler for each method of a generated servicer
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def add_calls(self, method: str, handler: CallHandler) -> None:
@@ -340,7 +340,7 @@ class SimRpc(RpcServer):
         add_to_server(servicer, self)
 
     def add_generic_rpc_handlers(self, handlers: Any) -> None:
-        """Generated code registers the same methods by name below."""
+        """Do nothing: generated code also registers these methods through `add_registered_method_handlers`."""
 
     def add_registered_method_handlers(self, service: str, methods: Mapping[str, Any]) -> None:
         for name, method in methods.items():
@@ -363,7 +363,7 @@ class SimRpc(RpcServer):
             request = method.request_deserializer(call.request)
             if method.response_streaming:
                 parts = [method.response_serializer(one) async for one in method.unary_stream(request, context)]
-                # Each part with its length: the client takes them apart again.
+                # Prefix each response with its length, so that the client can split them again.
                 call.reply(b"".join([len(part).to_bytes(4, "big") + part for part in parts]))
             else:
                 response = await method.unary_unary(request, context)

@@ -1,4 +1,4 @@
-"""The calls by URL with which a new member joins: it has no id yet, so the simulated network cannot carry them."""
+"""Simulates the calls by URL with which a new member joins. It has no ID yet, so the simulated network cannot."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -20,11 +20,11 @@ from tests.sim.member.world import World
 class PeerPorts:
     def __init__(self, world: World) -> None:
         self._world = world
-        self._waiting: dict[str, tuple[Process, str]] = {}  # by URL: a process that asks to join, and its ticket
+        self._waiting: dict[str, tuple[Process, str]] = {}  # by URL: a process that is waiting to join, and its ticket
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Take the place of the functions that would open sockets."""
+        """Replace the functions that would open real sockets."""
         with (
             patch.object(static_join, "ask_members", self._ask_members),
             patch.object(admission, "ask_members", self._ask_members),

@@ -1,8 +1,8 @@
-"""Leases: clients that hold some for a while, and a check of when they ended.
+"""Simulated clients that hold leases, and a check of when the leases expired.
 
-A holder is granted a lease, binds keys to it, keeps it alive for a while, and then revokes it or lets it expire. After
-an answered keep-alive, the lease must not expire before the time of the call plus the TTL, by the fastest clock. Once
-any member has applied its end, no later keep-alive may renew it.
+A holder is granted a lease, attaches keys to it, keeps it alive for a while, and then revokes it or lets it expire.
+After a successful keep-alive, the lease must not expire before the time of the request plus the TTL, measured by the
+fastest clock. Once any member has applied the lease's revocation, no later keep-alive may renew it.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World
 from tests.support.consistency.history import LOW
 
-_TIMEOUT_SECONDS: Final = 2.0  # for the answer of a keep-alive
+_TIMEOUT_SECONDS: Final = 2.0  # how long to wait for a keep-alive response
 
 
 @final
@@ -55,7 +55,7 @@ class Holder:
         for _ in range(rng.below(8)):
             if world.stopping:
                 break
-            # Usually in time, and now and then while the lease is about to expire.
+            # Usually renew in time, but sometimes just as the lease expires.
             late = rng.chance(0.25)
             await asyncio.sleep(log.ttl * (0.95 + 0.25 * rng.random() if late else rng.random() / 2))
             if await keep_alive(world, log, rng.choice(world.members)) == 0:
@@ -63,7 +63,7 @@ class Holder:
                 return
         if rng.chance(0.2):
             listed = self._client.ask("leases", rng.choice(world.members), pb.LeaseLeasesRequest())
-            listed.stale = True  # every member answers from its own state, as in etcd
+            listed.stale = True  # every member responds from its own state, as in etcd
             await self._client.finish(listed, "LeaseLeases", pb.LeaseLeasesResponse, service="Lease")
         if rng.chance(0.4):
             revoke = self._client.ask("revoke", rng.choice(world.members), pb.LeaseRevokeRequest(ID=lease))
@@ -74,7 +74,7 @@ class Holder:
 
 
 async def keep_alive(world: World, log: LeaseLog, member: Member) -> int | None:
-    """Renew a lease. Returns the TTL, or None without an answer."""
+    """Renew a lease. Return the TTL, or None if there is no response."""
     loop = world.loop
     if member.link is None:
         return None
@@ -100,7 +100,11 @@ async def keep_alive(world: World, log: LeaseLog, member: Member) -> int | None:
 def check_leases(
     leases: list[LeaseLog], truth: Truth, applied_at: dict[int, int], gone_at: dict[int, int], clock_error: float
 ) -> list[str]:
-    """`applied_at`: when each index was first applied; `gone_at`: when each lease first was gone. Nanoseconds."""
+    """Check that each lease ended exactly once, did not expire early, and was not renewed afterwards.
+
+    `applied_at` says when each index was first applied, and `gone_at` when each lease first disappeared, in
+    nanoseconds.
+    """
     complaints = []
     for log in leases:
         who = f"lease {log.id} of {log.ttl} s"
@@ -113,7 +117,7 @@ def check_leases(
         ended = gone_at[log.id] / SECOND if log.id in gone_at else float("inf")
         if end is not None:
             ended = min(ended, applied_at[end[0]] / SECOND)
-        if end is None or end[1]:  # it has expired, or has gone without an entry in the log
+        if end is None or end[1]:  # the lease expired, or disappeared without a log entry
             renewed = max([log.granted, *[asked for asked, _, ttl in log.alive if ttl > 0]])
             if ended < renewed + log.ttl / (1 + clock_error) - 0.001:
                 complaints.append(f"{who} expired at {ended:.3f}, renewed at {renewed:.3f}")

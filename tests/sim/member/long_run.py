@@ -29,12 +29,12 @@ from tests.sim.mutants.mutant import FOLDERS, ROOT, source_of
 
 CORES: Final = os.cpu_count() or 1
 RESULTS: Final = ROOT / "build" / "sim"
-SEED_SECONDS_MAX: Final = 1800  # a pool waits forever for a worker that was killed
-TWICE_EVERY: Final = 50  # one in so many seeds is run twice, and must do the same
+SEED_SECONDS_MAX: Final = 1800  # without a timeout, a pool waits forever for a killed worker
+TWICE_EVERY: Final = 50  # every 50th seed is run twice, to check that it is deterministic
 
 
 def simulate(seed: int) -> Outcome:
-    """An exception counts as a violation of its seed, so that it does not end a run of hours."""
+    """Run one seed. An exception is recorded as a violation, so that it does not abort a run of several hours."""
     plan = Plan.of(seed, all_features=True)
     try:
         outcome = run(plan)

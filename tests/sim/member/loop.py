@@ -1,16 +1,15 @@
-"""SimLoop: an asyncio event loop in virtual time, and the processes that live on it.
+"""SimLoop: an asyncio event loop in virtual time, and the simulated processes that run on it.
 
-The loop runs everything that is ready and then jumps to the next timer, so code takes no time unless it says so. It is
-deterministic: there is one thread, timers of the same moment run in the order in which they were made, and work for
-other threads becomes a delay.
+The loop runs everything that is ready and then jumps to the next timer, so code takes no time unless it sleeps or
+declares itself busy. The loop is deterministic: there is one thread, timers for the same moment run in the order of
+their creation, and work for other threads becomes a delay.
 
-All members share the loop, and each of them is a Process. Its tasks and callbacks carry its context, by which the loop
-knows them:
-
-    kill     nothing of the process runs any more, not even a `finally`, as after kill -9
-    pause    nothing of it runs until it is resumed, as after SIGSTOP, but time passes
-    busy     the same for a certain time, as when an fsync blocks the loop
-    clock    each process has a clock with a rate of its own, which loop.time() and all timers follow
+All members share the loop, and each member is a Process. The loop attributes tasks and callbacks to a process by their
+context. A process supports:
+- kill: none of its code runs any more, not even a `finally` block, as after kill -9.
+- pause: none of its code runs until it is resumed, as after SIGSTOP, but time passes.
+- busy: a pause of a fixed length, as when an fsync blocks the event loop.
+- clock: each process has a clock with its own rate, which loop.time() and all timers follow.
 """
 
 import asyncio
@@ -24,18 +23,18 @@ from structlog.testing import capture_logs
 
 SECOND: Final = 1_000_000_000  # all times are nanoseconds
 MILLISECOND: Final = 1_000_000
-TURNS_MAX: Final = 100_000  # at one moment; whatever takes more probably never ends
+TURNS_MAX: Final = 100_000  # callbacks without time passing; more than this suggests an endless loop
 
 _PROCESS: contextvars.ContextVar["Process"] = contextvars.ContextVar("process")
 
 
 class Stuck(Exception):
-    """Nothing is left to happen, or something goes on for ever without taking time."""
+    """Raised on a deadlock, when no event is left, or on a livelock, when callbacks run without time passing."""
 
 
 @final
 class Process:
-    """One life of a member. The root process is the simulation itself, which is never killed."""
+    """One run of a member, from its start until it dies. The root process is the simulation, which is never killed."""
 
     def __init__(self, loop: "SimLoop", name: str, begins_at: int = 0) -> None:
         self.name = name
@@ -45,13 +44,13 @@ class Process:
         self.thread_delay: Callable[[], int] = lambda: 0  # how long work in a thread takes
         self._loop = loop
         self._rate = 1.0
-        self._base = (loop.now, begins_at)  # the true time, and that of the process at the same moment
-        self._held: list[Any] = []  # what has become ready while it is paused
+        self._base = (loop.now, begins_at)  # (true time, this process's clock) at the same moment
+        self._held: list[Any] = []  # callbacks that became ready while the process was paused
         self.context = contextvars.copy_context()
         self.context.run(_PROCESS.set, self)
 
     def clock(self) -> int:
-        """Nanoseconds on its own clock, including the time for which it is busy."""
+        """Return the process's own clock in nanoseconds, including the time for which it is busy."""
         true, own = self._base
         return own + int((max(self._loop.now, self.busy_until) - true) * self._rate)
 
@@ -60,7 +59,7 @@ class Process:
         return true + int((own_time - own) / self._rate)
 
     def set_rate(self, rate: float) -> None:
-        """Change the rate of its clock. Timers that are already set do not change."""
+        """Change the rate of the process's clock. Timers that are already set do not change."""
         self._base = (self._loop.now, self.clock())
         self._rate = rate
 
@@ -85,7 +84,7 @@ class Process:
         self.busy_until = max(self._loop.now, self.busy_until) + span
 
     def spawn(self, coroutine: Any) -> "asyncio.Task[Any]":
-        """Start a task of this process. It must not end with an exception."""
+        """Start a task in this process. An exception that escapes from the task is recorded as an error."""
         task: asyncio.Task[Any] = self._loop.create_task(coroutine, context=self.context.copy())
         task.add_done_callback(self._ended)
         return task
@@ -114,7 +113,7 @@ class SimLoop(BaseEventLoop):
         super().__init__()
         self.now = 0
         self.turns = 0  # how many callbacks have run
-        self._turns_before = 0  # ... before this moment
+        self._turns_before = 0  # the value of `turns` when time last advanced
         self.buried: list[Any] = []  # callbacks of dead processes, kept so that they are not finalised during the run
         self.errors: list[tuple[Process, dict[str, Any]]] = []
         self.every_task: list[asyncio.Task[Any]] = []
@@ -122,11 +121,11 @@ class SimLoop(BaseEventLoop):
         self._made = 0
         self.root = Process(self, "world")
         self.current = self.root
-        self.in_thread = False  # the code that runs now belongs to another thread
+        self.in_thread = False  # True while running work that was passed to an executor
         self.set_task_factory(_make_task)
         self.set_exception_handler(_note_error)
 
-    # What asyncio calls
+    # The interface that asyncio calls
 
     def time(self) -> float:
         return self.current.clock() / SECOND
@@ -150,13 +149,13 @@ class SimLoop(BaseEventLoop):
     def call_at(
         self, when: float, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.TimerHandle:
-        """`when` is a time on the clock of the calling process."""
+        """Schedule a callback at `when`, which is a time on the calling process's clock."""
         return self.at(self.current.true_time(int(when * SECOND)), callback, *args, context=context)
 
     def at(
         self, time: int, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.TimerHandle:
-        """`time` is the true one, in nanoseconds."""
+        """Schedule a callback at `time`, which is true time in nanoseconds."""
         process = self.current if context is None else context.get(_PROCESS, self.root)
         handle = _Timer(time / SECOND, callback, args, self, process.context if context is None else context)
         handle.process = process
@@ -171,7 +170,7 @@ class SimLoop(BaseEventLoop):
         pass
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
-        """The work is done at a single moment, and its process hears of the end later."""
+        """Simulate a thread: run the work at a single instant, and deliver its result after a delay."""
         process = self.current
         done: asyncio.Future[Any] = self.create_future()
         delay = process.thread_delay()
@@ -230,8 +229,8 @@ class SimLoop(BaseEventLoop):
                 self.current = self.root
 
     def bury(self) -> None:
-        """End every coroutine after the run, so that none of them prints a warning later."""
-        with capture_logs():  # that its generators are still running: a closed coroutine cannot end them (Python 3.11)
+        """Close every coroutine after the run, so that none of them prints a warning later."""
+        with capture_logs():  # hides Python 3.11's errors about async generators that are still running
             for task in self.every_task:
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
                 if not task.done():
@@ -251,7 +250,8 @@ def _close(task: "asyncio.Task[Any]") -> None:
         try:
             task.get_coro().close()  # type: ignore[union-attr]
             break
-        except (Exception, BaseExceptionGroup):  # its store may be closed, and a TaskGroup wraps the GeneratorExit
+        # Its store may be closed already, or a TaskGroup wraps the GeneratorExit
+        except (Exception, BaseExceptionGroup):
             continue
 
 

@@ -1,4 +1,4 @@
-"""Coverage marks: rare situations that a campaign of seeds must have met, above Raft."""
+"""Coverage marks: rare situations in the layers above Raft that a campaign of seeds must reach at least once."""
 
 from typing import Final
 

@@ -1,7 +1,8 @@
-"""Member: one member of the cluster, its data directory and its lives.
+"""Member: one simulated member of the cluster, with its data directory and its successive processes.
 
-Each life does what a process does in member/app.py: open the data directory, create KvServer and services, start. The
-log files, the rows, and the peer and client transports are simulated. When `wait_failed` returns, the life ends.
+Each process does what member/app.py does: it opens the data directory, creates KvServer and the services, and starts
+them. The log files, the store's rows, and the peer and client transports are simulated. The process exits when
+`wait_failed` returns.
 """
 
 import asyncio
@@ -39,7 +40,7 @@ SMALL: Final = {
     "recent_events_max": 5,
     "catch_up_bytes": 300,
     "catch_up_revisions": 4,
-}  # of the watch hub
+}  # limits of the watch hub, small enough to be reached
 
 
 @final
@@ -52,10 +53,10 @@ class Member:
         on_server: "Callable[[Member, KvServer], None]",
         on_end: "Callable[[Member, str, BaseException | None], None]",
     ) -> None:
-        """`joins`: the members of the running cluster, or None for one of its founders.
+        """`joins` lists the members of the running cluster to join, or is None for an initial member.
 
-        `on_server` is called with each server before it starts, and `on_end` when a process has ended by itself: how is
-        "died" (of an error), "stopped" or "power_gone".
+        `on_server` is called with each server before it starts. `on_end` is called when a process exits by itself, with
+        the reason: "died" (of an error), "stopped" or "power_gone".
         """
         options = env.options
         self.env = env
@@ -64,12 +65,12 @@ class Member:
         self.name = f"m{number}"
         self.url = f"http://{self.name}:2380"
         self.boots = 0
-        self.process: Process | None = None  # None while it is down
+        self.process: Process | None = None  # None while the member is down
         self.server: KvServer | None = None
         self.link: Link | None = None
         self.serves = False
-        self.fail_next = False  # the next save fails
-        self.cut_next = 0  # the power fails after so many calls of the next save
+        self.fail_next = False  # makes the next save fail
+        self.cut_next = 0  # cuts the power after this many disk calls of the next save
         self.slow_until = self.wall_offset = 0
         self._has_true_wall = options.wrong_clock or options.is_time_steady
         walls = options.stream(f"{self.name} wall")
@@ -109,10 +110,10 @@ class Member:
         # A member that joins learns its id when it starts.
         self.id = next(one.id for one in first_members(self.config) if one.name == self.name) if joins is None else 0
 
-    # Life
+    # Process lifecycle
 
     def start(self) -> None:
-        """A new process on the same data directory."""
+        """Start a new process on the same data directory."""
         assert self.process is None
         env = self.env
         self.boots += 1
@@ -140,7 +141,8 @@ class Member:
                 ),
                 lambda: self.rng.below(2**62) | 1,
             )
-            if env.options.stream("older release").chance(0.3):  # such a cluster starts at feature level 0
+            # A cluster of an older release starts at feature level 0
+            if env.options.stream("older release").chance(0.3):
                 self._open = replace(self._open, bootstraps_with_features=False)
             identity = self._open.identity
             self.id = identity.member_id
@@ -177,7 +179,7 @@ class Member:
         self._failed(process, await server.wait_failed())
 
     def _failed(self, process: Process, error: BaseException) -> None:
-        """The process ends itself: from now on nothing leaves it."""
+        """Make the process exit after a fatal error. From this moment it sends nothing."""
         process.alive = False
         self.env.loop.at(self.env.loop.now, self._died, process, error, context=self.env.loop.root.context)
 
@@ -186,7 +188,7 @@ class Member:
             self._on_end(self, "died", error)
 
     def kill(self, power: bool) -> None:
-        """kill -9; with `power`, the machine's power is gone."""
+        """Kill the process as kill -9 does. With `power`, simulate a power cut instead."""
         process = self.process
         assert process is not None
         process.kill()
@@ -205,7 +207,7 @@ class Member:
         if self._open is not None:
             with contextlib.suppress(OSError):
                 self._open.release()
-        else:  # a process that is killed while it opens the directory keeps its descriptor until the run ends
+        else:  # killed while opening the directory: its lock descriptor leaks, so remove the lock file
             (self._path / LOCK_FILE).unlink(missing_ok=True)
         self._open = self.server = self.process = self._services = None
         self.serves = False
@@ -237,7 +239,7 @@ class Member:
             self._gone(power=False)
             self._on_end(self, "stopped", None)
 
-    # What it stands on
+    # Simulated disk, store and timing
 
     def _open_log(self, path: Path) -> SegmentedStorage:
         options = self.env.options
@@ -257,7 +259,7 @@ class Member:
             try:
                 save(hard_state, entries, must_sync)
             except PowerCut:
-                process.alive = False  # this is in the middle of a call, and nothing may leave the machine after it
+                process.alive = False  # the power cut happens inside this call, so nothing may be sent after it
                 self.env.loop.at(self.env.loop.now, self._power_gone, process, context=self.env.loop.root.context)
                 raise
             if must_sync and not self.env.loop.in_thread:
@@ -297,7 +299,7 @@ class Member:
 
         return clock
 
-    # What others see
+    # State that the rest of the simulation reads
 
     def note(self, event: str, detail: str = "") -> None:
         term, log = "-", ""

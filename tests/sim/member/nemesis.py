@@ -1,6 +1,6 @@
-"""Nemesis: draws a schedule of faults from the rates in Options, and carries it out.
+"""Nemesis: draws a schedule of faults from the rates in Options, and injects them.
 
-Each fault has random numbers of its own, so if some are left out, the others stay the same.
+Each fault has its own random number stream, so leaving out some faults does not change the others.
 """
 
 from collections.abc import Awaitable, Callable
@@ -19,7 +19,7 @@ from tests.sim.member.world import World
 
 class Fault(NamedTuple):
     at: int
-    number: int  # names it on the command line
+    number: int  # identifies the fault for --faults
     kind: str  # a key of options.FAULT_RATES
 
 
@@ -55,14 +55,14 @@ class Nemesis:
             getattr(self, f"_{fault.kind}")(rng, span, fault)
 
     async def _direct(self, script: Callable[[World, SimRng], Awaitable[None]], rng: SimRng) -> None:
-        """Run one script at a time, as they would hold each other's messages."""
+        """Run a scripted fault, unless another is running: two scripts would hold each other's messages."""
         if not self._directing and not self._world.calm:
             self._directing = True
             await script(self._world, rng)
             self._directing = False
 
     def _victim(self, rng: SimRng) -> Member:
-        """Often the leader, as its faults have the most effect."""
+        """Choose a member to disturb, with a bias towards the leader, where faults have the most effect."""
         leaders = [member for member in self._world.members if member.leads]
         return rng.choice(leaders) if leaders and rng.chance(0.4) else rng.choice(self._world.members)
 
@@ -178,7 +178,7 @@ class Nemesis:
             self._world.later(span, self._world.network.mend, links)
 
     def _both_ways(self, rng: SimRng) -> list[Link]:
-        """A partition of some shape: one member, two sides, a bridge or one pair."""
+        """Return the links of a random partition: one isolated member, two sides, two bridged sides, or one pair."""
         ids = rng.sample([member.id for member in self._world.members], len(self._world.members))
         shape = rng.choice(["one", "sides", "bridge", "pair"])
         if shape == "one":
@@ -189,7 +189,7 @@ class Nemesis:
         return _apart(ids[:half], ids[half + 1 :] if shape == "bridge" else ids[half:])
 
     def _clog(self, rng: SimRng, span: int, fault: Fault) -> None:
-        """Some or all links of a member hold their messages, and deliver them later."""
+        """Delay all messages on some or all of a member's links until the fault ends."""
         victim = self._victim(rng)
         now = self._world.loop.now
         share = rng.choice([0.6, 1.0])

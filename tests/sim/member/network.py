@@ -1,7 +1,7 @@
-"""The network between members: a Transport that uses the SimNetwork of the Raft level.
+"""The simulated network between members: a Transport on top of the Raft simulator's SimNetwork.
 
-A message is delivered to the life that the receiving member has at that time. As with the real transport, both ends
-check each other once for each pair of lives, and a member that is refused is told so.
+A message is delivered to whichever process the receiving member is running when it arrives. As with the real transport,
+each pair of processes verify each other's identity once, and a member that is refused is notified.
 """
 
 import asyncio
@@ -23,11 +23,11 @@ from tests.sim.member.loop import MILLISECOND, SECOND, Process, SimLoop
 from tests.sim.member.options import Options
 
 MICROSECOND: Final = MILLISECOND // 1000
-ASK_SECONDS: Final = 5.0  # the timeout for an unreachable peer, like the keepalives of a real connection
+ASK_SECONDS: Final = 5.0  # the timeout for an unreachable peer; stands for a real connection's keepalives
 
 
 class Lost(Exception):
-    """There was no answer. The text says why."""
+    """Raised when a call gets no response. The message gives the reason."""
 
 
 @final
@@ -59,9 +59,9 @@ class Network:
         self.cuts: Counter[Link] = Counter()
         self._sim = SimNetwork(options, LoopClock(loop), injected, self._deliver)  # type: ignore[arg-type]
         self._calm = False
-        self._met: set[tuple[Process, Process]] = set()  # pairs of lives that have accepted each other
+        self._met: set[tuple[Process, Process]] = set()  # pairs of processes that have verified each other
         self._rng = options.stream("calls")
-        self._asked: dict[asyncio.Future[Any], Process] = {}  # calls under way, and who works on them
+        self._asked: dict[asyncio.Future[Any], Process] = {}  # pending calls, and the process that serves each
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self.piece_bytes = options.piece_bytes
 
@@ -76,10 +76,10 @@ class Network:
     def mend(self, links: list[Link]) -> None:
         self.cuts.subtract(links)
         self._sim.reconnect(links)
-        self._met.clear()  # connections did not outlive it: who meets again checks the other again
+        self._met.clear()  # connections do not survive a partition, so identities are verified again
 
     def hold(self, to: NodeId, kinds: tuple[type, ...]) -> Hold:
-        """From now on, let messages of these types to `to` wait."""
+        """Hold back messages of these types to the node `to`, until `release` is called."""
         return self._sim.hold(to, kinds)
 
     def release(self, hold: Hold) -> None:
@@ -100,13 +100,13 @@ class Network:
         elif process.alive:
             self._sim.send(messages)
 
-    # Calls, which have answers
+    # Request-response calls
 
     def _delay(self) -> int:
         return int(self.options.network_delay * MICROSECOND * (0.5 + self._rng.random()))
 
     async def ask(self, sender: "SimTransport", to: NodeId, work: "Work", timeout: float = ASK_SECONDS) -> Any:
-        """Run the coroutine `work(other end)` there and return its result. Raises Lost, or its exception."""
+        """Run `work(transport)` in the process of node `to` and return its result. Raises Lost or work's exception."""
         answer: asyncio.Future[Any] = self.loop.create_future()
         self._at_root(self._delay(), self._begin, sender, to, work, answer)
         try:
@@ -132,7 +132,7 @@ class Network:
             end.process.call_soon(self._work, sender, end, work, answer)
 
     def _vanish(self, answer: "asyncio.Future[Any]") -> None:
-        """The other end cannot be reached any more. Keepalives tell, so long calls do not wait for their timeout."""
+        """Fail a call to an unreachable peer after ASK_SECONDS, as keepalives would, even if its timeout is longer."""
         self._at_root(int(ASK_SECONDS * SECOND), _fail, answer, "the connection was lost")
 
     def _work(self, sender: "SimTransport", end: "SimTransport", work: "Work", answer: "asyncio.Future[Any]") -> None:
@@ -160,7 +160,7 @@ class Network:
             answer.set_result(task.result())
 
     def died(self, process: Process, node_id: NodeId, power: bool) -> None:
-        """A process has ended: its kernel resets connections and refuses new ones, unless the power is gone."""
+        """Reset the connections of a dead process and notify its peers. After a power cut, calls time out instead."""
         for answer in [answer for answer, worker in self._asked.items() if worker is process]:
             if power:
                 self._vanish(answer)
@@ -197,13 +197,13 @@ class Network:
 
 @final
 class SimTransport(Transport):
-    """The transport of one life of a member."""
+    """The transport of one process of a member."""
 
     def __init__(self, network: Network, process: Process, identity: PeerIdentity) -> None:
         self.process = process
         self.identity = identity
         self.listening: list[str] = []
-        self.channel_factory = None  # joins.py needs none
+        self.channel_factory = None  # unused, since joins.py replaces the functions that open channels
         self.check_peer: Callable[[PeerIdentity], str | None] = lambda peer: None
         self.on_refused: Callable[[PeerRefused], None] = lambda error: None
         self.on_unreachable: Callable[[NodeId], None] | None = None
@@ -223,7 +223,7 @@ class SimTransport(Transport):
         self._network.send(self.process, [message for message in messages if message.to in self._peers])
 
     async def send_snapshot(self, to: NodeId, header: SnapshotHeader, reader: SnapshotReader) -> None:
-        """Send a snapshot piece by piece. The connection may break after each."""
+        """Send a snapshot piece by piece. The connection may break after any piece."""
         if to not in self._peers:
             raise SnapshotFailed(f"{to:x} is no peer")
         network = self._network
@@ -267,7 +267,7 @@ class SimTransport(Transport):
         self.on_refused(error)
 
     def arrived(self, message: Message) -> None:
-        """What comes at the same moment is what one read brings."""
+        """Queue a message. Messages that arrive at the same moment are delivered together, as by one socket read."""
         if not self._inbox:
             self.process.call_soon(self._hand_over)
         self._inbox.append(message)

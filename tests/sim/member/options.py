@@ -11,13 +11,13 @@ from raft.testing.sim.options import MESSAGE_FAULTS
 from raft.testing.sim.rng import SimRng
 from tests.sim.member.loop import MILLISECOND, SECOND
 
-# Faults that are scheduled: the lowest and the highest rate.
+# The scheduled faults, each with its lowest and highest rate per second.
 FAULT_RATES: Final = {
     "crash": (0.03, 0.4),  # kill -9: files keep what was written, and rows that were not flushed are lost
     "power_cut": (0.03, 0.4),  # writes that were not synced are lost, kept or torn
     "power_cut_all": (0.02, 0.1),
     "stop": (0.03, 0.2),  # SIGTERM
-    "disk_failure": (0.02, 0.15),  # an fsync fails: the member must die
+    "disk_failure": (0.02, 0.15),  # an fsync fails, and the member must exit
     "slow_disk": (0.03, 0.4),
     "pause": (0.05, 0.5),
     "partition": (0.05, 0.4),
@@ -27,7 +27,7 @@ FAULT_RATES: Final = {
     "wall_jump": (0.05, 0.5),
     "transfer": (0.05, 0.5),
 }
-DIRECTED_RATES: Final = {  # directed.py
+DIRECTED_RATES: Final = {  # the scripted faults of directed.py
     "old_revoke": (0.1, 0.4),
     "late_forward": (0.05, 0.2),
 }
@@ -45,14 +45,14 @@ class Options:
     snapshot_count: int
     catchup_entries: int
     catchup_bytes: int
-    piece_bytes: int  # of a snapshot
+    piece_bytes: int  # the size of the pieces in which a snapshot is sent
     segment_bytes: int
     cache_bytes: int
     progress_seconds: float
 
     sync_delay: int  # the mean time of an fsync
     thread_delay: int  # the mean time of other work in a thread
-    slice_steps: int  # how often a slice of work looks at the clock before it ends
+    slice_steps: int  # how many times a slice of work reads the clock before it yields
 
     network_delay: int  # the mean, in microseconds
     fifo: bool
@@ -60,40 +60,40 @@ class Options:
     message_faults: dict[str, float]
     client_delay: int
     client_loss: float
-    client_grain: int  # requests arrive at multiples of it
+    client_grain: int  # requests arrive at multiples of this interval
     fault_rates: dict[str, float]
     clock_error: float
-    wrong_clock: int  # the number of the only member whose wall clock is wrong; 0: all are a little wrong
+    wrong_clock: int  # the number of the only member with a wrong wall clock; 0: all clocks are slightly wrong
 
     clients: int
-    think: int  # the mean pause of a client
+    think: int  # a client's mean pause between requests
     watchers: int
-    small_watches: bool  # the limits of the watch hub are so small that they are always reached
-    large_bytes: int  # from this size on a value is stored only once
+    small_watches: bool  # the watch hub's limits are so small that they are always reached
+    large_bytes: int  # values of at least this size are stored only once
     compactions: float  # per second; 0: none
     leases: bool
     ttls: bool  # some clients use TTLs and increments
     tasks: bool
-    bounded: bool  # some reads may be a little old
+    bounded: bool  # some reads have bounded staleness
     retries: bool  # some clients repeat their writes, with an idempotency key
-    changes: float  # of membership, per second; 0: none
-    vote_after: float  # seconds after which learners ask the autopilot for a vote; 0: never
-    replace_after: float  # seconds after which they take that of an unreachable voter; 0: never
-    voters: int  # how many an operator wants; 0: nobody says it
+    changes: float  # membership changes per second; 0: none
+    vote_after: float  # seconds after which a learner asks the autopilot for promotion; 0: never
+    replace_after: float  # seconds after which a learner replaces an unreachable voter; 0: never
+    voters: int  # the number of voters that the operator requests; 0: not set
     administered: bool  # users and roles are changed
-    safety: int  # how long there are faults
+    safety: int  # the duration of the fault phase
 
-    # These features are off in the usual runs, whose seeds the mutants and the tests rely on.
-    all_features: bool = False  # also --join, history retention and Kubernetes' txns
+    # These features are off in normal runs, because the mutants and the tests rely on what those runs' seeds do.
+    all_features: bool = False  # also enables --join, history retention and Kubernetes' txns
     topics: bool = False  # the workers consume a pattern of topics instead of all keys
-    big_deletes: bool = False  # every delete of two keys counts as big
+    big_deletes: bool = False  # any delete of two or more keys takes the path for big deletes
 
     def stream(self, concern: str) -> SimRng:
         return SimRng(self.seed, f"member {concern}")
 
     @property
     def is_time_steady(self) -> bool:
-        """Whether all wall clocks are right. In other runs the log's time may jump by minutes at a restart."""
+        """Whether all wall clocks are correct. In other runs, cluster time may jump by minutes at a restart."""
         return (self.ttls or self.retries) and not self.wrong_clock and "wall_jump" not in self.fault_rates
 
     @property
@@ -101,7 +101,7 @@ class Options:
         return 2 * self.election_ms * MILLISECOND
 
     def without(self, name: str) -> "Options":
-        """The same with one of SWITCHES off, to make a failure smaller."""
+        """Return these options with one of SWITCHES turned off, to shrink a failure."""
         assert name in SWITCHES, f"no such switch: {name}"
         if name == "reorder":
             return replace(self, fifo=True)
@@ -117,7 +117,7 @@ class Options:
 
 
 def draw(seed: int, seconds: float) -> Options:
-    """The options of a seed. `seconds`: how long there are faults."""
+    """Draw the options for a seed. `seconds` is the duration of the fault phase."""
     rng = SimRng(seed, "member options")
     heartbeat_ms = rng.choice([20, 50, 100])
     election_ms = heartbeat_ms * rng.choice([5, 10, 10])
@@ -170,7 +170,7 @@ def draw(seed: int, seconds: float) -> Options:
 
 
 def with_all_features(options: Options) -> Options:
-    """Switch on every feature. The seed still decides the faults, the settings, and what excludes something else."""
+    """Enable every feature. The seed still decides the faults, the settings, and mutually exclusive choices."""
     rng = options.stream("all features")
     return replace(
         options,

@@ -1,10 +1,10 @@
-"""Phases: lets a world run from its first event to the verdict.
+"""Phases: runs a simulated world from its first event to the verdict.
 
-safety      faults, clients and watchers
-liveness    faults stop for a random majority, the core, and the others are killed. The core must elect a leader,
-            answer all requests, and take a write at each of its members
-the end     the others come back. All must agree on the applied index, the state and the history, and watchers must
-            be told everything
+1. Safety: clients and watchers run while faults are injected.
+2. Liveness: faults stop for a random majority, called the core, and the other members are killed. The core must elect a
+leader, respond to all requests, and accept a write on each of its members.
+3. End: the other members restart. All members must agree on the applied index, the state and the history, and the
+watchers must receive every event.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ from tests.support.consistency.history import Outcome
 from tests.support.consistency.watches import check_watch_logs
 
 ELECTIONS_MAX: Final = 20  # election timeouts that the core may take to find a leader
-_STEP: Final = 0.02  # seconds between two looks at a condition
+_STEP: Final = 0.02  # the polling interval in seconds
 _LOUD: Final = frozenset({"error", "critical", "exception"})
 
 
@@ -65,7 +65,7 @@ class Phases:
         Nemesis(world, faults)
 
     def run(self) -> None:
-        """Raises Violation."""
+        """Run all phases. Raises Violation if a check fails."""
         world = self.world
         structlog.configure(processors=[self.processor], wrapper_class=structlog.BoundLogger)
         raft_log = logging.getLogger("raft")
@@ -155,7 +155,7 @@ class Phases:
         count = len(world.members)
         least = (
             count if world.options.changes or world.options.voters else count // 2 + 1
-        )  # with changes nobody knows which members are a majority
+        )  # with membership changes, it is not known which members form a majority
         core = world.rng.sample(world.members, world.rng.between(least, count))
         core = [member for member in world.members if member in core]
         others = [member for member in world.members if member not in core]
@@ -173,7 +173,7 @@ class Phases:
         election = world.options.election_timeout / SECOND * 1.5  # clocks may run slowly
         await self._until(tasks, "a leader", ELECTIONS_MAX * election, lambda: any(member.leads for member in core))
         world.stopping = True
-        # Every request is answered by its deadline: 5 s and two elections, as in etcd.
+        # Every request gets a response by its deadline, which is 5 s plus two election timeouts, as in etcd.
         patience = 2 * (7.0 + world.options.election_ms / 500 + ELECTIONS_MAX * election)
         await self._until(tasks, "pending requests are answered", patience, lambda: not world.pending)
         if world.options.changes:
@@ -185,13 +185,13 @@ class Phases:
             await self._until(tasks, f"{member.name} serves", patience, lambda member=member: member.serves)
             if member.server is not None and not member.server.is_learner:
                 await self._write(tasks, member, patience)
-        # Requests whose clients have given up end at the server's own deadline.
+        # Requests that their clients have abandoned are released at the server's own deadline.
         await self._until(tasks, "nobody waits in the core", patience, lambda: not any(map(_waiting, core)))
         for member in others:
             member.start()
 
     async def _write(self, tasks: "list[asyncio.Future[Any]]", member: Member, patience: float) -> None:
-        """Put at this member until it succeeds."""
+        """Retry a put on this member until it succeeds."""
         world = self.world
         client = Client(world, 1000 + world.members.index(member) + 10 * len(world.history.operations))
         end = world.loop.now + int(patience * SECOND)
@@ -214,17 +214,17 @@ class Phases:
             await self._until(tasks, "tasks are done", patience, self._crew.is_done)
         await self._until(tasks, "leases end", patience, lambda: all(_leases(member) == 0 for member in world.members))
         await self._until(tasks, "keys expire", patience, lambda: not any(map(_has_ttls, world.members)))
-        if world.options.all_features:  # or members would still prune while they are compared
+        if world.options.all_features:  # otherwise members would still be pruning while they are compared
             await self._until(tasks, "history is pruned", patience, lambda: all(map(_has_pruned, world.members)))
         voters = [member for member in world.members if member.server and not member.server.is_learner]
         await self._write(tasks, world.rng.choice(voters), patience)
         await self._until(tasks, "all have applied the same", patience, self._agree)
-        unequal = self._unequal()  # at once, because a timer may still add an entry
+        unequal = self._unequal()  # compare immediately, because a timer may still append an entry
         truth = checks.Truth(world.log)
         world.final_revision = max(truth.model.events, default=1)
         await self._until(tasks, "watchers were told everything", patience, lambda: all(task.done() for task in tasks))
         for complaint in check_leases(world.leases, truth, world.applied_at, world.gone_at, world.options.clock_error):
-            world.complain(complaint)  # first, as it explains states that differ from the model by a lease
+            world.complain(complaint)  # reported first, since a lease error explains later state mismatches
         for name in unequal:
             world.complain(f"the states of {name} and {world.members[0].name} differ at the same index")
         for member in world.members:
@@ -238,7 +238,7 @@ class Phases:
             await self._until(tasks, "history is forgotten", patience, tasks[-1].done)
 
     async def _forget(self) -> None:
-        """At last all members remove what is compacted, which must change nothing that clients can read."""
+        """Make all members prune their compacted history, and check that nothing that clients can read has changed."""
         world = self.world
         servers = [member.server for member in world.members if member.server is not None]
         before = [await hash_kv(server.store, 0) for server in servers]
@@ -264,7 +264,7 @@ class Phases:
         return len(states | commits) == 1
 
     def _unequal(self) -> list[str]:
-        """The members whose state is not that of the first one."""
+        """Return the names of the members whose state hash differs from the first member's."""
         hashes = {member.name: state_hash(member.server.store) for member in self.world.members if member.server}
         return [name for name, found in hashes.items() if found != hashes[self.world.members[0].name]]
 
@@ -317,7 +317,7 @@ class Phases:
             world.complain("\n".join(complaints[:10]))
             raise Violation(f"{len(complaints)} complaints:\n" + "\n".join(complaints[:10]))
 
-    # What is logged
+    # Log output of the members
 
     def processor(self, logger: Any, method: str, event: EventDict) -> str:
         world = self.world
@@ -336,14 +336,14 @@ class Phases:
             self._note("raft", text)
 
     def _note(self, event: str, text: str) -> None:
-        """Note what the running process has logged."""
+        """Add a log line of the current process to the trace."""
         member = self.world.by_name.get(self.world.loop.current.name.partition(".")[0])
         note = self.world.note if member is None else member.note
         note(event, text)
 
 
 def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) -> None:
-    """Set the marks that only the whole history shows."""
+    """Set the coverage marks that can only be derived from the complete history."""
     errors = {
         LEADER_CHANGED: "leader_changed",
         TIMEOUT: "timed_out",
@@ -384,7 +384,7 @@ def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) ->
 
 @contextmanager
 def _big_deletes(world: World) -> Iterator[None]:
-    """A simulated store is small, so the limits of a big delete must be too."""
+    """Lower the thresholds for a big delete, so that a small simulated store reaches them."""
     if not world.options.big_deletes:
         yield
         return
@@ -420,7 +420,7 @@ def _leases(member: Member) -> int:
 
 
 class _LogHandler(logging.Handler):
-    """Passes on what raft/ logs."""
+    """Forwards the log records of the `raft` package to the trace, and reports errors as violations."""
 
     def __init__(self, phases: "Phases") -> None:
         super().__init__()
@@ -428,7 +428,7 @@ class _LogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        if record.levelno >= logging.ERROR and "dies" not in text:  # wait_failed reports that as well
+        if record.levelno >= logging.ERROR and "dies" not in text:  # fatal errors are reported through wait_failed
             self._phases.world.complain(f"logged {record.levelname}: {text}")
         else:
             self._phases.note_log(text)

@@ -1,4 +1,4 @@
-"""Plan: one simulation to run. A seed gives a whole one, and parts can be left out to make a failure smaller."""
+"""Plan: the options and faults of one simulation. A seed gives a full plan, and shrinking a failure removes parts."""
 
 import gc
 import shutil
@@ -15,8 +15,8 @@ from tests.sim.member.options import Options, draw, with_all_features
 from tests.sim.member.phases import Phases, Violation
 from tests.sim.member.world import World
 
-SECONDS: Final = 15.0  # of virtual time under faults
-_MEMORY: Final = Path("/dev/shm")  # a data directory holds two small files: its identity and its lock
+SECONDS: Final = 15.0  # the duration of the fault phase, in virtual time
+_MEMORY: Final = Path("/dev/shm")  # a data directory holds only two small real files: the identity and the lock
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class Outcome:
 def run(plan: Plan, trace: list[str] | None = None) -> Outcome:
     begin = time.perf_counter()
     collects = gc.isenabled()
-    gc.disable()  # so that the time of a collection does not matter
+    gc.disable()  # garbage collection at arbitrary times would break determinism
     path = Path(tempfile.mkdtemp(prefix="sim-", dir=_MEMORY if _MEMORY.is_dir() else None))
     try:
         world = World(plan.options, path, trace)

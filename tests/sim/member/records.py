@@ -9,7 +9,7 @@ from tests.support.consistency.history import Operation
 
 @dataclass(slots=True)
 class Asked(Operation):
-    """An operation with its request and answer."""
+    """An operation with its request and its response or error."""
 
     request_id: str = ""
     method: str = ""
@@ -17,15 +17,15 @@ class Asked(Operation):
     response: Any = None
     error: KvError | None = None
     keys: list[bytes] = field(default_factory=list)
-    age_max: float = 0.0  # seconds; of a `stale` read with a bound
+    age_max: float = 0.0  # the staleness bound of a `stale` read, in seconds; 0: unbounded
 
 
 @dataclass(slots=True)
 class LeaseLog:
-    """One lease, as its holder knows it. Times are seconds."""
+    """A holder's record of one lease. Times are in seconds."""
 
     id: int
-    ttl: int  # granted
-    granted: float  # when it was asked for
-    alive: list[tuple[float, float, int]] = field(default_factory=list)  # keep-alives: asked, answered, TTL
-    revoked: float = 0.0  # when the answer came
+    ttl: int  # the granted TTL
+    granted: float  # when the grant was requested
+    alive: list[tuple[float, float, int]] = field(default_factory=list)  # keep-alives: (sent, responded, TTL)
+    revoked: float = 0.0  # when the response to the revocation arrived

@@ -1,8 +1,8 @@
-"""Clients that give each write an idempotency key, and repeat it at any member until they have an answer.
+"""Simulated clients that give each write an idempotency key, and retry it on any member until they get a response.
 
-All attempts of a write are one operation, so the ordinary checks show whether it took effect once, and whether the
-answer is that of the attempt that did. Finished writes are sent again later, when their member may have been restarted
-or may have installed a snapshot, and must get the same answer.
+All attempts of a write count as one operation. So the ordinary checks show whether it took effect exactly once, and
+whether the response is that of the effective attempt. Completed writes are also resent later, when a member may have
+restarted or installed a snapshot, and must get the same response.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from tests.sim.member.records import Asked
 from tests.sim.member.world import World
 from tests.support.consistency.history import KeyState, Outcome
 
-_REMEMBERED: Final = 30  # finished writes that may be sent again
+_REMEMBERED: Final = 30  # how many completed writes are kept for resending
 
 
 @final
@@ -29,7 +29,7 @@ class Retrier:
         self._rng = world.options.stream(f"retrier {number}")
         self._client = Client(world, 700 + number)
         self._finished: deque[Asked] = deque(maxlen=_REMEMBERED)
-        # Otherwise the log's time may jump by minutes, and then an opaque key is rightly forgotten.
+        # If cluster time is not steady, it may jump by minutes, and a key without a timestamp may then expire.
         self._is_time_steady = world.options.is_time_steady
 
     async def run(self) -> None:
@@ -50,12 +50,12 @@ class Retrier:
         asked.wrote = {request.key: request.value}
         if not (self._is_time_steady and rng.chance(0.5)):
             asked.request_id = timed_key(time_ms, asked.request_id)
-        # The key takes the place of the request id, which would keep a put off the fast path.
+        # The idempotency key replaces the request ID, because a put with a request ID cannot take the fast path.
         metadata = {"request-id": "", IDEMPOTENCY_KEY: asked.request_id}
         while (response := await client.finish(asked, "Put", pb.PutResponse, metadata=metadata)) is None:
             assert asked.error is not None
             self._check_error(asked, asked.error)
-            asked.outcome = Outcome.UNKNOWN  # a refusal says nothing about earlier attempts
+            asked.outcome = Outcome.UNKNOWN  # an earlier attempt may have succeeded
             await asyncio.sleep(BACKOFF_SECONDS)
             if world.stopping or asked.error == KEY_OUT_OF_TIME:
                 return

@@ -1,9 +1,12 @@
-"""Clients that submit tasks, and workers that come and go. The workers also consume all keys, or some topics.
+"""Simulated clients that submit tasks, and workers that start and die. The workers also consume keys or topics.
 
-Each task completes once: exactly one attempt is told that it completed the task, and its result is the task's result.
-No attempt is assigned to two workers. After the faults stop, all tasks complete and all changes are consumed, each once
-and in order within its key. A schedule continues even if its next time was set in the past. Pruning
-the history must not take a change from the consumers. A task that misses its deadline gets one failure handler.
+The checks:
+- Each task completes once: exactly one attempt is told that it completed the task, and its result is the task's result.
+- No attempt is assigned to two workers.
+- After the faults stop, all tasks complete, and all changes are consumed, each once and in order within its key.
+- A schedule continues even if its next time was set in the past.
+- Pruning the history removes no change that the consumers still need.
+- A task that misses its deadline gets exactly one failure handler.
 """
 
 import asyncio
@@ -35,7 +38,7 @@ from tests.sim.member.world import World
 
 WORKERS: Final = 3
 TTL: Final = 2
-RETRIES: Final = 10_000  # nothing may die of all these faults
+RETRIES: Final = 10_000  # so high that faults never cause a task to be dead-lettered
 _SUBSCRIBE: Final = "/kvstore.v1.Tasks/SetSubscription"
 _QUEUES: Final = ("a", "b", "kvstore/subscription/all")
 _SUBMIT: Final = "/kvstore.v1.Tasks/Submit"
@@ -52,9 +55,9 @@ _IGNORED: Final = [topic_key("eu.prices", b"a")]
 
 @dataclass(slots=True)
 class TaskLog:
-    is_submitted: bool = False  # and that was acknowledged
+    is_submitted: bool = False  # whether the submission was acknowledged
     was_reported: bool = False  # a worker has tried to complete it
-    completed: list[int] = field(default_factory=list)  # tokens of attempts that were told so, not as a repetition
+    completed: list[int] = field(default_factory=list)  # tokens of the attempts whose completion was accepted as new
 
 
 @final
@@ -62,16 +65,17 @@ class Crew:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = world.options.stream("tasks")
-        self._in_order = world.options.stream("acks").chance(0.5)  # no acks, whose order cannot be checked
+        # If True, avoid acks, since their order cannot be checked
+        self._in_order = world.options.stream("acks").chance(0.5)
         self._logs: dict[str, TaskLog] = {}
-        self._holders: dict[int, int] = {}  # token -> the worker that got it
-        self._doomed: list[str] = []  # tasks with a deadline and without a worker
-        self._handlers: dict[str, str] = {}  # by the id of the failed task
+        self._holders: dict[int, int] = {}  # fencing token: the worker that was assigned the attempt
+        self._doomed: list[str] = []  # tasks that will miss their deadline, since no worker serves their queue
+        self._handlers: dict[str, str] = {}  # ID of a dead-lettered task: ID of its failure handler
         self._is_over = False
         self._tasks_are_done = self._schedule_is_over = False
-        self._read: dict[tuple[int, int], tuple[bytes, list[int]]] = {}  # place -> key and tokens of what was read
+        self._read: dict[tuple[int, int], tuple[bytes, list[int]]] = {}  # offset: (key, tokens that completed it)
         self._handed: set[tuple[int, int]] = set()  # offsets of the changes delivered to consumers
-        self._newest = 0  # all changes up to this revision are read
+        self._newest = 0  # all changes up to this revision must be consumed
 
     def start(self) -> "list[asyncio.Future[None]]":
         works = [
@@ -84,7 +88,7 @@ class Crew:
         return [asyncio.ensure_future(work) for work in works]
 
     def is_done(self) -> bool:
-        """By the state of any member that has one. Then the workers go home."""
+        """Return whether all work is finished, according to a running member. Once it is, the workers stop."""
         stores = [member.server.store for member in self._world.members if member.server is not None]
         submitted = [id_ for id_, log in self._logs.items() if log.is_submitted]
         done = bool(stores) and all(self._has_ended(stores[0], id_) for id_ in submitted)
@@ -95,7 +99,10 @@ class Crew:
         return self._is_over
 
     def _has_ended(self, store: MvccStore, id_: str) -> bool:
-        """Fewer than three voters cannot outvote a wrong clock, which may then expire the finished tasks."""
+        """Return whether the task has completed, or has completed and expired.
+
+        Fewer than three voters cannot outvote a wrong clock, which may then expire the completed tasks.
+        """
         status = read_status(store, id_)
         if status is None:
             has_jumped = store.last_entry_time > WALL + KEEP_MS * MILLISECOND
@@ -103,7 +110,7 @@ class Crew:
         return status.state == pb.DONE
 
     def _is_read(self) -> bool:
-        """All changes that there are, by the state of any member."""
+        """Return whether all changes have been consumed, according to a running member."""
         for member in self._world.members:
             if member.server is not None:
                 ledger, newest = member.server.tasks.ledger, member.server.store.current_revision
@@ -116,7 +123,7 @@ class Crew:
         return False
 
     def check_read(self, events: "dict[int, list[Event]]") -> None:
-        """events: by revision, all that have happened."""
+        """Check that each change was consumed once and in order. `events` holds all committed events, by revision."""
         wanted = {(revision, sub) for revision, made in events.items() for sub in range(len(made))}
         if self._world.options.topics:
             wanted = {(revision, sub) for revision, sub in wanted if events[revision][sub].kv.key in _CONSUMED}
@@ -151,7 +158,7 @@ class Crew:
             subscription = pb.Subscription(name="all", pattern=_PATTERN, retries=RETRIES, backoff_ms=50)
         while not await self._ask(_SUBSCRIBE, pb.TaskSetSubscriptionRequest(subscription=subscription, keep=True)):
             await asyncio.sleep(BACKOFF_SECONDS)
-        # Only now, because a new subscription would begin after what is pruned.
+        # Enable pruning only after subscribing, because a new subscription starts after the pruned changes.
         nothing = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget(bytes=0))
         while self._world.options.all_features and not await self._ask(_BUDGET, nothing):
             await asyncio.sleep(BACKOFF_SECONDS)
@@ -192,7 +199,8 @@ class Crew:
         while not world.stopping:
             await self._ask(_SET_SCHEDULE, pb.TaskSetScheduleRequest(schedule=schedule))
             await asyncio.sleep(rng.exponential(2 * SECOND) / SECOND)
-        # A timer in the past makes the leader scan from there, which would hide any timer that it had lost before.
+        # Wait first: a timer in the past makes the leader rescan from there, which would hide any timer that it had
+        # lost.
         while not self._tasks_are_done:
             await asyncio.sleep(0.1)
         # A member of an earlier version computes the next time from its own wall clock, which may be far behind.
@@ -209,13 +217,13 @@ class Crew:
         self._schedule_is_over = True
 
     def _stored(self, name: str) -> pb.TaskSchedule | None:
-        """Return the schedule as the member that has applied the most has it."""
+        """Return the schedule as stored on the member with the highest applied index."""
         stores = [member.server.store for member in self._world.members if member.server is not None]
         newest = max(stores, key=lambda store: store.applied_index, default=None)
         return None if newest is None else read_schedule(TaskRows(newest), name)
 
     async def _ask(self, method: str, request: object) -> bytes | None:
-        """Call any member with any timeout. Return None for an unknown outcome, b"" for a refusal."""
+        """Call a random member with a random timeout. Return None for an unknown outcome, and b"" for a rejection."""
         link = self._rng.choice(self._world.members).link
         if link is None:
             return None
@@ -237,7 +245,7 @@ class Crew:
             await asyncio.sleep(BACKOFF_SECONDS)
 
     async def _live(self, lease: int) -> None:
-        """One worker, until it dies or its lease has ended."""
+        """Run one worker until it dies or its lease expires."""
         world, rng = self._world, self._rng
         log = LeaseLog(lease, TTL, world.loop.now / SECOND)
         dies = world.loop.now + int(rng.between(1, 8) * SECOND)
@@ -264,7 +272,7 @@ class Crew:
                     break
             await asyncio.sleep(BACKOFF_SECONDS)
         for attempt in running:
-            if rng.chance(0.5):  # the others are late, and must be refused
+            if rng.chance(0.5):  # the remaining attempts finish late, and must be rejected
                 attempt.cancel()
 
     def _take(self, lease: int, messages: list[bytes]) -> "list[asyncio.Future[None]]":
@@ -307,7 +315,7 @@ class Crew:
             await asyncio.sleep(BACKOFF_SECONDS)
         response = pb.TaskCompleteResponse.FromString(data)
         if attempt.HasField("change") and response.completed:
-            # The answer to the first one may be lost, and then only the repetition tells.
+            # Count repeats too: if the first response is lost, only the retry shows the completion.
             self._read.setdefault(_place(attempt), (attempt.change.event.kv.key, []))[1].append(token)
             if self._world.options.topics:
                 self._world.mark("message_consumed")
@@ -316,7 +324,9 @@ class Crew:
 
 
 def _is_acknowledged(answer: bytes | None) -> bool:
-    """Until all members know the short way, each attempt can fail by itself."""
+    """Return whether the ack is settled. Until all members support the ack fast path, each attempt can fail
+    separately.
+    """
     ends = pb.TaskCompleteManyResponse.FromString(answer or b"").attempts
     return answer is not None and all(one.code in (0, STALE_ATTEMPT.code) for one in ends)
 

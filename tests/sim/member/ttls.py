@@ -1,6 +1,6 @@
-"""Clients that count, and give keys TTLs. The model checks the answers to their writes, as it does for all others.
+"""Simulated clients that increment counters and set TTLs. The model checks their responses like all others.
 
-They also check the bound on reads: a key is no longer returned soon after its TTL, whatever has failed meanwhile.
+They also check that a key is no longer returned shortly after its TTL has passed, whatever has failed meanwhile.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from tests.sim.member.world import World
 from tests.support.consistency.history import LOW, Outcome
 
 _KEYS: Final = [LOW + b"ttl/%d" % number for number in range(4)]
-_SKEW_SECONDS: Final = 1.0  # by which the members' estimates of the log time may differ
+_SKEW_SECONDS: Final = 1.0  # the most by which the members' estimates of cluster time may differ
 _METHODS: Final[dict[type, tuple[str, str, type]]] = {
     keys_pb2.KeysPutRequest: ("kvstore.v1.Keys", "Put", pb.PutResponse),
     keys_pb2.IncrementRequest: ("kvstore.v1.Keys", "Increment", keys_pb2.IncrementResponse),
@@ -67,7 +67,9 @@ class TtlUser:
         )
 
     async def _send(self, request: Any) -> Any:
-        """Send a write. One of the Keys service is often repeated, with an idempotency key, until it is answered."""
+        """Send a write. A write outside etcd's KV service is often retried with an idempotency key until it
+        succeeds.
+        """
         world, rng = self._world, self._rng
         service, method, answer = _METHODS[type(request)]
         asked = self._client.ask("ttl", rng.choice(world.members), request)
@@ -77,7 +79,7 @@ class TtlUser:
         while (response := await self._client.finish(asked, method, answer, service, metadata=metadata)) is None:
             is_refused = asked.outcome is Outcome.FAILED
             if has_failed:
-                asked.outcome = Outcome.UNKNOWN  # a refusal may say nothing about earlier attempts
+                asked.outcome = Outcome.UNKNOWN  # an earlier attempt may have succeeded
             await asyncio.sleep(BACKOFF_SECONDS)
             if is_refused or world.stopping or not repeats:
                 break
@@ -99,7 +101,7 @@ class TtlUser:
 
 
 async def _is_returned(link: Any, key: bytes) -> bool:
-    """The read is serializable, so that a member without a quorum answers too."""
+    """Return whether a read finds the key. The read is serializable, so that a member without a quorum responds too."""
     try:
         data = await link.call("/etcdserverpb.KV/Range", txn.get(key, serializable=True).SerializeToString(), 1.0)
     except KvError:

@@ -1,4 +1,4 @@
-"""Watchers: streams with several watches each. Some are read slowly, and broken ones are resumed at other members."""
+"""Simulated watchers, each a stream with several watches. Some read slowly, and broken ones resume on any member."""
 
 import asyncio
 from typing import Final, final
@@ -20,17 +20,17 @@ class Watcher:
         self._world = world
         self._rng = world.options.stream(f"watcher {number}")
         self._logs: dict[int, WatchLog] = {}
-        self._next: int = 1  # where the main watch goes on
+        self._next: int = 1  # the revision at which the main watch resumes
         self._stream: SimStream | None = None
         self._main: WatchLog | None = None
 
     @property
     def told(self) -> int:
-        """The last revision that the main watch has told, over all streams."""
+        """The last revision that the main watch has delivered, across all its streams."""
         return max(self._next - 1, self._main.told if self._main is not None else 0)
 
     async def run(self) -> None:
-        """Watch until there is a final revision and the main watch has told everything up to it."""
+        """Keep watching until the final revision is known and the main watch has delivered all events up to it."""
         world, rng = self._world, self._rng
         while not self._is_done():
             member = rng.choice(world.members)
@@ -102,7 +102,7 @@ class Watcher:
         for message in messages:
             response = pb.WatchResponse.FromString(message)
             if response.watch_id == -1 and not response.created:
-                # This is the progress of the whole stream, and counts for each of its watches.
+                # A progress notification for the whole stream applies to each of its watches.
                 for log in self._logs.values():
                     if log.responses and not log.responses[-1].canceled:
                         log.took(response)
