@@ -33,7 +33,7 @@ def test_merging_equals_recording_all_values_in_one_histogram(some: list[float],
     assert merged.count == len(some) + len(others)
 
 
-def test_memory_is_bounded_by_the_range_and_not_by_the_count() -> None:
+def test_memory_depends_on_the_range_of_values_and_not_on_their_number() -> None:
     chance = random.Random(1)
     histogram = filled([10 ** chance.uniform(-6, 2) for _ in range(50_000)])
     assert len(histogram.buckets) <= math.log(1e8) / math.log(GROWTH) + 2

@@ -16,7 +16,7 @@ from bench.progress import Progress
 from bench.rows import PUT, chosen
 from tests.bench.fakes import FakeMember, FakeMembers, serving
 
-pytestmark = pytest.mark.load_sensitive  # a stall can leave these short measurements empty
+pytestmark = pytest.mark.load_sensitive  # on a stalled machine, these short measurements can be empty
 
 SHORT = Effort(seconds=0.05, warm_up=0.02, keys=50, seed=10)
 

@@ -8,7 +8,7 @@ import kvstore.client
 import kvstore.tasks
 from tools import record_python_api
 
-UNLISTED = {"errors", "txn", "HistoryBudget"}  # two modules and a former name
+UNLISTED = {"errors", "txn", "HistoryBudget"}  # two modules and an alias
 
 
 def test_python_api_page_is_up_to_date() -> None:

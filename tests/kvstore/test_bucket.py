@@ -85,7 +85,9 @@ def test_an_ambiguous_url_is_refused(url: str, cause: str) -> None:
         assert "hush" not in str(caught.value)
 
 
-def test_a_file_url_is_a_folder_whose_new_parents_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_url_writes_to_a_folder_and_fsyncs_new_parent_folders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     synced: list[Path] = []
     monkeypatch.setattr(disk, "sync_folder", synced.append)
     Bucket((tmp_path / "a b").as_uri() + "/").sub("log").put("base/1", b"one")
@@ -171,7 +173,7 @@ def test_upload_window_adapts_when_the_link_slows_down(rate: int, latency: float
     assert seconds <= latency + 4
 
 
-def test_a_large_upload_gets_more_time_although_small_requests_are_quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_upload_deadline_keeps_growing_even_if_small_requests_are_fast(monkeypatch: pytest.MonkeyPatch) -> None:
     def put(_self, _path: str, data: object, _chunk_bytes: int, seconds: float) -> None:
         if not isinstance(data, bytes):
             deadlines.append(seconds)

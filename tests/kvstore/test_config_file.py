@@ -120,7 +120,7 @@ def test_duration_without_a_unit_is_seconds_in_flags_and_variables() -> None:
 
 
 @pytest.mark.parametrize("value", ["", "~", '""', "[]"])
-def test_a_key_without_a_value_means_the_default(write: Write, value: str) -> None:
+def test_key_without_a_value_uses_the_default(write: Write, value: str) -> None:
     keys = (
         *("name", "data-dir", "initial-cluster", "initial-cluster-state", "initial-cluster-token"),
         *("listen-client-urls", "listen-peer-urls", "initial-advertise-peer-urls", "advertise-client-urls"),

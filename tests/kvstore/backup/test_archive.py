@@ -105,7 +105,7 @@ def test_a_received_backup_is_checked_and_encrypted(key: bytes | None) -> None:
 def test_memory_does_not_grow_with_the_store() -> None:
     piece, count = bytes(codec.PIECE_BYTES), 100
     header = replace(HEADER, files={"large": count * len(piece)}).to_json()
-    verify(b"".join(parts_of(FILES, KEY)), KEY)  # imports the libraries
+    verify(b"".join(parts_of(FILES, KEY)), KEY)  # a warm-up, so that imports are not measured
     tracemalloc.start()
     try:
         Archive(io.BufferedReader(codec.PieceFile(encode(KIND, header, [piece] * count, KEY))), "", [KEY]).verify()
@@ -130,7 +130,7 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Bucket:
     return Bucket("s3://backups/ours" if request.param == "s3" else tmp_path / "new" / "ours")
 
 
-def test_a_bucket_lists_backups_and_keeps_a_file_whose_replacement_fails(bucket: Bucket) -> None:
+def test_bucket_lists_backups_and_keeps_the_old_file_if_an_overwrite_fails(bucket: Bucket) -> None:
     def failing() -> Iterator[bytes]:
         yield b"half"
         raise BackupError("the source failed")

@@ -176,7 +176,7 @@ async def test_current_and_compact_revisions_are_derived_from_the_file(
     store.close()
 
 
-async def test_an_empty_file_is_an_empty_store(tmp_path: Path) -> None:
+async def test_empty_file_loads_as_an_empty_store(tmp_path: Path) -> None:
     store = load_buckets(tmp_path, {})
     assert (store.current_revision, store.compact_revision) == (1, 0)
     store.close()

@@ -71,7 +71,7 @@ async def test_other_keys_are_kept_from_a_consumer_groups_offset_onwards(state: 
     assert await restored_history(state, tmp_path / "file") == {MESSAGE: [2, 5, 8, 11], b"a": [6, 9, 11]}
 
 
-async def test_a_message_in_a_queue_is_kept(state: State, tmp_path: Path) -> None:
+async def test_message_that_a_consumer_group_has_queued_is_kept(state: State, tmp_path: Path) -> None:
     task = Task(id="s/1/7.0", queue=SUBSCRIPTION_QUEUE + "s")
     await state.apply(TaskCommand(submit=TaskSubmitRequest(tasks=[task])))
     await compact_and_save(state, tmp_path / "file")

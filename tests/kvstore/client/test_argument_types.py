@@ -1,4 +1,4 @@
-"""Arguments of the wrong type are refused, with their cause, before anything is sent."""
+"""Arguments of the wrong type are rejected with an explanation before anything is sent."""
 
 import pytest
 

@@ -95,7 +95,7 @@ async def error_of(call: Any) -> errors.ClientError:
 
 @pytest.mark.parametrize("script", [die, LEADER_CHANGED, hang], ids=["killed", "leader changed", "paused"])
 @pytest.mark.usefixtures("quick_hedges")
-async def test_a_write_moves_to_the_next_member_with_the_same_key(script: Script) -> None:
+async def test_write_fails_over_with_the_same_idempotency_key(script: Script) -> None:
     async with Member(script) as first, Member() as second, connect(first, second) as client:
         await client.put("k", "v")
         await until(lambda: first.keys, "the first attempt")
@@ -154,7 +154,7 @@ async def test_slow_attempt_can_still_succeed_and_no_member_has_two_attempts_ope
 
 
 @pytest.mark.usefixtures("quick_hedges")
-async def test_a_write_returns_to_a_member_that_was_waiting_for_a_partitioned_leader() -> None:
+async def test_write_is_retried_at_a_follower_while_the_partitioned_leader_hangs() -> None:
     async def forwarded(*arguments: Any) -> Any:
         await leader.arrival.wait()
         await LEADER_CHANGED(*arguments)
@@ -254,7 +254,7 @@ async def test_call_without_idempotency_support_is_sent_once() -> None:
 
 @pytest.mark.parametrize("other", [{"level": 2}, {"cluster_id": 2}], ids=["older", "restored"])
 @pytest.mark.load_sensitive
-async def test_a_write_is_not_repeated_at_a_cluster_that_may_not_know_its_key(other: dict[str, int]) -> None:
+async def test_write_is_not_retried_at_an_older_or_restored_cluster(other: dict[str, int]) -> None:
     async with Member(die) as first, Member(**other) as second, connect(first, second) as client:
         assert (await error_of(client.put("k", "v", timeout=0.5))).outcome_unknown
         assert second.queries

@@ -69,7 +69,9 @@ def test_an_exception_fails_only_the_current_message(client: SyncClient, error: 
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(0), SystemExit(143), Unavailable("no leader")])
-def test_an_interruption_fails_no_message(client: SyncClient, error: BaseException, request) -> None:
+def test_interruption_of_a_consumer_does_not_fail_its_message(
+    client: SyncClient, error: BaseException, request
+) -> None:
     name = request.node.callspec.id
     fill(client, name, retries=0)
     with pytest.raises(type(error)), client.consume(name) as messages:  # noqa: PT012
@@ -88,7 +90,8 @@ def test_message_that_kills_its_consumer_is_dead_lettered_alone(
         assert not list(client.dead_letters(name))
         command = [sys.executable, "-c", CRASHING, address, name]
         crashed = subprocess.run(command, capture_output=True, timeout=100, check=False)
-        client.lease_revoke(int(crashed.stdout))  # instead of waiting for the member to notice
+        # Revoke the lease, rather than wait for the member to notice the crash.
+        client.lease_revoke(int(crashed.stdout))
     drain(client, name)
     assert [one.message.value for one in client.dead_letters(name)] == [b"2"]
 

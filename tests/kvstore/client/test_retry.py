@@ -41,7 +41,7 @@ READS: dict[str, Call] = {
 
 @pytest.mark.parametrize("call", MUTATIONS.values(), ids=MUTATIONS)
 @pytest.mark.parametrize("script", [die, UNAVAILABLE], ids=["connection lost", "unavailable"])
-async def test_a_mutation_that_arrived_is_never_sent_again(call: Call, script: Any) -> None:
+async def test_mutation_without_an_idempotency_key_is_not_resent_once_it_has_arrived(call: Call, script: Any) -> None:
     async with FakeMember(script) as first, FakeMember() as second, Client([first.url, second.url]) as client:
         with pytest.raises(errors.Unavailable) as caught:
             await call(client)

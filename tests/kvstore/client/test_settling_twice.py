@@ -9,7 +9,7 @@ from tests.kvstore.services.member import RunningMember
 
 
 @pytest.mark.parametrize("is_ordered", [False, True])
-async def test_an_acknowledged_message_cannot_fail(tmp_path: Path, is_ordered: bool) -> None:
+async def test_failure_reported_after_an_ack_is_ignored(tmp_path: Path, is_ordered: bool) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
         await client.publish("orders", "a cat")
         if is_ordered:

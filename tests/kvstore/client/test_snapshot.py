@@ -1,4 +1,4 @@
-"""Client.snapshot: it works with etcd and kvstore, and an incomplete file is an error."""
+"""Client.snapshot works with etcd and kvstore, and raises an error for an incomplete file."""
 
 import hashlib
 from collections.abc import AsyncIterator

@@ -64,7 +64,7 @@ async def test_subscriber_whose_lease_was_revoked_cannot_commit(client: Client) 
     assert (await client.get("total")).value == b"5"
 
 
-async def test_a_standby_subscriber_waits_and_only_new_skips_old_changes(client: Client) -> None:
+async def test_standby_subscriber_waits_and_the_only_new_option_skips_old_changes(client: Client) -> None:
     await client.put("orders/1", "5")
     async with client.subscribe("totals", only_new=True) as first:
         second = client.subscribe("totals", only_new=True)

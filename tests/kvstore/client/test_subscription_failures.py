@@ -40,7 +40,7 @@ def subscribe(client: Client, retries: int | None = 2) -> Subscription:
     return client.subscribe("view", topic="orders", retries=retries, backoff=0.001)
 
 
-async def test_a_failed_change_is_retried_in_place_dead_lettered_and_redelivered(client: Client) -> None:
+async def test_failed_change_is_retried_then_dead_lettered_and_can_be_redelivered(client: Client) -> None:
     seen = []
     async with subscribe(client) as orders:
         changes = aiter(orders)
@@ -134,7 +134,7 @@ async def test_standby_subscriber_dead_letters_a_change_whose_handler_hangs(clie
         assert (await anext(aiter(hanging))).event.kv.value == b"b"
 
 
-async def test_an_acknowledgement_that_is_refused_raises(client: Client, member: RunningMember) -> None:
+async def test_rejected_acknowledgement_raises(client: Client, member: RunningMember) -> None:
     async def acknowledge() -> None:
         async with subscribe(client, None) as orders:
             change = await anext(aiter(orders))

@@ -19,7 +19,7 @@ from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
 QUEUE = "kvstore/subscription/view"
-QUICK = {"election_timeout": "100", "heartbeat_interval": "10"}  # so that a lease may have a TTL of one second
+QUICK = {"election_timeout": "100", "heartbeat_interval": "10"}  # fast elections allow a lease TTL of one second
 
 
 @pytest.fixture

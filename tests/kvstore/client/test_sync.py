@@ -21,7 +21,7 @@ from kvstore.tasks import App, SyncApp, Worker
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_for
 
-ASYNC_ONLY = {"work"}  # a worker is asynchronous
+ASYNC_ONLY = {"work"}  # there is no blocking version of a worker's stream
 
 
 @pytest.fixture(scope="module")

@@ -57,7 +57,7 @@ async def test_watch_resumes_after_the_last_revision_on_another_member() -> None
 
     async def second(requests: Any, context: Any) -> None:
         starts.append((await create(requests, context, 3, at=20)).start_revision)
-        # Even if the member begins too early, nothing is delivered twice.
+        # Even if the member resends an earlier revision, no event is delivered twice.
         await context.write(response(3, 8, 9, 10))
         await asyncio.Event().wait()
 
@@ -209,5 +209,5 @@ async def test_no_event_is_lost_or_duplicated_while_members_are_killed(cluster: 
                 seen.append((item.kv.mod_revision, item.kv.key))
                 if item.kv.mod_revision == last:
                     break
-    # Every revision since the start is one put in w/.
+    # Each revision since the start is exactly one put under w/, so the revisions must be consecutive.
     assert [revision for revision, _ in seen] == list(range(header.revision + 1, last + 1))

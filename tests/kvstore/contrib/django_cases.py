@@ -162,7 +162,7 @@ def test_failed_task_is_retried_only_if_configured_or_it_raises_retry(configure,
     assert once.return_value == [2, 1]
 
 
-def test_signals_are_sent_and_a_broken_receiver_fails_no_task(configure, request):
+def test_signals_are_sent_and_a_broken_receiver_does_not_fail_the_task(configure, request):
     def receive(signal, sender, task_result, **kwargs):
         assert sender is KvstoreBackend
         seen.append((task_result.status, sys.exc_info()[0]))
@@ -209,7 +209,7 @@ def test_worker_runs_only_declared_tasks_and_leaves_unknown_ones_queued(store, t
 
 
 @pytest.mark.parametrize("name", ["report", "billing.report", "os.mkdir", ".report"])
-def test_another_programs_task_has_no_result(store, name):
+def test_get_result_does_not_find_a_task_that_django_did_not_enqueue(store, name):
     [id_] = store.tasks.submit([make_task(name, [], {}, {"queue": "other"})]).ids
     with pytest.raises(exceptions.TaskResultDoesNotExist):
         task_backends["default"].get_result(id_)

@@ -179,7 +179,7 @@ def test_a_refused_upload_leaves_no_parts(saver, client, limit):
         client.remove_prefix_quota("langgraph/")
 
 
-def test_an_error_after_the_record_was_written_keeps_its_parts(saver, monkeypatch):
+def test_parts_are_kept_if_an_error_follows_the_write_of_their_record(saver, monkeypatch):
     original, value = Client.txn, os.urandom(LARGE)
 
     async def refused_repeat(self, when=(), then=(), *args, **options):
@@ -194,7 +194,7 @@ def test_an_error_after_the_record_was_written_keeps_its_parts(saver, monkeypatc
     assert value_of(saver) == value
 
 
-def test_a_crashed_upload_is_invisible(saver, client, monkeypatch):
+def test_crashed_upload_is_invisible_to_readers(saver, client, monkeypatch):
     def crash():
         raise ConnectionAbortedError
 

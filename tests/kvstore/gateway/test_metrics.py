@@ -31,8 +31,8 @@ async def size(member: LiveMember) -> float:
     in_use = found["etcd_mvcc_db_total_size_in_use_in_bytes"]
     status = await member.maintenance.Status(pb.StatusRequest())
     assert (status.dbSize, status.dbSizeInUse) == (total, in_use)
-    assert total / found["etcd_server_quota_backend_bytes"] <= 0.95  # etcdDatabaseQuotaLowSpace
-    assert 0.5 <= in_use / total <= 1  # etcdDatabaseHighFragmentationRatio
+    assert total / found["etcd_server_quota_backend_bytes"] <= 0.95  # the alert rule etcdDatabaseQuotaLowSpace
+    assert 0.5 <= in_use / total <= 1  # the alert rule etcdDatabaseHighFragmentationRatio
     return total
 
 

@@ -78,7 +78,8 @@ def test_endpoint_commands_print_the_same_as_etcdctl(filled: Cluster, write_out:
     def lines(outcome: bytes) -> list[bytes]:
         # Both tools query all members at once, and etcdctl prints health in the order of the responses, so the lines
         # are sorted. Column widths depend on the durations, so padding is collapsed.
-        outcome = re.sub(rb',"(storageVersion|dbSizeQuota)":("[^"]*"|\d+)', b"", outcome)  # etcdctl 3.6 prints these
+        # These fields exist only in the output of etcdctl 3.6 and later.
+        outcome = re.sub(rb',"(storageVersion|dbSizeQuota)":("[^"]*"|\d+)', b"", outcome)
         return sorted(re.sub(rb"[ -]+", b" ", steady(outcome)).replace(b'"health"', b'"health"').splitlines())
 
     arguments = ["endpoint", subcommand, "-w", write_out]

@@ -34,7 +34,7 @@ def kvctl(address: str, verb: str, path: Path, *flags: str) -> Outcome:
 
 
 async def test_json_lines_keep_ttls(address: str, client: Client, tmp_path: Path) -> None:
-    for number in range(20):  # more than fit into one transaction
+    for number in range(20):  # more keys than fit into one transaction
         await client.put(f"out/{number}", "", ttl=number * 1000 or None)
     file = tmp_path / "keys.jsonl"
     assert not kvctl(address, "export", file, "--prefix=out/").error

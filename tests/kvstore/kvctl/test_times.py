@@ -146,7 +146,7 @@ def test_large_numbers_can_be_given_as_revisions() -> None:
     assert parse_point("rev1797616800", now()) == 1_797_616_800
 
 
-def test_the_printed_time_of_a_change_selects_it() -> None:
+def test_printed_time_of_a_change_selects_that_change_as_a_range_bound() -> None:
     time_ns = 1_700_000_000_123_456_789
     for text in (iso_time(time_ns), str(time_ns)):
         assert nanoseconds(point("from_", text)["from_time"]) <= time_ns <= nanoseconds(point("to_", text)["to_time"])

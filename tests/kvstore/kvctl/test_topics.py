@@ -49,7 +49,7 @@ async def test_dead_letters_can_be_listed_and_redelivered(member: RunningMember)
     assert "a topic name must have" in (await kvctl(member, "topic", "publish", "a b", "x")).error
 
 
-async def test_an_ordered_subscription_is_managed_with_the_same_commands(member: RunningMember) -> None:
+async def test_subscription_commands_also_manage_ordered_subscriptions(member: RunningMember) -> None:
     async with Client(member.url) as client:
         for value in ("1", "2", "3"):
             await client.publish("pay", value)

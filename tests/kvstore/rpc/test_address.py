@@ -49,7 +49,7 @@ async def test_listen_fails_if_no_address_is_local(localhost: Any) -> None:
 
 
 async def test_listen_fails_if_any_address_is_in_use(localhost: Any) -> None:
-    """A port that two processes share would be worse than an error."""
+    """Listening only on the free addresses would let two processes share the port, which is worse than an error."""
     localhost(ALSO_HERE, HERE, ELSEWHERE)
     with socket.create_server((HERE, 0)) as taken:
         port = taken.getsockname()[1]

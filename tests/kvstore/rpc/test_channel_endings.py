@@ -225,7 +225,7 @@ async def test_garbage_collected_stream_is_cancelled() -> None:
         assert closed.error_code == nghttp2.ErrorCode.CANCEL
 
 
-async def test_early_status_stops_the_writer() -> None:
+async def test_early_status_from_the_server_stops_the_request_stream() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         peer.connection.send_response(stream_id, [*HEAD, (b"grpc-status", b"8")], end_stream=True)
 

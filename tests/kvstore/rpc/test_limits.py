@@ -187,7 +187,8 @@ async def test_endless_header_block_closes_the_connection(raw: Raw) -> None:
 async def test_hpack_bomb_never_reaches_the_handler(raw: Raw) -> None:
     """One large field in HPACK's table is referenced thousands of times, at one byte per reference."""
     front = await raw()
-    large = b"\x40" + bytes([6]) + b"x-bomb" + b"\x7f\x81\x1e" + b"b" * 3968  # with incremental indexing: entry 62
+    # A literal header with incremental indexing, which becomes entry 62 of the table.
+    large = b"\x40" + bytes([6]) + b"x-bomb" + b"\x7f\x81\x1e" + b"b" * 3968
     async with await Socket.open(front.port) as peer:
         peer.send(frame(HEADERS, END_HEADERS | 1, 1, block(CHAT) + large + b"\xbe" * 8000))
         await peer.verdict()

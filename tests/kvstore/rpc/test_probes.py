@@ -14,7 +14,7 @@ async def test_bandwidth_probe_is_acknowledged_after_later_pings(raw):
         for stream_id in (1, 3):
             peer.send(frame(PING, 0, 0, PROBE), frame(PING, 0, 0, b"ordinary"))
             assert [(await peer.until(is_pong)).payload for _ in range(2)] == [b"ordinary", PROBE]
-            peer.send(call(stream_id))  # a response permits further pings
+            peer.send(call(stream_id))  # a response resets the server's ping limit
             await peer.until(lambda found: found.kind == DATA)
 
 

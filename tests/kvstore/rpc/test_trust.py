@@ -1,4 +1,4 @@
-"""Which certificates listeners and channels trust, also after a CA is removed or a certificate is revoked."""
+"""Tests which certificates listeners and channels trust, including after a CA removal or a certificate revocation."""
 
 import asyncio
 import socket

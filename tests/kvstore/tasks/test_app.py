@@ -109,7 +109,7 @@ def test_invalid_task_option_is_rejected_immediately(option: str, values: list[A
             App().task(**{option: value})(lambda: None)
 
 
-def test_durations_and_times_are_converted() -> None:
+def test_timedelta_and_datetime_options_are_converted() -> None:
     task = anything.using(delay=timedelta(minutes=1), start_time=datetime.fromtimestamp(5, UTC), keep=1e-6).task()
     assert (task.delay_ms, task.start_time_ms, task.keep_ms) == (60_000, 5000, 1)
     assert Retry(after=timedelta(minutes=1)).after == 60
@@ -219,7 +219,7 @@ async def test_a_full_cluster_takes_no_new_work_but_can_be_drained(member: Runni
 
 
 @pytest.mark.parametrize("error", [NO_LEADER, TOO_MANY_REQUESTS])
-async def test_result_waits_through_an_outage(member: RunningMember, worker: Worker, monkeypatch, error) -> None:
+async def test_result_keeps_waiting_during_an_outage(member: RunningMember, worker: Worker, monkeypatch, error) -> None:
     monkeypatch.setattr("kvstore.tasks.handle.POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvstore.tasks.handle.RETRY_SECONDS", 0.01)
     handle = await app.submit(double, 2)

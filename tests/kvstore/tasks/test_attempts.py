@@ -293,7 +293,7 @@ async def test_tasks_suspected_of_killing_workers_run_one_at_a_time(app: App) ->
     assert most == [1, 1, 1]
 
 
-async def test_hooks_nest_and_cannot_hide_a_failure(app: App) -> None:
+async def test_hooks_are_nested_and_cannot_suppress_a_task_failure(app: App) -> None:
     steps = []
 
     @app.around_worker

@@ -76,7 +76,7 @@ def count_visit() -> None:
     current().put("visits/last", "ann", ttl=2000)
 
 
-async def test_an_isolated_task_increments_and_writes_ttls(app: App) -> None:
+async def test_isolated_task_can_increment_counters_and_set_ttls(app: App) -> None:
     function = app.task(isolated=True)(count_visit)
     await app.client.put("visits/last", "bob")
     await app.submit(function)
@@ -218,7 +218,7 @@ async def test_pausing_a_schedule_does_not_undo_a_concurrent_change(app: App, mo
     assert found == [("new", True)]
 
 
-async def test_a_deploy_removes_only_its_own_schedules_and_keeps_pauses(app: App) -> None:
+async def test_deploy_removes_only_its_own_obsolete_schedules_and_keeps_paused_ones_paused(app: App) -> None:
     async def deploy(owner: str, *names: str, every: int = 3600) -> None:
         async with App(app.endpoints, name=owner) as deployed:
             for name in names:
@@ -240,7 +240,7 @@ async def test_a_deploy_removes_only_its_own_schedules_and_keeps_pauses(app: App
         await app.sync_schedules()
 
 
-async def test_an_app_needs_permissions_on_its_own_queues_and_those_of_handlers() -> None:
+async def test_app_needs_permissions_on_its_queues_and_on_its_failure_handlers_queues() -> None:
     with Member() as member:
         async with App(member.address) as admin, App(member.address, name="shop", user="shop", password="p") as app:
             auth = admin.client.auth

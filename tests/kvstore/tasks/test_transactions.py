@@ -196,7 +196,7 @@ async def test_done_can_submit_to_a_full_queue_and_warns_about_a_reused_task(mem
             await client.txn(then=[txn.put(offset.key, offset.value), txn.submit(mail.task())])
 
 
-async def test_an_ordered_done_keeps_a_task_whose_unique_key_is_freed_meanwhile(app, monkeypatch):
+async def test_ordered_subscription_submits_a_task_whose_unique_key_is_freed_during_done(app, monkeypatch):
     client, once, submit = app.client, mail.using(unique_key="one"), TaskCalls.submit
     await client.publish("orders", "a cat")
     owner, task = await app.submit(once), once.task()

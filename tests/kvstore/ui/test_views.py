@@ -250,7 +250,7 @@ def test_keys_can_be_browsed_at_past_revisions(browser: Browser, client: SyncCli
     assert run(command(browser)).split() == ["past/door", "green"]
     browser.click("button", "Now")
     browser.wait_text("red", ".value")
-    browser.run("document.querySelector('[type=range]').value = 0")  # an hour ago
+    browser.run("document.querySelector('[type=range]').value = 0")  # move the slider to one hour ago
     browser.run("document.querySelector('[type=range]').dispatchEvent(new Event('input'))")
     browser.wait_text("did not exist at that time", "main")
 
@@ -616,7 +616,7 @@ def test_an_edit_and_a_restore_keep_the_ttl(browser: Browser, client: SyncClient
     assert ("keep_ttl" in browser.run("sent")) == (level == 4)
 
 
-def test_an_edit_sends_nothing_that_raises_the_feature_level(browser: Browser) -> None:
+def test_plain_edit_sends_no_request_that_would_raise_the_feature_level(browser: Browser) -> None:
     report_level(browser, 2)
     go(browser, "#/keys?key=config/color")
     edit(browser, value="plain")
