@@ -1,4 +1,4 @@
-"""`make bench-backlog`: measures how a backlog of a million tasks affects puts and claims.
+"""`make bench WHAT=backlog`: measures how a backlog of a million tasks affects puts and claims.
 
     python -m bench.backlog [--quick] [--rounds N]
 

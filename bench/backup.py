@@ -1,4 +1,4 @@
-"""`make bench-backup`: how long a backup and its restore take, beside etcd's `snapshot save` and `snapshot restore`.
+"""`make bench WHAT=backup`: times a backup and its restore, beside etcd's `snapshot save` and `snapshot restore`.
 
 One member of each system gets the same keys and values. Every step is the command that an operator would run, and is
 timed from the start of its process to the end. The systems take turns, and the median of the rounds is reported.

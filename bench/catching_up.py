@@ -1,4 +1,4 @@
-"""`make bench-catch-up`: a new member joins a cluster of four that holds a few gigabytes.
+"""`make bench WHAT=catch-up`: a new member joins a cluster of four that holds a few gigabytes.
 
 The member first gets the state from the followers, which is the default, and then from the leader alone. The output
 shows the time to catch up, the cost to the leader, and the effect on clients.

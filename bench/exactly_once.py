@@ -1,4 +1,4 @@
-"""`make bench-exactly-once`: what idempotency keys cost put-50, and memory.
+"""`make bench WHAT=exactly-once`: what idempotency keys cost put-50, and memory.
 
 python -m bench.exactly_once speed [--turns N]      put-50 with and without keys, in turns on two live clusters
 python -m bench.exactly_once memory [--writes N]    one member's apply, in this process and without Raft or gRPC

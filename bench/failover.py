@@ -1,4 +1,4 @@
-"""`make bench-failover`: measures the write outage during a leader change, for kvstore and for etcd.
+"""`make bench WHAT=failover`: measures the write outage during a leader change, for kvstore and for etcd.
 
     python -m bench.failover [--rounds N] [--only kvstore|etcd]
 

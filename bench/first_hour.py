@@ -1,4 +1,4 @@
-"""`make first-hour`: walks through a new user's first steps, with a wheel installed outside the checkout.
+"""`make bench WHAT=first-hour`: walks through a new user's first steps, with a wheel installed outside the checkout.
 
 It starts `kvstore local`, uses the web UI with 100,000 keys in Chromium, runs an example project's tests, and compares
 a member with and without the web UI. A wrong result is an error. Times are only printed, because they depend on the

@@ -1,4 +1,4 @@
-"""`make bench-growth`: measures puts/s and p99 by the number of keys, members and connections.
+"""`make bench WHAT=growth`: measures puts/s and p99 by the number of keys, members and connections.
 
     python -m bench.growth [--quick] [--only SYSTEM] [--what keys,members,connections] [--keys N]
     python -m bench.growth --tenfold [--keys N]    gets and puts at a tenth of the keys and at all (tenfold.py)

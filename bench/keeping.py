@@ -1,4 +1,4 @@
-"""`make bench-keeping`: measures how a long history and idle subscriptions affect puts.
+"""`make bench WHAT=keeping`: measures how a long history and idle subscriptions affect puts.
 
 For each question, two kvstore clusters alternate on the row put-50.
 """

@@ -11,7 +11,7 @@ from typing import Any, Final
 from bench.rows import Row
 
 ROOT: Final = Path(__file__).parent.parent
-# `make bench-compiled` runs in a copy of the checkout, which the next build deletes.
+# `make bench WHAT=compiled` runs in a copy of the checkout, which the next build deletes.
 CHECKOUT: Final = ROOT.parents[1] if ROOT.match("build/compiled") else ROOT
 RESULTS: Final = CHECKOUT / "build/bench"
 FAILURES: Final = {"refused": "refused", "not_served": "not served", "not_installed": "not installed"}

@@ -1,4 +1,4 @@
-"""`make bench-shipping`: what shipping the log costs put-50.
+"""`make bench WHAT=shipping`: what shipping the log costs put-50.
 
 Two live clusters take short turns, and one of them ships. A turn is shorter than the interval between two parts, so
 shipping often happens in the other cluster's turn, where a ratio of rates would hide it. The members' CPU time per put

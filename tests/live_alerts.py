@@ -1,4 +1,4 @@
-"""`make alerts`: a real Prometheus scrapes three voters and a learner under load, and no alert may fire.
+"""`make suite WHAT=alerts`: a real Prometheus scrapes three voters and a learner under load, and no alert may fire.
 
 Prometheus has the configuration of docs/operations/monitoring.md, with the members' addresses as its targets. The run
 also fails if an alert could not have fired: if a rule was not evaluated, or a metric that a rule reads had no series.

@@ -2,7 +2,7 @@
 
 The samples of a real member are given to promtool as those of three voters and two learners, which are scraped at
 different moments. Each scenario changes some values, and names all alerts that fire. So every alert must stay quiet in
-all other scenarios. `make alerts` (tests/live_alerts.py) runs the rules in a real Prometheus.
+all other scenarios. `make suite WHAT=alerts` (tests/live_alerts.py) runs the rules in a real Prometheus.
 """
 
 import json

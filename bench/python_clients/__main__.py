@@ -1,4 +1,4 @@
-"""`make bench-python`: the Python clients on three members, each client in a process of its own, in alternating turns.
+"""`make bench WHAT=python`: compares Python clients on three members, in separate processes and alternating turns.
 
 python -m bench.python_clients others [--turns N]    Client beside aetcd, and SyncClient beside etcd-sdk-python
 python -m bench.python_clients keys [--turns N]      Client with and without idempotency keys

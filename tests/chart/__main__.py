@@ -1,6 +1,6 @@
 """Installs, upgrades, scales and restores the Helm chart on a real Kubernetes control plane while a client writes.
 
-Run it with `make chart`. It needs root, and leaves its logs in build/chart.
+Run it with `make suite WHAT=chart`. It needs root, and leaves its logs in build/chart.
 
 Everything runs in new network, mount and PID namespaces. When their first process exits, for whatever reason, the
 kernel kills the others and removes the interfaces and mounts. docs/operations/kubernetes.md says which parts are real.

@@ -18,7 +18,7 @@ LOSE_DISK = "systemctl kill kvstore; rm -r /var/lib/kvstore/data"
 NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
     "upgrade#rolling-upgrade:2",  # needs root and a package index; tests/e2e/test_upgrade.py upgrades real members
-    *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make chart` runs these
+    *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
     "deploy#use-another-folder",  # needs systemd
 }
 

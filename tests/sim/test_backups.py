@@ -1,4 +1,4 @@
-"""The model test of backups: a few seeds. `make sim-backups` runs more, and `make mutants ARGS=B-` tests the test."""
+"""The model test of backups: a few seeds. `make sim WHAT=backups` runs more; `make mutants ARGS=B-` tests the test."""
 
 import pytest
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("seed", [first + at for first in seeds("BACKUPS_SEED") for at in range(2)])
 def test_seed_has_no_violation(seed: int) -> None:
     outcome = run(seed)
-    assert outcome.ok, f"{outcome.violation}\nrepro: make sim-backups SEED={seed} ARGS=--trace"
+    assert outcome.ok, f"{outcome.violation}\nrepro: make sim WHAT=backups SEED={seed} ARGS=--trace"
     assert outcome.marks["latest"], "nothing was restored, so the run shows nothing"
 
 

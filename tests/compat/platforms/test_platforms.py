@@ -1,7 +1,7 @@
 """Tests the client on Windows and `kvstore local` on macOS.
 
-The tests in CI imitate those systems by removing from Python whatever they lack. `make windows` uses a real Windows
-build of Python, under Wine.
+The tests in CI imitate those systems by removing from Python whatever they lack. `make suite WHAT=windows` uses a real
+Windows build of Python, under Wine.
 """
 
 import os
@@ -75,7 +75,7 @@ def test_local_cluster_works_on_imitated_macos(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.skipif("WINDOWS_PYTHON" not in os.environ, reason="run by `make windows`")
+@pytest.mark.skipif("WINDOWS_PYTHON" not in os.environ, reason="run by `make suite WHAT=windows`")
 @pytest.mark.parametrize(  # grpcio with TLS aborts under Wine
     ("front", "has_tls"), [("native", False), ("native", True), ("grpcio", False)]
 )

@@ -60,7 +60,7 @@ def main(arguments: list[str]) -> int:
     cases = [case for case in read_cases() if not options.names or case.name.startswith(tuple(options.names))]
     if options.table:
         if lacking := [case.name for case in cases if case.name not in known]:
-            print(f"not run at {at}: {', '.join(lacking)}\n`make jepsen-mutants` runs them; first commit all changes")
+            print(f"not run at {at}: {', '.join(lacking)}\ncommit all changes, then run `make jepsen WHAT=mutants`")
             return LACKING
         write_table(known)
         return 0

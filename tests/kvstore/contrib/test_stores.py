@@ -1,4 +1,4 @@
-"""Tests the backends for LangGraph and py-key-value, beyond those libraries' own suites (`make backend-tests`)."""
+"""Tests the LangGraph and py-key-value backends beyond those libraries' suites (`make suite WHAT=backend-tests`)."""
 
 import asyncio
 import itertools

@@ -5,5 +5,5 @@ threads, the network and the object store are simulated.
 
     threads.py   blocking code in virtual time          store.py      the object store and its faults
     cluster.py   members, their client and their jobs   checks.py     what is promised, and the restores that test it
-    world.py     one seed: its operations and its end   __main__.py   make sim-backups
+    world.py     one seed: its operations and its end   __main__.py   make sim WHAT=backups
 """

@@ -28,7 +28,7 @@ def main() -> int:
         range(int(first), int(last or first) + 1),
         traced if options.trace else run,
         Totals(MARKS, COUNTED),
-        lambda seed: f"make sim-backups SEED={seed} ARGS=--trace",
+        lambda seed: f"make sim WHAT=backups SEED={seed} ARGS=--trace",
         verbose=options.verbose,
         stop=options.stop,
     )

@@ -19,5 +19,5 @@ flushed) and the clients.
     retries.py      writes that are repeated with an idempotency key
     checks.py       whether all answers were possible   marks.py       rare situations that must be met
     joins.py        how new members reach the others
-    cli.py          make sim LEVEL=member               long_run.py    make sim-long
+    cli.py          make sim LEVEL=member               long_run.py    make sim WHAT=long
 """

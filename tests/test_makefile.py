@@ -1,0 +1,50 @@
+"""Tests `make help`, and the targets that take a name in WHAT."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parent.parent
+FAMILIES = ("bench", "suite", "sim", "jepsen")
+
+
+def make(*words: str) -> subprocess.CompletedProcess[str]:
+    command = ["make", "--no-print-directory", *words]
+    return subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
+
+
+def names(family: str) -> set[str]:
+    done = make(family, "WHAT=list")
+    assert done.returncode == 0, done.stderr
+    return {line.split()[0] for line in done.stdout.splitlines()}
+
+
+def test_help_fits_on_one_screen() -> None:
+    lines = make("help").stdout.splitlines()
+    assert 20 < len(lines) <= 35
+    assert [line for line in lines if len(line) > 80] == []
+
+
+@pytest.mark.parametrize(
+    ("family", "name", "target"),
+    [("bench", "backup", "bench-backup"), ("suite", "h2spec", "h2spec"), ("jepsen", "mutants", "jepsen-mutants")],
+)
+def test_a_name_runs_the_same_commands_as_its_unlisted_target(family: str, name: str, target: str) -> None:
+    commands = make("-n", family, f"WHAT={name}", "ARGS=--some-flag").stdout
+    assert f".{name} --some-flag" in commands
+    assert commands == make("-n", target, "ARGS=--some-flag").stdout
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_an_unknown_name_fails_and_lists_the_names(family: str) -> None:
+    done = make(family, "WHAT=clean")
+    assert done.returncode != 0
+    assert done.stdout == make(family, "WHAT=list").stdout != ""
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_the_manual_cites_only_names_that_exist(family: str) -> None:
+    text = "\n".join(page.read_text() for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
+    assert set(re.findall(rf"make {family} WHAT=([a-z0-9-]+)", text)) <= {*names(family), "list", "name"}
