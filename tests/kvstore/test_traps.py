@@ -105,7 +105,7 @@ TRAPS = {
         "kvstore/state/test_checks.py::test_duplicate_keys_are_detected_in_either_txn_branch"
     ],
     "nested txns share the budget": [
-        "kvstore/state/test_checks.py::test_the_operation_budget_is_shared_with_nested_txns"
+        "kvstore/state/test_checks.py::test_txn_operation_limit_is_shared_with_nested_txns"
     ],
     "all is validated before anything is applied": ["kvstore/state/test_applier.py::test_refused_txn_changes_nothing"],
     "#16028 a restored cluster uses no revision again": [

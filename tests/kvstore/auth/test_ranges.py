@@ -20,7 +20,7 @@ def test_range_is_covered_exactly_when_all_of_its_keys_are(granted: list[Interva
     low, high = asked
     if high is not None and high <= low:
         return
-    # Intervals end only at KEYS, so it is enough to try these keys and the ones right after them.
+    # Every range starts and ends at one of KEYS, so it is enough to probe these keys and the keys right after them.
     probes = [key + tail for key in KEYS for tail in (b"", b"\0", b"\xff")]
     wanted = all(any(inside(key, one) for one in granted) for key in probes if inside(key, asked))
     # A bounded range never covers an open-ended range.

@@ -192,7 +192,7 @@ def test_jwt_with_missing_or_invalid_claims_is_rejected(tmp_path: Path, claims: 
     ids=str,
 )
 def test_jwt_with_additional_claims_is_accepted(tmp_path: Path, claims: dict[str, Any]) -> None:
-    """Only username, revision, exp and nbf count, and numbers may be written as 1 or 1.0."""
+    """Only the claims username, revision, exp and nbf are checked, and numbers may be written as 1 or 1.0."""
     options = options_for(tmp_path, "HS256")
     token = signed(options, {"username": "ann", "revision": 9, "exp": 2000} | claims)
     assert JwtTokens(options).check(token, 1000.0) == Identity("ann", 9)

@@ -179,7 +179,9 @@ async def test_counts_are_cached_for_a_limited_number_of_ranges(
 
 
 @pytest.mark.parametrize("first_revision", [0, 51])
-async def test_a_listing_at_a_past_revision_counts_once(tmp_path: Path, first_revision: int) -> None:
+async def test_paged_listing_at_a_past_revision_scans_for_its_count_only_once(
+    tmp_path: Path, first_revision: int
+) -> None:
     state = State(tmp_path / "s")
     keys = [b"k%02d" % one for one in range(0, 100, 2)]
     await state.apply(*[pb.PutRequest(key=key) for key in keys])

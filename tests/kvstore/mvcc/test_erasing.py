@@ -114,7 +114,7 @@ async def test_apply_only_records_an_erasure_and_the_work_resumes_after_a_restar
     state.close()
 
 
-async def test_below_the_feature_level_nothing_is_erased(state: State) -> None:
+async def test_erasure_is_ignored_below_its_feature_level(state: State) -> None:
     await state.apply(erase(b"k"))
     assert state.store.erasures == 0
 

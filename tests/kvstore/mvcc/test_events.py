@@ -30,7 +30,7 @@ async def test_compaction_at_a_delete_keeps_its_event_and_hides_the_key(tmp_path
         assert prev_kv(state.store, b"k", 5) is None  # the key did not exist at revision 4
         assert prev_kv(state.store, b"other", 5) is not None
         await compactor.run()
-    # The history is complete, also from before the compact revision.
+    # The history is still complete, including the revisions before the compact revision.
     assert [one.revision for one in await read_events(state.store, 0, 99)] == [2, 3, 4, 5]
     state.close()
 
@@ -98,7 +98,7 @@ async def test_different_states_have_different_hashes(tmp_path: Path) -> None:
             await state.put(b"k", b"1")
         with state.store.view() as view:
             found.add((await hash_kv(view, 0))[0])
-            # The hash at revision 2 reports its compact revision and its revision, whatever was written later.
+            # A hash at revision 2 is reported with compact revision 0 and revision 2, whatever was written later.
             assert (await hash_kv(view, 2))[1:] == (0, 2)
         state.close()
     assert len(found) == 4

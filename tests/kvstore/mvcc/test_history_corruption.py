@@ -33,7 +33,8 @@ async def test_corrupt_byte_is_detected_and_its_file_is_named(tmp_path: Path) ->
     files = sorted(file.name for file in (tmp_path / "s").iterdir() if file.suffix in (".sst", ".blob"))
     assert len(files) >= 6
     for name in files:
-        for place in (40, (tmp_path / "s" / name).stat().st_size // 4):  # in the head of a value, and in its middle
+        # Corrupt a byte near the start of a value, and a byte in its middle
+        for place in (40, (tmp_path / "s" / name).stat().st_size // 4):
             copy = tmp_path / "copy"
             shutil.copytree(tmp_path / "s", copy)
             data = bytearray((copy / name).read_bytes())

@@ -33,7 +33,7 @@ async def test_compaction_to_an_older_revision_frees_about_the_right_size(tmp_pa
     await state.apply(pb.CompactionRequest(revision=revisions[49]))
     exact = 50 * 10_000 + 3 * 10_000
     assert exact < state.store.live.total < exact + 2 * MARK_BYTES
-    # There is no older mark, so the size stays as it is.
+    # There is no older size mark, so compacting one more revision barely changes the size.
     before = state.store.live.total
     await state.apply(pb.CompactionRequest(revision=revisions[50]))
     assert before - 20_000 < state.store.live.total <= before + 1000
@@ -64,7 +64,7 @@ async def test_installed_snapshot_carries_the_senders_size(tmp_path: Path) -> No
     await receiver.close()
 
 
-async def test_every_way_to_change_a_key_is_counted(tmp_path: Path) -> None:
+async def test_every_kind_of_write_updates_the_counted_size(tmp_path: Path) -> None:
     """After each random request, including big deletes and large revokes, the counted size matches the rows."""
     was, deletes.BIG_DELETE = deletes.BIG_DELETE, 12
     rng = random.Random(5)

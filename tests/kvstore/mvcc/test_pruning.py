@@ -153,7 +153,8 @@ async def test_pruning_waits_until_a_large_revoke_is_swept(
     await state.apply(pb.LeaseGrantRequest(ID=7, TTL=60), *[pb.PutRequest(key=b"%d" % n, lease=7) for n in range(9)])
     await state.apply(pb.LeaseRevokeRequest(ID=7))
     await state.forget(await state.put(b"new"))
-    if again:  # this moves the lease's mark past the horizon, although the rows of the first revoke are still there
+    # The second revoke moves the lease's mark past the pruned revision, while the first revoke's rows remain.
+    if again:
         await state.apply(
             pb.LeaseGrantRequest(ID=7, TTL=60), pb.PutRequest(key=b"later", lease=7), pb.LeaseRevokeRequest(ID=7)
         )

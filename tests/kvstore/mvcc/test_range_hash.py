@@ -56,7 +56,7 @@ async def test_range_hashes_are_equal_on_members_that_compact_at_different_times
 
 
 @pytest.mark.parametrize("kind", ["value in events", "value in latest", "lost in latest", "only in latest"])
-async def test_one_key_that_differs_is_found(tmp_path: Path, kind: str) -> None:
+async def test_key_hashes_identify_a_single_corrupt_key(tmp_path: Path, kind: str) -> None:
     state = await filled(tmp_path / "1")
     before = await keys(state)
     assert not any(one.damaged for one in before)

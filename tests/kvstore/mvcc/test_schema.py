@@ -1,4 +1,4 @@
-"""The keys of rows sort in the order that the store relies on."""
+"""The encoded row keys sort in the order that the store relies on."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -23,7 +23,7 @@ def test_versions_sort_by_key_then_newest_first(rows: list[tuple[bytes, int, int
 
 
 @given(keys, keys, keys, revisions)
-def test_version_rows_covers_exactly_the_interval(low: bytes, high: bytes, key: bytes, revision: int) -> None:
+def test_version_row_bounds_cover_exactly_the_key_range(low: bytes, high: bytes, key: bytes, revision: int) -> None:
     row = schema.version_key(key, revision, 0)
     first, last = schema.version_rows(low, high)
     assert (first <= row < last) == (low <= key < high)

@@ -17,7 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State
 
 
-async def test_every_long_operation_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_long_operation_yields_to_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ticks = iter(range(10**9))
     state = State(tmp_path / "s", options=StoreOptions(clock=lambda: next(ticks), slice_ns=1))
     for at in range(4):

@@ -42,7 +42,7 @@ async def test_flushed_state_survives_reopening(tmp_path: Path) -> None:
     again.close()
 
 
-async def test_nothing_is_written_to_rocksdbs_own_log(tmp_path: Path) -> None:
+async def test_nothing_is_written_to_the_rocksdb_wal(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.put(b"k", b"v" * 10_000)
     assert [path.stat().st_size for path in (tmp_path / "s").glob("*.log")] in ([], [0])

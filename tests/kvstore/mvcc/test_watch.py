@@ -113,7 +113,9 @@ def test_number_of_watches_per_stream_is_limited(small: Watched) -> None:
         (b"", b"", []),
     ],
 )
-async def test_a_watch_sees_its_range(watched: Watched, key: bytes, range_end: bytes, expected: list[bytes]) -> None:
+async def test_watch_gets_only_the_events_in_its_key_range(
+    watched: Watched, key: bytes, range_end: bytes, expected: list[bytes]
+) -> None:
     live, late = watched.client(), watched.client()
     live.create(key, range_end)
     await watched.put(*[(k, b"v") for k in (b"a", b"ab", b"b", b"b\xff", b"\xff\xff")])
@@ -186,7 +188,7 @@ async def test_watch_with_a_future_start_revision_gets_nothing_before_it(watched
 # The past
 
 
-async def test_a_start_revision_in_the_past_replays(watched: Watched) -> None:
+async def test_watch_from_a_past_revision_replays_the_events(watched: Watched) -> None:
     for n in range(5):
         await watched.put((b"k%d" % (n % 2), b"%d" % n))
     await watched.apply(pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
@@ -203,7 +205,7 @@ async def test_a_start_revision_in_the_past_replays(watched: Watched) -> None:
     assert seen(client.take()) == [(0, b"k9", 8)]
 
 
-async def test_catch_up_from_the_store_goes_in_slices(small: Watched) -> None:
+async def test_catch_up_reads_the_store_in_slices(small: Watched) -> None:
     """Each slice has a limit in bytes and in revisions."""
     await small.put(*[(b"k%02d" % (n % 3), b"x" * 50) for n in range(40)])
     client = small.client()

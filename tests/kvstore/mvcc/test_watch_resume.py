@@ -38,12 +38,12 @@ async def test_watch_passes_a_compaction_only_if_it_is_resumed_and_missed_no_eve
     assert await outcome(watched, 3, compaction_progress=True) == "compacted"
 
 
-async def test_a_watch_does_not_pass_pruned_revisions(watched: Watched) -> None:
+async def test_resumed_watch_is_canceled_if_its_revisions_were_pruned(watched: Watched) -> None:
     await watched.apply(HistoryCommand(forget=5))
     assert [await outcome(watched, start, resumed=True) for start in (4, 5)] == ["compacted", [9]]
 
 
-async def test_a_watch_does_not_pass_revisions_that_a_restore_has_lost(watched: Watched) -> None:
+async def test_resumed_watch_is_canceled_if_a_restore_skipped_its_revisions(watched: Watched) -> None:
     group = WriteGroup(watched.store)
     _bump_revision(group, 100, 9, 1)
     group.commit(9, 1)

@@ -109,7 +109,7 @@ async def test_watch_with_a_future_start_revision_sees_no_older_events_after_a_s
 
 
 async def test_watch_is_canceled_if_the_snapshot_has_compacted_its_events(pair: Pair) -> None:
-    """A client that would miss events must list again."""
+    """A client that would miss events must learn of it, so that it can list the keys again."""
     behind, ahead = pair.follower.client(), pair.follower.client()
     behind.create(*EVERYTHING)
     ahead.create(*EVERYTHING, start_revision=6)

@@ -1,4 +1,4 @@
-"""Several real members in one process, with logs, stores, sockets and services. Only the elections are short.
+"""Several real members in one process, with logs, stores, sockets and services. Election timeouts are short.
 
 async with Live(tmp_path, 3) as live:
     leader = await live.leader()

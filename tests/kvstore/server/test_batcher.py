@@ -43,7 +43,7 @@ class Caller:
 
 
 class World:
-    """A batcher, the current term, and a caller."""
+    """A batcher with a fake term, clock and linger timer, and a caller that submits requests."""
 
     def __init__(self, request_bytes_max: int = 1000) -> None:
         self.term = 1

@@ -37,7 +37,7 @@ async def reopen(config: ServerConfig) -> OpenMember:
     return await open_member(config)
 
 
-async def test_a_new_directory_has_its_members_and_is_private(config: ServerConfig) -> None:
+async def test_new_data_directory_stores_the_initial_members_and_has_mode_700(config: ServerConfig) -> None:
     member = await open_member(config)
     assert [(one.name, one.peer_urls) for one in sorted(member.cluster.members(), key=lambda one: one.name)] == list(
         CLUSTER

@@ -1,4 +1,4 @@
-"""Real members with wrong wall clocks, and the correction of a cluster time that has run ahead."""
+"""Tests real members with wrong wall clocks, and the correction of a cluster time that has run ahead."""
 
 import asyncio
 import subprocess

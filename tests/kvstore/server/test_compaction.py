@@ -37,7 +37,7 @@ def test_periodic_compaction_retains_the_configured_period() -> None:
     assert play(Periodic(5 * HOUR, 0.0), 81) == [(5.0, 1), (6.0, 10), (7.0, 20), (8.0, 30)]
 
 
-def test_a_short_period_is_sampled_more_often() -> None:
+def test_short_retention_period_samples_revisions_more_often() -> None:
     short = Periodic(600.0, 0.0)
     assert short.seconds == 60
     assert [revision for _, revision in play(short, 41)] == [1, 10, 20, 30]

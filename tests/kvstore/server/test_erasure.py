@@ -23,7 +23,9 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def leak(client: Client, members: list[LiveMember]) -> None:
-    """Get the secret into small and large values, comparisons, table and blob files, memtables and spare segments."""
+    """Write the secret into small and large values, txn compares, table and blob files, memtables and spare log
+    segments.
+    """
     await client.put("other", "first")
     for key, padding in (("s/small", 0), ("s/large", 9000), ("s/small", 100), ("s/large", 5000)):
         await client.put(key, SECRET + secrets.token_bytes(padding), prev_kv=True)
@@ -83,7 +85,7 @@ async def test_erased_value_is_in_no_file_or_response_and_other_data_is_intact(t
 
 
 @pytest.mark.parametrize("by_snapshot", [False, True])
-async def test_a_member_that_was_down_erases_when_it_returns(
+async def test_member_that_was_down_performs_the_erasure_when_it_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_snapshot: bool
 ) -> None:
     async with Live(tmp_path, 3, initial_corrupt_check=True) as live:

@@ -94,7 +94,7 @@ async def test_each_feature_can_be_first_used_while_a_member_is_down(live: Live)
         await client.set_history_budget(prefixes={"locks/": timedelta(hours=1)})
 
 
-async def test_a_task_that_arrives_before_the_first_entry_waits_for_it(live: Live) -> None:
+async def test_task_submitted_before_the_first_entry_waits_for_the_feature_level(live: Live) -> None:
     first, second, _ = live.members.values()
     await first.start()
     submitted = asyncio.create_task(submit(first))

@@ -136,7 +136,7 @@ async def test_restarted_members_know_all_leases(live: Live) -> None:
     assert all(set(member.server.leases.lessor.ids()) == ids for member in live.running)
 
 
-async def test_keep_alive_notices_a_lost_lease(live: Live) -> None:
+async def test_keep_alive_detects_a_revoked_lease(live: Live) -> None:
     await live.leader()
     async with client(*live.running) as user:
         lease = (await user.lease_grant(2)).id

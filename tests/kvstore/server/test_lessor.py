@@ -303,7 +303,7 @@ def test_a_checkpoint_does_not_shorten_a_lease() -> None:
     assert 1000 <= leader.revoked[1] - START <= 1000 + EXTEND + SLACK
 
 
-def test_a_keep_alive_after_a_checkpoint_was_proposed_clears_it(leader: Leader) -> None:
+def test_keep_alive_must_clear_a_checkpoint_that_is_still_in_flight(leader: Leader) -> None:
     leader.grant(1, ttl=10)
     leader.applies = False
     leader.run(6)

@@ -33,7 +33,7 @@ async def caught_up(live: Live) -> None:
     await until(lambda: all(one.server.store.applied_index >= index for one in live.running), "all caught up")
 
 
-async def test_a_learner_joins_is_promoted_and_the_leader_leaves(tmp_path: Path) -> None:
+async def test_learner_is_added_and_promoted_and_the_leader_is_removed(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         asked = await live.follower()  # the follower forwards the change to the leader
         await put(asked, b"before")

@@ -59,7 +59,7 @@ async def test_a_repeated_addition_adds_one_member(live: Live) -> None:
     assert len(leader.server.cluster.members()) == 4
 
 
-async def test_a_member_is_not_added_at_an_address_that_another_is_moving_to(live: Live) -> None:
+async def test_member_add_is_refused_for_a_peer_url_that_a_pending_update_takes(live: Live) -> None:
     leader, moving = await live.leader(), await live.follower()
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     moved = pb.Member(ID=moving.id, peerURLs=[*moving.config.listen_peer_urls, url])
@@ -67,7 +67,7 @@ async def test_a_member_is_not_added_at_an_address_that_another_is_moving_to(liv
     assert await overlap(leader, MemberChange(op=MemberChange.UPDATE, member=moved), addition) == errors.PEER_URL_EXISTS
 
 
-async def test_a_removed_member_that_an_earlier_release_has_promoted_can_be_removed_again(live: Live) -> None:
+async def test_removed_member_promoted_by_an_earlier_release_can_be_removed_again(live: Live) -> None:
     leader = await live.leader()
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     gone = (await leader.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[url], isLearner=True))).member.ID

@@ -21,7 +21,7 @@ from tests.support.waiting import until
 QUOTA = 1_000_000
 
 
-async def test_messages_never_fill_the_quota_but_keys_do() -> None:
+async def test_published_messages_never_exhaust_the_quota_but_ordinary_keys_do() -> None:
     with Member(quota_backend_bytes=QUOTA) as member:
         async with Client(member.address) as client, client.consume("mail", topic="orders") as consumer:
             messages = aiter(consumer)

@@ -36,7 +36,7 @@ async def test_learner_serves_reads_with_bounded_staleness(tmp_path: Path) -> No
         assert await refused(get(learner, "0")) == TOO_STALE
 
 
-async def test_a_learner_that_forwards_serves_as_a_follower_does(tmp_path: Path) -> None:
+async def test_forwarding_learner_serves_clients_like_a_follower(tmp_path: Path) -> None:
     async with Live(tmp_path, 1, learner_forwards=True) as live:
         await live.leader()
         learner = await live.add("m2", learner=True)

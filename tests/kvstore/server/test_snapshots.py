@@ -1,4 +1,4 @@
-"""Snapshots of the state: they arrive unchanged, are checked, and are in use once they are installed."""
+"""Tests that snapshots of the state arrive unchanged, are verified, and replace the state once installed."""
 
 import asyncio
 import errno

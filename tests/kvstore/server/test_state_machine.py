@@ -1,4 +1,4 @@
-"""The housekeeper: the log is compacted only up to what a finished flush has made durable."""
+"""Tests the housekeeper, which compacts the log only up to the index that a finished flush has made durable."""
 
 import asyncio
 from pathlib import Path

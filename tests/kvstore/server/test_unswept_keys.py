@@ -39,7 +39,7 @@ async def test_debug_lists_only_live_keys(member, prefix):
     assert len(list(keys(member.server.store, prefix, show_values=False))) == 1
 
 
-async def test_only_live_topic_keys_are_deleted_for_the_quota(member):
+async def test_reclaiming_topic_keys_skips_revoked_keys(member):
     found = TopicKeys(member.server, lambda: asyncio.sleep(0))
     assert await found.delete_oldest(await found.measure()) == 1
     assert member.server.store.get_latest(LIVE) is None

@@ -328,7 +328,7 @@ NESTINGS: Final[dict[str, Callable[[Any], Any]]] = {
         ]
     ),
 }
-_READS_K1: Final = (("r", b"k1", b"k1\0"),)  # the compare of "not taken"
+_READS_K1: Final = (("r", b"k1", b"k1\0"),)  # the key that the compare of the "not taken" nesting reads
 
 
 def keys_cases() -> list[Case]:

@@ -212,7 +212,7 @@ async def test_token_is_accepted_in_the_token_or_authorization_metadata(peer: Pe
         await peer.kv.Range(get, metadata=metadata)
 
 
-# -- permissions that are revoked while a read is in flight --
+# -- permissions that are revoked while a read is in flight ------------------------------------------
 
 
 async def revoke(peer: Peer) -> None:
@@ -262,7 +262,7 @@ async def test_read_is_authorized_again_after_its_read_barrier(
     assert await refused(reading) == errors.PERMISSION_DENIED
 
 
-# -- tokens that arrive before the member has applied their log entry --
+# -- tokens that arrive before the member has applied their log entry --------------------------------
 
 
 def early_token(server: FakeServer) -> tuple[str, TokenChange]:
@@ -386,7 +386,7 @@ async def test_stream_with_an_early_token_buffers_a_limited_number_of_messages(p
     assert heard[3:] == [b"3", "drained", "closed"]
 
 
-# -- clients cannot forge internal requests --
+# -- clients cannot forge internal requests ----------------------------------------------------------
 
 
 async def test_client_cannot_forge_a_lease_revocation_of_the_leader(peer: Peer) -> None:
@@ -418,7 +418,7 @@ async def test_permissions_are_checked_for_every_keep_alive(peer: Peer) -> None:
     assert await refused(anext(aiter(stream))) == errors.PERMISSION_DENIED
 
 
-# -- secrets stay out of logs (S-75) --
+# -- secrets stay out of logs (S-75) -----------------------------------------------------------------
 
 
 async def test_no_secret_is_in_a_log_line_or_a_repr(

@@ -42,7 +42,7 @@ def backlog(member: Any, client: Client) -> Measure:
 
 @both_kinds
 @pytest.mark.parametrize("prefix", [ORDERS, "kvstore/topics/"])
-async def test_unread_messages_count_until_they_are_read(
+async def test_messages_count_towards_the_quota_until_they_are_read(
     client: Client, backlog: Measure, kind: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "WINDOW", 4)

@@ -170,7 +170,7 @@ async def test_corruption_is_reported_by_the_read_and_not_by_the_prefetch(engine
         engine.get_latest(b"000")
 
 
-async def test_only_long_waits_for_the_disk_send_reads_to_threads(engine, monkeypatch):
+async def test_only_long_disk_waits_activate_the_reader_threads(engine, monkeypatch):
     def is_active(seconds: float, blocks: int, faults: int, waited: float) -> bool:
         monkeypatch.setattr(cold_reads, "monotonic", lambda: seconds)
         monkeypatch.setattr(cold_reads, "_usage", lambda: (blocks, faults))

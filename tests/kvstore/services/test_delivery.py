@@ -173,7 +173,7 @@ async def test_a_worker_gets_large_tasks_a_few_at_a_time(tmp_path) -> None:
     assert sum([len(tasks_pb2.TaskWorkResponse.FromString(one).attempts) for one in sent]) == 12
 
 
-async def test_nesting_does_not_multiply_the_operations_of_a_txn(tmp_path) -> None:
+async def test_nested_txns_cannot_bypass_the_operation_limit(tmp_path) -> None:
     txn = pb.TxnRequest(success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))] * 30)
     for _ in range(2):
         txn = pb.TxnRequest(success=[pb.RequestOp(request_txn=txn)] * 30)

@@ -76,7 +76,7 @@ async def test_a_repeated_increment_counts_once(client: Client) -> None:
     assert [await client.increment("once", idempotency_key="the same") for _ in range(2)] == [1, 1]
 
 
-async def test_the_quota_of_a_prefix_limits_counters(client: Client) -> None:
+async def test_prefix_quota_applies_to_increments_and_puts_with_a_ttl(client: Client) -> None:
     await client.set_prefix_quota("q/", max_keys=1)
     await client.increment("q/a")
     for write in (client.increment("q/b"), client.txn(then=[txn.increment("q/b")]), client.put("q/b", ttl=1)):
@@ -144,7 +144,7 @@ def test_kvctl_supports_ttls_and_increments(address: str, tmp_path: Path) -> Non
     assert kvctl("expire", "ctl/none", "5s").code == 1
 
 
-async def test_expiry_yields_to_writes_but_keeps_up_with_new_ttls(tmp_path: Path) -> None:
+async def test_expiry_batches_shrink_under_writes_but_keep_up_with_new_ttls(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
         server = member.server
         await server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=schema.LEVEL_WRITES).SerializeToString())

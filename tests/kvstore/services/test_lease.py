@@ -1,4 +1,4 @@
-"""The lease service over a real socket. The clock of the leases moves only when a test moves it."""
+"""Tests the lease service over a real socket. The lease clock advances only when a test advances it."""
 
 import asyncio
 from collections.abc import AsyncIterator

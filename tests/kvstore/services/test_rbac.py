@@ -179,7 +179,7 @@ async def walk(
     return cells
 
 
-def test_every_method_has_a_case() -> None:
+def test_every_rpc_method_has_a_case_in_the_model() -> None:
     assert {case.method for case in CASES} == {method for method in METHODS if "reflection" not in method}
 
 

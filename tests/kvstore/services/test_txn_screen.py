@@ -49,7 +49,7 @@ async def test_too_costly_txn_is_refused_and_changes_nothing(peer: Peer, txn: pb
     assert peer.server.store.current_revision == 11
 
 
-async def test_a_delete_is_refused_only_if_its_previous_values_do_not_fit(peer: Peer) -> None:
+async def test_delete_is_refused_only_if_its_previous_values_exceed_the_memory_budget(peer: Peer) -> None:
     error = await refused(peer.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)))
     assert "--max-response-memory-bytes" in error.message
     half = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k", range_end=b"k5", prev_kv=True))

@@ -108,7 +108,7 @@ async def test_oldest_stalled_upload_is_dropped_when_the_budget_is_full(member: 
     await until(lambda: not member.budget.used)
 
 
-async def test_completion_and_reset_release_the_memory(member: Member) -> None:
+async def test_finishing_or_resetting_an_upload_releases_its_memory(member: Member) -> None:
     for kind, rest in (
         ("post", JSON[-1:]),
         ("websocket", JSON[-1:]),

@@ -95,7 +95,7 @@ async def test_untaken_branch_of_a_small_txn_is_validated(tmp_path: Path, op: pb
     state.close()
 
 
-async def test_a_put_cannot_keep_the_value_of_a_key_that_its_txn_deletes(tmp_path: Path) -> None:
+async def test_ignore_value_put_fails_if_its_txn_has_deleted_the_key(tmp_path: Path) -> None:
     """The check for duplicate keys allows such a txn if the delete has an open end. It crashes etcd."""
     state = State(tmp_path / "s")
     await state.put(b"b")
@@ -223,7 +223,7 @@ async def test_readers_never_see_half_of_a_big_delete(
     real = Budget.pause
 
     async def pause(budget: Budget) -> None:
-        monkeypatch.setattr(Budget, "pause", real)  # a pause of the reader itself does not count
+        monkeypatch.setattr(Budget, "pause", real)  # pauses of the reads below must not re-enter this hook
         with state.store.view() as view:
             old = pb.RangeRequest(key=b"k", range_end=b"l", count_only=True, revision=view.current_revision)
             latest, pinned = await range_(view, everything), await range_(view, old)

@@ -106,7 +106,9 @@ def test_every_request_type_has_an_authorization_rule() -> None:
     assert {field.name for field in Request.DESCRIPTOR.oneofs[0].fields} == set(auth._RULES)
 
 
-async def test_an_undeclared_request_is_refused(members: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_type_without_an_authorization_rule_is_refused(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delitem(auth._RULES, "compaction")
     assert await members.refused(pb.CompactionRequest(revision=1), "root") == errors.PERMISSION_DENIED
 

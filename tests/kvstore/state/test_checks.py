@@ -49,7 +49,7 @@ def test_raising_a_shared_error_leaves_no_traceback_on_it() -> None:
     assert errors.KEY_NOT_PROVIDED.__traceback__ is None
 
 
-def test_the_operation_budget_is_shared_with_nested_txns() -> None:
+def test_txn_operation_limit_is_shared_with_nested_txns() -> None:
     assert error_of(pb.TxnRequest(success=[put(b"%d" % n) for n in range(128)])) is None
     assert error_of(pb.TxnRequest(success=[put(b"%d" % n) for n in range(129)])) == errors.TOO_MANY_OPS
     compares = [pb.Compare(key=b"k")] * 129

@@ -11,7 +11,8 @@ from kvstore.state.cluster import OTHER_INSTANCE, ClusterTable, Member, cluster_
 from kvstore.state.command import Op, encode_batch, encode_request
 from tests.kvstore.state.support import Entry, State
 
-# What etcd 3.5.1 logs for --initial-cluster a=http://127.0.0.1:32380,b=...81,c=...82 --initial-cluster-token tok-1
+# The IDs that etcd 3.5.1 logs for --initial-cluster a=http://127.0.0.1:32380,b=...81,c=...82 with
+# --initial-cluster-token tok-1.
 ETCD_MEMBERS = [0xDF3E816E893A1F0A, 0x90B52F35BA12DF01, 0x54A727A247CDF2C6]
 ETCD_CLUSTER = 0xCCF954A9A7BAAB3F
 

@@ -85,7 +85,7 @@ async def test_every_member_generates_the_same_lease_ids(tmp_path: Path) -> None
     assert all(lease > 0 for lease in found[0])
 
 
-async def test_a_revoke_of_another_term_does_nothing(state: State) -> None:
+async def test_revocation_proposed_in_an_earlier_term_is_ignored(state: State) -> None:
     """S-58: a deposed leader's revocation reaches the log through its successor (etcd#15247)."""
     await grant(state, 5)
     await put(state, 5, b"k")
@@ -273,7 +273,7 @@ async def test_keys_stay_hidden_if_the_lease_is_revoked_again_before_the_sweep(s
 
 
 @pytest.mark.usefixtures("small_is_big")
-async def test_a_revoke_without_keys_does_not_hide_the_next_put(state: State) -> None:
+async def test_revoking_an_empty_lease_does_not_hide_keys_of_a_later_lease_with_its_id(state: State) -> None:
     """Such a revoke has no revision of its own. Only a member that has not swept yet treats it as a large revoke."""
     await grant(state, 5)
     await put(state, 5, *names())

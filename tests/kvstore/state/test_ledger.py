@@ -167,7 +167,7 @@ def test_restarted_ledger_makes_the_same_assignments(monkeypatch: pytest.MonkeyP
     run()
 
 
-def test_the_highest_priority_goes_first_then_the_oldest() -> None:
+def test_deliveries_are_assigned_by_priority_then_by_age() -> None:
     member = Member(restarts=False)
     for number, priority in enumerate([0, 5, 0, 255, 5]):
         member.ledger.offer(Delivery(queue="q", item=f"i{number}", priority=priority), 1)

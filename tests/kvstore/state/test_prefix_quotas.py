@@ -1,4 +1,4 @@
-"""The usage of a prefix equals a recount, and exactly the requests that would exceed a quota are refused."""
+"""A prefix's recorded usage matches a recount, and a request is refused exactly when it would exceed a quota."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -66,7 +66,7 @@ async def send(cluster: Cluster, offset: int) -> TaskSubmitResponse:
 
 @pytest.mark.parametrize("ids", list(permutations("abc")))
 @pytest.mark.parametrize("txn", [None, put(b"k")], ids=["alone", "with a txn"])
-async def test_a_known_id_does_not_affect_the_rest_of_its_batch(cluster: Cluster, ids, txn) -> None:
+async def test_known_task_id_does_not_affect_the_other_tasks_of_its_batch(cluster: Cluster, ids, txn) -> None:
     await cluster.submit(*tasks("a", unique_key="its own"))
     batch = [Task(id=id_, queue="q", unique_key="its own" if id_ == "a" else "") for id_ in ids]
     answers = [await cluster.submit(*batch, txn=txn) for _ in range(2)]

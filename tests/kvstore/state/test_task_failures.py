@@ -86,7 +86,7 @@ async def test_failure_handler_is_submitted_for_every_cause_of_dead_lettering(
     assert error in failure.error
 
 
-async def test_a_deadline_spans_retries_and_restarts_with_a_manual_retry(cluster: Cluster) -> None:
+async def test_deadline_covers_all_retries_and_is_reset_by_a_manual_retry(cluster: Cluster) -> None:
     await cluster.submit(Task(id="a", queue="q", delay_ms=5000, deadline_ms=3000, on_failure=HANDLER))
     for seconds in (5, 2.5):
         await cluster.wait(seconds)

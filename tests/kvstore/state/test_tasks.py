@@ -265,7 +265,7 @@ async def test_finished_tasks_leave_no_rows_after_their_retention(cluster: Clust
     assert [row for row, _ in cluster.state.store.scan(b"q", b"r").rest()] == [b"qn"], "only the totals stay"
 
 
-async def test_listing_by_state_narrows_the_candidates_to_few_extra_tasks(cluster: Cluster) -> None:
+async def test_listing_by_state_returns_few_tasks_of_other_states(cluster: Cluster) -> None:
     await cluster.submit(*[Task(id=f"{number:02}", queue="q", retries=0) for number in range(20)])
     await cluster.ask(cancel=TaskCancelRequest(id="03"))
     await cluster.submit(Task(id="last", queue="q", waits_for=1), Task(id="later", queue="q", delay_ms=10, then="last"))

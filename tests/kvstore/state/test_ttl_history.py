@@ -1,4 +1,4 @@
-"""What the history records about TTLs, under a clock that the tests set."""
+"""Tests what the history records about TTLs, under a clock that the tests set."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -86,7 +86,7 @@ async def test_ttl_at_a_past_point_is_the_last_ttl_set_before_it(state: State) -
 
 
 @pytest.mark.parametrize("state", [schema.LEVEL_WRITES], indirect=True)
-async def test_ttls_from_before_the_feature_level_are_unknown(state: State) -> None:
+async def test_ttls_set_below_the_feature_level_have_no_history(state: State) -> None:
     await state.apply(op(txn.put("a", "1", ttl=5)), op(txn.expire("a", 1)))
     state.time += SECOND
     await state.apply(KeysExpiry(limit=9))

@@ -66,7 +66,7 @@ def puts(count: int, value: bytes = b"v", lease: int = 0) -> list[Message]:
         pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True),
     ],
 )
-async def test_a_write_whose_response_is_too_large_is_applied_as_on_other_members(
+async def test_write_is_applied_even_if_its_response_is_too_large(
     state: State, tmp_path: Path, request_: Message
 ) -> None:
     other = State(tmp_path / "b", member=MEMBER + 1)

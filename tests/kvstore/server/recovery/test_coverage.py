@@ -19,7 +19,7 @@ from kvstore.server.recovery.coverage import Coverage
         ([10, 20, 30], [(11, 20)], 20),
     ],
 )
-async def test_shipping_resumes_after_the_last_part_however_many_base_backups_follow(
+async def test_shipping_resumes_after_the_last_log_part_even_if_base_backups_are_newer(
     tmp_path: Path, bases: list[int], parts: list[tuple[int, int]], expected: int
 ) -> None:
     """If shipping resumed after the newest base backup, no state between the base backups could be restored."""

@@ -202,7 +202,7 @@ def test_restored_members_form_one_cluster_only_if_restored_to_the_same_index(so
         restored("a", 20)
 
 
-def test_a_bumped_revision_keeps_history_tasks_and_unread_messages(tmp_path: Path) -> None:
+def test_restore_with_bump_revision_keeps_history_tasks_and_unread_messages(tmp_path: Path) -> None:
     def read(client: SyncClient, count: int) -> tuple[list[bytes], list[bytes]]:
         ordered, grouped = [], []
         with client.subscribe("ordered", topic="t") as changes:

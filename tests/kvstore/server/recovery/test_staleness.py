@@ -38,7 +38,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
 
 
 @pytest.mark.parametrize("fault", ["all vanish", "a part vanishes", "a corrupt part", "a corrupt base backup"])
-def test_lost_files_raise_the_lag_until_a_base_backup_replaces_them(
+def test_lost_backup_files_raise_the_shipping_lag_until_a_new_base_backup(
     s3: FaultyS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     with Member(backup_url=URL) as member, SyncClient(member.address) as client:
@@ -156,7 +156,7 @@ def test_each_revision_around_a_key_rotation_is_restorable_with_a_single_key(tmp
     assert "only the checksums of encrypted files" in kvctl("backup", "verify", str(folder))[1]
 
 
-def test_verify_reads_every_file_of_a_destination(tmp_path: Path) -> None:
+def test_backup_verify_checks_every_file_of_a_destination(tmp_path: Path) -> None:
     def verify() -> tuple[int, dict]:
         code, said = kvctl("backup", "verify", folder.as_uri(), "-w", "json")
         return code, json.loads(said.splitlines()[0])
