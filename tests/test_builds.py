@@ -52,7 +52,7 @@ class OwnText(str):
 
 BYTES = [bytes, bytearray, memoryview, OwnBytes]
 
-# The client
+# The client API
 
 
 @pytest.fixture(scope="module")
@@ -100,13 +100,13 @@ def test_bad_arguments_raise_the_same_errors(client: SyncClient, arguments: Any,
         client.get(**{"key": "key"} | arguments)
 
 
-async def test_an_asynchronous_call_takes_an_infinite_timeout(member: Member) -> None:
+async def test_async_call_accepts_an_infinite_timeout(member: Member) -> None:
     async with Client([member.address], dial_timeout=60) as client:
         await client.put("endless", "x", timeout=float("inf"))
         assert (await client.get("endless", timeout=float("inf"))).value == b"x"
 
 
-async def test_a_channel_takes_metadata_in_any_pairs(member: Member) -> None:
+async def test_channel_accepts_metadata_as_lists_tuples_or_a_dict(member: Member) -> None:
     async with rpc.make_channel(member.address, front="native") as channel:
         call, request = rpc_pb2_grpc.KVStub(channel).Range, rpc_pb2.RangeRequest(key=b"key")
         for metadata in ([["a", "b"]], (("a-bin", bytearray(b"\xff")),), {"a": OwnText("b")}):
@@ -115,7 +115,7 @@ async def test_a_channel_takes_metadata_in_any_pairs(member: Member) -> None:
             call(request, metadata=[("a", "\n")])
 
 
-# The values of raft
+# The value types of the raft package
 
 
 def raw_leader(kind: type[raft.RawNode] = raft.RawNode) -> raft.RawNode:
@@ -177,7 +177,7 @@ def test_a_pickle_of_the_plain_build_loads() -> None:
 
 
 @pytest.mark.parametrize("kind", BYTES)
-def test_values_take_any_bytes_and_collections(kind: Any) -> None:
+def test_value_types_accept_any_bytes_like_object_and_any_collection(kind: Any) -> None:
     assert Entry(True, Number.ONE, kind(b"x"), 2) == Entry(1, 1, b"x", EntryKind.CONFIGURATION)
     assert Entry(1, 1, b"", 1).kind is EntryKind.NOOP
     assert Configuration([2, 1], {3}, range(4, 5)) == Configuration((1, 2), (3,), (4,))
@@ -203,7 +203,7 @@ def test_bad_values_raise_the_same_errors() -> None:
         Entry(1, 1, b"", 9)
 
 
-# The nodes of raft
+# The node classes of the raft package
 
 
 class OwnRawNode(raft.RawNode):
@@ -212,7 +212,7 @@ class OwnRawNode(raft.RawNode):
 
 @pytest.mark.parametrize("kind", [raft.RawNode, OwnRawNode])
 @pytest.mark.parametrize("copied", COPIES[1:])
-def test_a_copy_of_a_raw_node_continues_on_its_own(kind: type[raft.RawNode], copied: Any) -> None:
+def test_copy_of_a_raw_node_is_independent_of_the_original(kind: type[raft.RawNode], copied: Any) -> None:
     raw = raw_leader(kind)
     raw.note = "own"
     other = copied(raw)
@@ -238,7 +238,7 @@ class Commands(raft.SmallStateMachine):
 
 @asynccontextmanager
 async def running(kind: type[raft.Node], storage: Any, machine: Commands, **more: Any) -> AsyncIterator[raft.Node]:
-    """Run a cluster of one, whose settings have other types than their annotations."""
+    """Run a single-node cluster whose settings deliberately have other types than their annotations say."""
     core = Config(node_id=Number.ONE, pre_vote=1, check_quorum=0, append_bytes_max=1e6, apply_bytes_max=float("inf"))
     sizes = {"catch_up_bytes": 1e6, "inline_bytes_max": 1e6}
     config = NodeConfig(core=core, tick_seconds=Fraction(1, 200), thrift_seconds=False, **sizes)
@@ -259,7 +259,7 @@ async def until_seen(machine: Commands, commands: bytes) -> None:
         await asyncio.sleep(0.001)
 
 
-async def test_a_node_takes_any_bytes_and_survives_bad_ones(tmp_path: Path) -> None:
+async def test_node_accepts_any_bytes_like_proposal_and_survives_invalid_ones(tmp_path: Path) -> None:
     machine = Commands(tmp_path / "state")
     storage = SegmentedStorage(tmp_path / "log", segment_bytes=1e6, cache_bytes=1e6)
     async with running(raft.Node, storage, machine) as node:
@@ -304,7 +304,7 @@ async def test_a_node_calls_the_methods_of_subclasses(tmp_path: Path) -> None:
     assert called == {"node", "storage", "queue"}
 
 
-async def test_a_node_takes_a_storage_that_only_has_the_methods(tmp_path: Path) -> None:
+async def test_node_accepts_a_duck_typed_storage(tmp_path: Path) -> None:
     class Wrapper:
         def __getattr__(self, name: str) -> Any:
             return getattr(storage, name)
@@ -316,7 +316,7 @@ async def test_a_node_takes_a_storage_that_only_has_the_methods(tmp_path: Path) 
 
 
 def test_the_log_can_be_read_while_a_compaction_closes_its_files(tmp_path: Path) -> None:
-    """Closing a file lets the event loop run, in the middle of the assignment that dropped the file."""
+    """Closing a file lets the event loop's thread run, in the middle of the assignment that dropped the file."""
     storage = SegmentedStorage(tmp_path, segment_bytes=4096)
     storage.load()
     storage.reset(0, 0, ALONE)
@@ -335,7 +335,7 @@ def test_the_log_can_be_read_while_a_compaction_closes_its_files(tmp_path: Path)
     storage.close()
 
 
-def test_a_save_leaves_the_list_of_segments_that_a_reader_holds(tmp_path: Path) -> None:
+def test_save_does_not_modify_the_segment_list_that_a_reader_holds(tmp_path: Path) -> None:
     """A compiled comprehension writes past the end of its result if its source grows meanwhile."""
     storage = SegmentedStorage(tmp_path, segment_bytes=4096)
     storage.load()
@@ -362,7 +362,7 @@ async def test_a_finalizer_can_call_the_coroutine_that_is_being_destroyed(tmp_pa
         assert node.status().configuration.learners == (3,)
 
 
-def test_objects_take_attributes_patches_and_weak_references(tmp_path: Path) -> None:
+def test_objects_support_new_attributes_patching_and_weak_references(tmp_path: Path) -> None:
     transport, config = MemoryTransport(MemoryNetwork(), 1), NodeConfig(core=Config(node_id=1))
     makers = {
         "wake": lambda: raft.Node(config, MemoryStorage(ALONE), Commands(tmp_path / "state"), transport),

@@ -32,7 +32,7 @@ EXPIRED = runpy.run_path(str(CHART / "scripts/prune.py"))["expired"]
 
 
 def manifests() -> dict[tuple[str, str], Any]:
-    """By kind and name."""
+    """Return the checked-in manifests, keyed by (kind, name)."""
     documents = [one for one in yaml.safe_load_all(MANIFESTS.read_text()) if one]
     return {(one["kind"], one["metadata"]["name"]): one for one in documents}
 
@@ -42,17 +42,17 @@ def container(pod: dict[str, Any]) -> dict[str, Any]:
     return dict(found)
 
 
-def test_the_manifests_are_those_of_the_chart() -> None:
+def test_checked_in_manifests_are_up_to_date_with_the_chart() -> None:
     first, _, rest = MANIFESTS.read_text().partition("\n")
     assert first.startswith(HEAD)
     assert f"{first}\n" == head(rest), "run `make manifests`, which needs helm"
 
 
-def test_kubernetes_understands_them() -> None:
+def test_manifests_match_the_kubernetes_schemas() -> None:
     packages = list(SCHEMAS.glob("*.whl"))
     if not packages:
         pytest.skip("Kubernetes' schemas are not here: make build/schemas")
-    import jsonschema  # takes as long to import as a third of all tests
+    import jsonschema  # imported here because it takes as long to import as a third of all tests
     from referencing import Registry, Resource
 
     with ZipFile(packages[0]) as package:
@@ -71,7 +71,7 @@ def test_kubernetes_understands_them() -> None:
 
 
 class Pods:
-    """The pods of the StatefulSet, as processes: each address of Kubernetes is a free port of this machine."""
+    """Runs the StatefulSet's pods as local processes, mapping each Kubernetes address to a free local port."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -117,7 +117,7 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
         member.close()
 
 
-def test_pods_make_a_cluster_that_grows_and_is_saved(pods: Pods, tmp_path: Path) -> None:
+def test_pods_form_a_cluster_that_grows_and_is_backed_up(pods: Pods, tmp_path: Path) -> None:
     initial = [pods.start() for _ in range(manifests()["StatefulSet", "kvstore"]["spec"]["replicas"])]
     for member in initial:
         member.wait_ready()
@@ -146,7 +146,7 @@ def test_a_pod_mounts_the_backup_claim_at_install() -> None:
     assert ("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]) in manifests()
 
 
-def test_members_get_no_service_variables() -> None:
+def test_service_links_are_disabled_for_member_pods() -> None:
     assert manifests()["StatefulSet", "kvstore"]["spec"]["template"]["spec"]["enableServiceLinks"] is False
 
 
@@ -157,7 +157,7 @@ def fake(folder: Path, program: str, script: str) -> dict[str, str]:
     return {"PATH": f"{folder}:/usr/bin:/bin"}
 
 
-def test_a_removed_member_waits_in_its_pod_and_joins_anew_in_the_next(tmp_path: Path) -> None:
+def test_removed_member_idles_in_its_pod_and_rejoins_with_an_empty_directory_in_the_next_pod(tmp_path: Path) -> None:
     data, member = tmp_path / "data", container(manifests()["StatefulSet", "kvstore"]["spec"])
     command = [*member["command"], *member["args"]]
     environment = fake(tmp_path, "kvstore", "ls $ETCD_DATA_DIR") | {"ETCD_DATA_DIR": str(data), "TMPDIR": str(tmp_path)}
@@ -186,7 +186,7 @@ def backup_command() -> list[str]:
 
 
 @pytest.mark.parametrize("verify", ["exit 1", "kill -9 $PPID"])
-def test_a_backup_that_was_not_verified_does_not_count(tmp_path: Path, verify: str) -> None:
+def test_backup_that_fails_verification_is_not_kept(tmp_path: Path, verify: str) -> None:
     environment = fake(tmp_path, "kvctl", f"[ $2 = create ] && touch $3 || {verify}")
     assert subprocess.run(backup_command(), cwd=tmp_path, env=environment, check=False).returncode
     assert not list(tmp_path.glob("*.db"))
@@ -224,7 +224,7 @@ def test_a_small_volume_keeps_room_for_the_next_backup() -> None:
 
 
 @pytest.mark.parametrize("volume", [10 * GIB, 1000 * GIB])
-def test_repeated_jobs_do_not_push_out_earlier_days(volume: int) -> None:
+def test_repeated_jobs_on_one_day_do_not_expire_the_backups_of_earlier_days(volume: int) -> None:
     backups = [backup(1), backup(2), *(backup(3, hour) for hour in range(24))]
     kept = remaining(backups, 3, volume)
     assert [*kept[:2], kept[-1]] == [*backups[:2], backups[-1]]
@@ -238,7 +238,7 @@ def test_another_cluster_expires_only_its_own_backups(other: dict[str, object]) 
     assert remaining(old + new, 2) == old + new[-2:]
 
 
-def test_a_backup_without_a_majority_replaces_none() -> None:
+def test_backup_taken_without_a_quorum_expires_no_other_backup() -> None:
     backups = [backup(1), backup(2, is_current=False)]
     assert remaining(backups, 1) == backups
 
@@ -273,7 +273,7 @@ def test_the_scale_down_hook_is_stored_for_rollbacks_and_runs_in_upgrades_that_n
         assert ("pre-rollback" in hooks, "pre-upgrade" in hooks) == (True, in_upgrade)
 
 
-def test_the_scale_down_hook_removes_the_highest_first_and_fails_if_members_would_stay(tmp_path: Path) -> None:
+def test_scale_down_hook_removes_the_highest_ordinal_first_and_fails_if_members_would_remain(tmp_path: Path) -> None:
     command = hook_command(rendered(tmp_path, "fewer.yaml", {}, "--set=replicas=2")["Job"])
     members = "".join(
         f"a{n}, unstarted, , http://kvstore-{n}.kvstore-peers.default.svc:2380, \n" for n in (0, 2, 10, 1)
@@ -292,7 +292,7 @@ def test_the_scale_down_hook_removes_the_highest_first_and_fails_if_members_woul
         assert (done.returncode, done.stdout) == expected
 
 
-def test_an_upgrade_stops_if_it_would_restart_a_member_above_one_that_is_down(tmp_path: Path) -> None:
+def test_upgrade_is_blocked_if_it_would_restart_a_pod_while_a_lower_ordinal_is_down(tmp_path: Path) -> None:
     _, flag, script, *pods = hook_command(rendered(tmp_path, "ready.yaml", {})["Job"])
     assert pods == [f"kvstore-{number}.kvstore-peers.default.svc:2381" for number in range(3)]
     with Cluster(1, tmp_path / "cluster") as cluster:

@@ -1,4 +1,4 @@
-"""The rules of CI, shown on small test suites that run in a pytest process of their own."""
+"""Tests the rules of tests/support/ci_rules.py on small test suites that run in a separate pytest process."""
 
 import os
 import subprocess
@@ -35,7 +35,7 @@ def run(
 
 
 @pytest.mark.parametrize("arguments", [(), ("-p", "xdist", "-n", "1")], ids=["one process", "workers"])
-def test_a_marked_failure_is_listed_for_a_retry(tmp_path: Path, arguments: tuple[str, ...]) -> None:
+def test_failed_load_sensitive_test_is_listed_for_a_retry(tmp_path: Path, arguments: tuple[str, ...]) -> None:
     assert run(tmp_path, MARKED + "def test_good(): pass", *arguments).returncode == pytest.ExitCode.TESTS_FAILED
     assert (tmp_path / "retry").read_text() == "tests/test_a.py::test_marked\n"
 
@@ -55,7 +55,7 @@ def test_nothing_is_retried_if_an_unmarked_test_fails(tmp_path: Path, other: str
         ("tests/test_a.py", "from tests.support.consistency import checkers\n"),
     ],
 )
-def test_a_checker_cannot_be_marked(tmp_path: Path, file: str, imports: str) -> None:
+def test_checker_cannot_be_marked_load_sensitive(tmp_path: Path, file: str, imports: str) -> None:
     done = run(tmp_path, imports + MARKED, "-k", "nothing", file=file)
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
     assert f"cannot be load_sensitive: {file}::test_marked" in done.stderr
@@ -75,7 +75,7 @@ def test_a_missing_tool_fails_in_ci(tmp_path: Path, source: str) -> None:
     assert "skipped in CI: no helm" in done.stdout
 
 
-def test_binary_data_is_no_part_of_a_test_id(tmp_path: Path) -> None:
+def test_binary_data_is_kept_out_of_test_ids(tmp_path: Path) -> None:
     source = "import gzip\n@pytest.mark.parametrize('data', [gzip.compress(b''), b'text'])\ndef test_a(data): pass"
     listed = run(tmp_path, source, "--collect-only").stdout
     assert "test_a[data]" in listed
@@ -86,7 +86,7 @@ def test_a_missing_tool_is_a_skip_outside_ci(tmp_path: Path) -> None:
     assert run(tmp_path, "def test_a(): pytest.skip('no helm')", ci="").returncode == pytest.ExitCode.OK
 
 
-def test_other_skips_are_named_in_ci(tmp_path: Path) -> None:
+def test_skips_with_an_allowed_reason_pass_and_are_listed_in_ci(tmp_path: Path) -> None:
     source = (
         "def test_a(): pytest.skip('machine limit: not root')\n"
         "@pytest.mark.skipif(True, reason='not applicable: etcd has no history')\ndef test_b(): pass\n"
@@ -98,7 +98,7 @@ def test_other_skips_are_named_in_ci(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("tries_all", [False, True])
-def test_only_the_long_run_has_a_new_seed(monkeypatch: pytest.MonkeyPatch, tries_all: bool) -> None:
+def test_only_the_thorough_run_adds_a_new_seed(monkeypatch: pytest.MonkeyPatch, tries_all: bool) -> None:
     monkeypatch.setattr(seed, "tries_all", lambda: tries_all)
     monkeypatch.setitem(seed.PINNED, "EXAMPLE_SEED", [7])
     assert seed.seeds("EXAMPLE_SEED") == ([1, 7, seed.NEW] if tries_all else [1, 7])

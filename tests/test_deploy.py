@@ -1,4 +1,4 @@
-"""deploy/Dockerfile, compose.yaml and kvstore.service. Their commands run here without Docker or systemd."""
+"""Tests deploy/Dockerfile, compose.yaml and kvstore.service by running their commands without Docker or systemd."""
 
 import json
 import os
@@ -25,18 +25,21 @@ from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.waiting import WAIT_SECONDS, wait_for
 
 DEPLOY = Path(__file__).parent.parent / "deploy"
-PROGRAM = [sys.executable, "-u", "-m", "kvstore", "serve"]  # unlike the default, this has its flags in /proc
+PROGRAM = [sys.executable, "-u", "-m", "kvstore", "serve"]  # not forked, so its flags show in /proc
 
 
 def image_variables() -> dict[str, str]:
-    """The image's variables. It must have no CMD, since compose cannot remove one and flags win over all variables."""
+    """Return the image's environment variables.
+
+    The image must have no CMD, because compose cannot remove one and its flags would override all variables.
+    """
     text = (DEPLOY / "Dockerfile").read_text()
     assert not re.search(r"^CMD", text, re.MULTILINE)
     return dict(re.findall(r"\b(ETCD_\w+)=(\S+)", text))
 
 
 def compose_configs() -> dict[str, ServerConfig]:
-    """The settings of each service, with the five members of five.env."""
+    """Return the settings of each compose service, using the five members of five.env."""
     members = (DEPLOY / "five.env").read_text().partition("MEMBERS=")[2].splitlines()[0]
     text = re.sub(r"\$\{MEMBERS:-[^}]*\}", members, (DEPLOY / "compose.yaml").read_text())
     services = yaml.safe_load(text)["services"]
@@ -59,7 +62,7 @@ def test_the_added_member_joins_the_compose_cluster() -> None:
     assert set(found["new"].join) <= {url for config in found.values() for url in config.initial_advertise_peer_urls}
 
 
-def test_the_image_alone_is_a_member_that_its_host_can_reach() -> None:
+def test_image_defaults_give_a_single_member_that_its_host_can_reach() -> None:
     config = resolve({}, image_variables())
     assert config.listen_client_urls == ("http://0.0.0.0:2379",)
     assert config.listen_peer_urls == ("http://127.0.0.1:2380",)  # localhost is also ::1, which may not exist
@@ -99,7 +102,7 @@ def test_the_health_check_presents_a_certificate(tmp_path: Path, certificates: C
 
 
 @pytest.mark.parametrize("flag", ["--listen-metrics-urls=unix://{}/metrics", "--rpc=grpcio"])
-def test_the_health_check_without_http_on_the_client_port(tmp_path: Path, flag: str) -> None:
+def test_health_check_works_without_http_on_the_client_port(tmp_path: Path, flag: str) -> None:
     flags = ["--rpc=grpcio", flag.format(tmp_path)]
     with Cluster(1, tmp_path, program=PROGRAM, flags=flags) as cluster:
         member = cluster.members[0]
@@ -126,7 +129,9 @@ def test_the_health_check_without_http_on_the_client_port(tmp_path: Path, flag: 
         ),
     ],
 )
-def test_the_health_check_finds_a_port(command: str, variables: dict[str, str], url: str) -> None:
+def test_health_check_derives_its_url_from_the_members_command_and_environment(
+    command: str, variables: dict[str, str], url: str
+) -> None:
     assert health_url(member_config(command.split(), image_variables() | variables)) == url
 
 
@@ -154,14 +159,14 @@ def unit(key: str) -> str:
     return " ".join(re.findall(rf"(?m)^{key}=(.*)", (DEPLOY / "kvstore.service").read_text()))
 
 
-def test_the_unit_does_not_start_a_removed_member(tmp_path: Path) -> None:
+def test_systemd_unit_does_not_start_a_removed_member(tmp_path: Path) -> None:
     condition = shlex.split(unit("ExecCondition").replace("${KVSTORE_DATA_DIR}", str(tmp_path)))
     assert subprocess.call(condition) == 0
     (tmp_path / REMOVED_FILE).touch()
     assert subprocess.call(condition) == 1
 
 
-def test_the_unit_may_write_to_the_backup_folders_of_the_manual() -> None:
+def test_systemd_unit_may_write_to_the_backup_folders_that_the_manual_names() -> None:
     pages = "".join(page.read_text() for page in DEPLOY.parent.glob("docs/operations/*.md"))
     folder = r"(/[\w/-]+)"
     named = set(re.findall(rf"(?i)backup.(?:dir|url)(?:=|: )(?:file://)?{folder}", pages))

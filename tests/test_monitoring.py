@@ -1,8 +1,9 @@
-"""deploy/chart/monitoring: alerts and dashboard query existing metrics, and each alert fires when it should.
+"""Tests that the alerts and the dashboard query existing metrics, and that each alert fires when it should.
 
-The samples of a real member are given to promtool as those of three voters and two learners, which are scraped at
-different moments. Each scenario changes some values, and names all alerts that fire. So every alert must stay quiet in
-all other scenarios. `make suite WHAT=alerts` (tests/live_alerts.py) runs the rules in a real Prometheus.
+The files are in deploy/chart/monitoring. The samples of a real member are given to promtool as those of three voters
+and two learners, which are scraped at different moments. Each scenario changes some values and lists all alerts that
+fire, so every alert must stay quiet in all other scenarios. `make suite WHAT=alerts` (tests/live_alerts.py) runs the
+rules in a real Prometheus.
 """
 
 import json
@@ -37,8 +38,8 @@ SCRAPED_AT = {"m1": 0, "m2": 20, "m3": 40, "l1": 40, "l2": 20}  # the second of 
 RATE = 100  # log entries a second
 NO_JOB = 'job=""'  # selects KvstoreNotScraped
 
-# A pattern for series, such as `name{instance="m1",...}`, and their value: a number, or a function of the second.
-# A member whose `up` is 0 has no other series, and None stands for a series that is absent.
+# Maps a regular expression for series, such as `name{instance="m1",...}`, to their value: a number, or a function of
+# the time in seconds. None stands for an absent series, and a member whose `up` is 0 has no other series.
 Values = dict[str, float | Callable[[int], float | None] | None]
 
 HEALTHY: Values = {
@@ -64,7 +65,7 @@ class Scenario:
 
 
 def during(first: float, last: float, value: float, otherwise: float) -> Callable[[int], float]:
-    """A value that holds from one minute to another."""
+    """Return a series that has `value` from minute `first` to minute `last`, and `otherwise` at all other times."""
     return lambda second: value if first * MINUTE <= second < last * MINUTE else otherwise
 
 
@@ -74,7 +75,7 @@ def down(*members: str) -> Values:
 
 
 def counting(*minutes: float, each: int = 1) -> Callable[[int], float]:
-    """A counter that rises at these minutes."""
+    """Return a counter series that rises by `each` at each of these minutes."""
     return lambda second: each * sum(minute * MINUTE <= second for minute in minutes)
 
 
@@ -115,7 +116,7 @@ SCENARIOS = {
     "a voter is cut off": Scenario(
         "MembersDisconnected MemberLags", {"active_peers.*m3": None, "(has_leader|applied_total).*m3": 0}
     ),
-    # In these, the learners still report the leader that they have last heard of.
+    # In these scenarios, the learners still report the last leader that they heard of.
     "two voters are down": Scenario(
         "NoQuorum MemberDown MembersDisconnected", {**down("m2", "m3"), "has_leader.*m1": 0, "applied_total": 7}
     ),
@@ -163,7 +164,7 @@ def dashboard_queries() -> list[str]:
 
 
 def words(expression: str) -> set[str]:
-    """Names of metrics and labels: what stands outside of quotes and is no function or keyword."""
+    """Return the metric and label names in a PromQL expression: all unquoted words except functions and keywords."""
     bare = re.sub(
         r'"[^"]*"|\b(by|on|without|group_right|group_left|or|unless|bool|offset)\b|\b\w+(?= ?\(| by )|\b\d\w*',
         " ",
@@ -264,7 +265,7 @@ def test_each_alert_says_what_to_do() -> None:
 
 
 def real_samples(page: list[str]) -> dict[str, dict[str, float]]:
-    """The series that the rules read, by member. Each has those of the real m1, but its own id and its own peers."""
+    """Return the series that the rules read, by member. Each member copies the real m1's, with its own ID and peers."""
     used = set().union(*rule_words()) - {"etcd_server_id", "etcd_network_known_peers", "etcd_network_active_peers"}
     real = dict(line.rsplit(" ", 1) for line in page if metric(line) in used and 'instance="m1"' in line)
     real = {name: value for name, value in real.items() if not re.search(r'\ble="(?!0.256|0.512|8.192|\+Inf)', name)}
@@ -280,7 +281,7 @@ def real_samples(page: list[str]) -> dict[str, dict[str, float]]:
 
 
 def stored(scenario: Scenario, real: dict[str, dict[str, float]]) -> dict[str, str]:
-    """What Prometheus stores if it scrapes each member once a minute, in promtool's notation."""
+    """Return the series that Prometheus stores if it scrapes each member once a minute, in promtool's notation."""
     changes = [(re.compile(pattern), value) for pattern, value in [*scenario.values.items(), *HEALTHY.items()]]
     found = {}
     for member, samples in real.items():
@@ -306,7 +307,7 @@ def needed_series(series: dict[str, str], healthy: dict[str, str]) -> dict[str, 
 
 
 def fired(job: str, names: str, minutes: int) -> dict[str, Any]:
-    """A check of promtool that exactly these alerts have fired at some time."""
+    """Return a promtool check that exactly these alerts have fired at some time."""
     return {
         "expr": f'group by (alertname) (count_over_time(ALERTS{{alertstate="firing", {job}}}[{minutes}m]))',
         "eval_time": f"{minutes}m",
@@ -320,7 +321,7 @@ def test_each_alert_has_a_scenario() -> None:
 
 
 def test_alerts_fire_in_their_scenarios_and_in_no_others(page: list[str], promtool: Any) -> None:
-    """Scenarios of one length are jobs in one test of promtool, because each test costs it a quarter of a second."""
+    """Scenarios of equal length share one promtool test as separate jobs, because each test costs 0.25 s."""
     real = real_samples(page)
     healthy = stored(SCENARIOS["healthy"], real)
     series, checks = defaultdict(list), defaultdict(list)
@@ -334,6 +335,6 @@ def test_alerts_fire_in_their_scenarios_and_in_no_others(page: list[str], promto
     promtool({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": tests}, "test", "rules")
 
 
-def test_prometheus_understands_the_dashboard(promtool: Any) -> None:
+def test_dashboard_queries_are_valid_promql(promtool: Any) -> None:
     rules = [{"record": f"panel:{number}", "expr": expression} for number, expression in enumerate(dashboard_queries())]
     promtool({"groups": [{"name": "dashboard", "rules": rules}]}, "check", "rules")

@@ -44,7 +44,7 @@ def cluster(tmp_path: Path) -> Cluster:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_the_client_alone(tmp_path: Path, cluster: Cluster) -> None:
+def test_client_distribution_works_without_the_server_package(tmp_path: Path, cluster: Cluster) -> None:
     programs = installed(tmp_path, *OLDEST, wheel(CLIENT, tmp_path))
     run(programs / "python", "-c", IMPORT_ALL, folder=tmp_path)
     with cluster:
@@ -57,7 +57,7 @@ def test_the_client_alone(tmp_path: Path, cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_the_whole_package(tmp_path: Path, cluster: Cluster) -> None:
+def test_full_distribution_serves_clients_metrics_and_the_web_ui(tmp_path: Path, cluster: Cluster) -> None:
     programs = installed(tmp_path, *OLDEST, wheel(ROOT, tmp_path))
     member = cluster.members[0]
     member.program = [str(programs / "kvstore"), "serve"]
@@ -69,7 +69,7 @@ def test_the_whole_package(tmp_path: Path, cluster: Cluster) -> None:
         assert "color" in run(*kvctl, "history", "color", folder=tmp_path)
         for path in ("metrics", "ui/", "ui/app.js", "ui/lit-html.js"):
             assert run("curl", "-sf", f"{member.client_url}/{path}", folder=tmp_path)
-        assert str(tmp_path) in Path(f"/proc/{member.pid}/maps").read_text()  # it runs what was installed
+        assert str(tmp_path) in Path(f"/proc/{member.pid}/maps").read_text()  # the member runs the installed copy
 
 
 def client_modules() -> set[str]:
@@ -104,7 +104,7 @@ def test_the_client_wheel_holds_exactly_what_the_client_imports(tmp_path: Path) 
     assert not [name for name in files if re.search("/(server|http2|state)/|embedded|__main__|memory_budget", name)]
 
 
-def test_the_client_asks_for_nothing_that_the_whole_does_not() -> None:
+def test_client_dependencies_are_a_subset_of_the_full_distributions() -> None:
     whole, client = (
         {
             re.split("[<>=;]", line)[0]

@@ -1,4 +1,4 @@
-"""The checked-in generated code is what proto/generate.py makes of the .proto files."""
+"""Tests that the checked-in generated code matches what proto/generate.py produces from the .proto files."""
 
 import subprocess
 import sys
@@ -15,7 +15,7 @@ def generated(root: Path) -> dict[str, str]:
     }
 
 
-def test_generated_code_is_fresh(tmp_path: Path) -> None:
+def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     subprocess.run([sys.executable, str(ROOT / "proto" / "generate.py"), str(tmp_path)], check=True, timeout=100)
     made, checked_in = generated(tmp_path), generated(ROOT)
     assert len(made) > 10

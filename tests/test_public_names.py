@@ -60,9 +60,9 @@ def test_no_public_name_is_gone(is_served: bool) -> None:
     ("now", "is_good"),
     [
         ("f(a, b=0, *, c=0)", True),
-        ("f(a, b=0, c=0, *, d=0)", True),  # more may be given than before
+        ("f(a, b=0, c=0, *, d=0)", True),  # accepts more than before
         ("f(a=0, b=0, *more, c=0)", True),
-        ("f(a, b, *, c=0)", False),  # b was not needed
+        ("f(a, b, *, c=0)", False),  # b was optional before
         ("f(b, a=0, *, c=0)", False),
         ("f(a, b=0)", False),
         ("f(a, b=0, *, c=0, d)", False),
@@ -70,5 +70,5 @@ def test_no_public_name_is_gone(is_served: bool) -> None:
         ("g(a, b=0, *, c=0)", False),
     ],
 )
-def test_a_function_may_only_take_more(now: str, is_good: bool) -> None:
+def test_signature_change_is_allowed_only_if_all_old_calls_still_work(now: str, is_good: bool) -> None:
     assert (missing(["f(a, b=0, *, c=0)"], [now]) == []) is is_good

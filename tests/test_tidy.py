@@ -1,7 +1,7 @@
-"""The project's rules that a machine can check: layers, sizes, docstrings, leftovers.
+"""Checks the project's structural rules: layers, banned imports, sizes, docstrings and leftover markers.
 
-Each rule is a function from a source file to complaints, so that it can be shown to bite on a bad snippet as well
-as to hold on the tree. A complaint says what to do; an exception to a rule stands beside it with its reason.
+Each rule is a function from a source file to a list of complaints, so it can be tested on a bad snippet as well as run
+on the whole tree. A complaint says what to do. Each exemption is listed next to its rule, with its reason.
 """
 
 import ast
@@ -22,10 +22,10 @@ FOLDERS = ("raft", "kvstore", "tests", "bench", "tools", "proto")
 GENERATED = re.compile(r"/pb/\w+_pb2(_grpc)?\.pyi?$")
 
 
-# The packages and loose modules of kvstore, from the bottom up. Each imports only those before it.
+# The packages and top-level modules of kvstore, from the bottom layer up. Each imports only those before it.
 LAYERS = [
     *("version", "__init__", "errors", "pb", "common", "rpc"),
-    *("discovery", "client", "tasks", "contrib"),  # what programs use knows a server only over the network
+    *("discovery", "client", "tasks", "contrib"),  # client-side packages reach a server only over the network
     *("gossip", "auth", "settings", "mvcc", "state", "backup", "debug"),
     *("server", "services", "gateway", "member"),
     *("embedded", "cli", "kvctl", "testing", "__main__"),
@@ -76,9 +76,9 @@ BANS = [
         "clock, chance and threads come through Runtime, so that a simulation can replace them",
         only=(
             "raft/runtime.py",
-            "raft/failpoints.py",  # a stall that is asked for is one of the real process
-            "raft/storage/disk_log.py",  # a lock: save() and compact() may run in the executor's threads
-            "raft/testing/sim/rng.py",  # seeded streams of a simulation
+            "raft/failpoints.py",  # a `sleep` failpoint stalls the real process
+            "raft/storage/disk_log.py",  # needs a lock, since save() and compact() may run in threads
+            "raft/testing/sim/rng.py",  # the simulator's seeded random streams
         ),
     ),
     Ban(
@@ -88,8 +88,8 @@ BANS = [
         only=(
             "kvstore/server/",
             "kvstore/member/app.py",
-            "kvstore/debug/",  # prints logs
-            "kvstore/common/failpoints.py",  # the mechanism is raft's; it has nothing to do with a log
+            "kvstore/debug/",  # prints Raft logs
+            "kvstore/common/failpoints.py",  # reuses raft's failpoint mechanism, not its log
         ),
         allowed=("raft.varint",),
     ),
@@ -128,8 +128,8 @@ BANS = [
         "gRPC is used through kvstore.rpc, so that another front can take its place",
         only=(
             "kvstore/rpc/",
-            "kvstore/client/",  # names the errors and channels of the stubs that it is written against
-            "kvstore/cli/local.py",  # catches the error of the stub that it asks for a member's state
+            "kvstore/client/",  # uses the error and channel types of the generated stubs
+            "kvstore/cli/local.py",  # catches the errors of the stub that queries a member's status
         ),
     ),
     Ban(
@@ -149,8 +149,8 @@ BANS = [
             banned("time", "random", "threading", "concurrent"),
             "no local clock, chance or thread may decide what every member must decide alike",
             only=(
-                "kvstore/mvcc/slices.py",  # the clock only says when to let the loop run, never what is done
-                "kvstore/mvcc/disk_threads.py",  # the same rows come, in the same order
+                "kvstore/mvcc/slices.py",  # the clock decides only when to yield, never what is computed
+                "kvstore/mvcc/disk_threads.py",  # its threads return the same rows in the same order
                 "kvstore/mvcc/cold_reads.py",  # its threads only fill caches
             ),
         )
@@ -160,7 +160,7 @@ BANS = [
     Ban("kvstore/", banned("tests", "bench"), "what is shipped does not need what is not"),
 ]
 
-FILE_LINES, FUNCTION_LINES = 800, 60  # more is a reason to look whether it does two things
+FILE_LINES, FUNCTION_LINES = 800, 60  # anything longer may be doing two things
 
 ENTRY_POINTS = {
     "raft": "the library's users import its modules",
@@ -180,13 +180,13 @@ ENTRY_POINTS = {
     "kvstore/testing/plugin.py": "pytest finds it by its entry point",
 }
 
-# Put together here, so that this file does not contain what it looks for.
+# The patterns are assembled from pieces, so that this file does not match them itself.
 LEFTOVER = re.compile("|".join(["TO" + "DO", "FIX" + "ME", r"\bX" + "XX\\b"]))
 MACHINE = re.compile(r"/(?:" + "|".join(["wo" + "rk", "fa" + "rm", "ho" + r"me/\w+"]) + r")/")
 
 
 class Source:
-    """One file: its path from the root, its text, its syntax tree."""
+    """One source file: its path relative to the root, its text and its syntax tree."""
 
     def __init__(self, path: str, text: str) -> None:
         self.path = path
@@ -197,10 +197,10 @@ class Source:
 
 @functools.cache
 def sources() -> list[Source]:
-    """Every Python file of ours that is not generated."""
+    """Return all Python files of the project, except generated ones."""
     files = sorted(file for folder in FOLDERS for file in (ROOT / folder).rglob("*.py"))
     paths = [file.relative_to(ROOT).as_posix() for file in files]
-    gc.disable()  # which would look again and again at millions of nodes that all stay
+    gc.disable()  # the collector would repeatedly scan millions of AST nodes that all stay alive
     try:
         return [Source(path, (ROOT / path).read_text()) for path in paths if not GENERATED.search(path)]
     finally:
@@ -209,7 +209,7 @@ def sources() -> list[Source]:
 
 @functools.cache
 def imports(source: Source) -> list[tuple[int, str]]:
-    """Everything that the file imports, anywhere in it, with its line. `from a import b` is a.b, a module or not."""
+    """Return (line, name) for every import anywhere in the file. `from a import b` gives a.b, module or not."""
     found = []
     for node in source.nodes:
         if isinstance(node, ast.Import):
@@ -223,7 +223,7 @@ def imports(source: Source) -> list[tuple[int, str]]:
 
 
 def module_graph(files: list[Source]) -> dict[str, set[str]]:
-    """By module: which of these files' modules it imports, those for types included."""
+    """Map each module to the modules among `files` that it imports, including imports only for type checking."""
     names = {
         source.path: source.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for source in files
     }
@@ -300,7 +300,7 @@ def swallowed(source: Source) -> list[str]:
 
 
 def shared_errors(source: Source) -> list[str]:
-    """An exception that lives for ever gathers the frames of every raise, and what they hold."""
+    """Report raises of a module-level exception object, which would keep the frames of every raise alive."""
 
     def is_shared(raised: ast.expr) -> bool:
         if isinstance(raised, ast.IfExp):
@@ -319,17 +319,17 @@ RULES = [layers, bans, leftovers, machine_paths, docstrings, swallowed, shared_e
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_rule_holds(rule: object) -> None:
+def test_source_tree_follows_the_rule(rule: object) -> None:
     assert callable(rule)
     complaints = [complaint for source in sources() for complaint in rule(source)]
     assert not complaints, "\n" + "\n".join(complaints)
 
 
 def dead_modules(files: list[Source]) -> list[str]:
-    """Modules of kvstore that nothing of kvstore imports and that no script starts."""
+    """Report modules of kvstore that no other module of kvstore imports and that are not entry points."""
     ours = [source for source in files if source.path.startswith("kvstore/")]
     used = {module for imported in module_graph(ours).values() for module in imported}
-    # kvctl finds the module of a verb by the verb's name.
+    # kvctl imports the module of a subcommand by the subcommand's name.
     used |= {f"kvstore.kvctl.commands.{name}" for name in MODULES}
     return [
         f"{source.path} is imported by nothing: remove it or use it"
@@ -340,13 +340,13 @@ def dead_modules(files: list[Source]) -> list[str]:
     ]
 
 
-def test_no_dead_modules() -> None:
+def test_every_module_is_imported_or_is_an_entry_point() -> None:
     complaints = dead_modules(sources())
     assert not complaints, "\n" + "\n".join(complaints)
 
 
 def circle(files: list[Source]) -> list[str]:
-    """The modules of one circle of imports; [] when there is none."""
+    """Return the modules of one import cycle, or [] if there is none."""
     try:
         TopologicalSorter(module_graph(files)).prepare()
     except CycleError as error:
@@ -354,13 +354,13 @@ def circle(files: list[Source]) -> list[str]:
     return []
 
 
-def test_no_circle_of_imports() -> None:
+def test_there_is_no_import_cycle() -> None:
     found = circle([source for source in sources() if source.path.startswith(("raft/", "kvstore/"))])
     assert not found, f"pass a value, or move what both need below them: {' <- '.join(found)}"
 
 
 def mutual_imports(files: list[Source]) -> set[frozenset[str]]:
-    """The pairs of packages with the same parent that import each other."""
+    """Return the pairs of sibling packages that import each other."""
     packages = {source.path.rpartition("/")[0].replace("/", ".") for source in files}
     edges = {
         (package, sibling)
@@ -377,7 +377,7 @@ def test_no_two_packages_import_each_other() -> None:
     assert not mutual_imports([source for source in sources() if source.path.startswith(("raft/", "kvstore/"))])
 
 
-def test_mutual_imports_rule_bites() -> None:
+def test_packages_that_import_each_other_are_detected() -> None:
     files = [
         Source("kvstore/server/data/a.py", "import kvstore.server.members.b"),
         Source("kvstore/server/members/b.py", ""),
@@ -394,14 +394,14 @@ def long_parts(source: Source) -> list[str]:
     return [f"{source.path}: {name} has {count} lines, over {most}" for name, count, most in sizes if count > most]
 
 
-def test_sizes_are_told() -> None:
-    """A warning, no failure: a long function may be the simplest one."""
+def test_long_files_and_functions_cause_a_warning() -> None:
+    """This warns and does not fail, because a long function may still be the simplest solution."""
     found = [line for source in sources() for line in long_parts(source)]
     if found:
         warnings.warn("\n".join(found), stacklevel=1)
 
 
-def test_exemptions_exist() -> None:
+def test_exempted_paths_exist() -> None:
     gone = [path for ban in BANS for path in ban.only if not (ROOT / path).exists()]
     assert not gone, f"exceptions for what is not there: {gone}"
 
@@ -441,12 +441,12 @@ BAD = [
 
 
 @pytest.mark.parametrize(("rule", "path", "text"), BAD, ids=lambda value: getattr(value, "__name__", None))
-def test_rule_bites(rule: object, path: str, text: str) -> None:
+def test_rule_reports_a_violating_snippet(rule: object, path: str, text: str) -> None:
     assert callable(rule)
     assert rule(Source(path, text))
 
 
-def test_dead_module_rule_bites() -> None:
+def test_unused_module_is_detected() -> None:
     files = [
         Source("kvstore/cli/commands.py", "import kvstore.used"),
         Source("kvstore/used.py", ""),
@@ -460,7 +460,7 @@ def test_dead_module_rule_bites() -> None:
     ]
 
 
-def test_circle_rule_bites() -> None:
+def test_import_cycle_is_detected() -> None:
     files = [
         Source("raft/node.py", "from raft.core import step\nimport raft.types"),
         Source("raft/core/step.py", "if TYPE_CHECKING:\n    from raft.node import Node"),
@@ -470,6 +470,6 @@ def test_circle_rule_bites() -> None:
     assert not circle(files[1:])
 
 
-def test_rules_let_good_code_pass() -> None:
+def test_rules_accept_good_code() -> None:
     good = Source("raft/core/step.py", '"""Steps."""\n\nfrom raft.core import roles\nfrom raft.types import Index\n')
     assert [complaint for rule in RULES for complaint in rule(good)] == []

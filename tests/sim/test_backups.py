@@ -1,4 +1,7 @@
-"""The model test of backups: a few seeds. `make sim WHAT=backups` runs more; `make mutants ARGS=B-` tests the test."""
+"""Runs a few seeds of the backup simulation.
+
+`make sim WHAT=backups` runs more seeds, and `make mutants ARGS=B-` checks that the simulation finds known bugs.
+"""
 
 import pytest
 
@@ -15,5 +18,5 @@ def test_seed_has_no_violation(seed: int) -> None:
     assert outcome.marks["latest"], "nothing was restored, so the run shows nothing"
 
 
-def test_seed_replays_its_run() -> None:
+def test_simulation_is_deterministic() -> None:
     assert run(4).hash == run(4).hash

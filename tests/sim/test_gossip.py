@@ -1,4 +1,4 @@
-"""The simulation of gossip: some seeds, and known bugs that it must find. `make mutants` finds the others."""
+"""Runs some seeds of the gossip simulation, and checks that it finds known bugs. `make mutants` tries all of those."""
 
 import pytest
 
@@ -7,16 +7,16 @@ from tests.sim.mutants.mutant import hunt, load_all
 
 
 @pytest.mark.parametrize("seed", range(1, 9))
-def test_seeds(seed: int) -> None:
+def test_seed_has_no_violation(seed: int) -> None:
     violation, _ = run(seed)
     assert not violation, f"{violation}\nrepro: python -m tests.sim.gossip {seed}"
 
 
-def test_a_seed_does_the_same_twice() -> None:
+def test_simulation_is_deterministic() -> None:
     assert run(3) == run(3)
 
 
 @pytest.mark.parametrize("scenario", ["S-82", "S-83"])
-def test_a_known_bug_is_found(scenario: str) -> None:
+def test_simulation_finds_a_known_bug(scenario: str) -> None:
     [mutant] = [mutant for mutant in load_all() if mutant.scenario == scenario]
     assert hunt(mutant, 10).seed

@@ -1,4 +1,4 @@
-"""Linearizability: known histories, and small random ones against a search that tries every order."""
+"""Tests the linearizability checker on known histories, and on small random ones against a brute-force search."""
 
 import random
 from itertools import combinations, permutations
@@ -47,17 +47,17 @@ BAD = {
 
 
 @pytest.mark.parametrize("history", GOOD.values(), ids=GOOD)
-def test_linearizable(history: list[Operation]) -> None:
+def test_linearizable_history_is_accepted(history: list[Operation]) -> None:
     assert linearizable(history)
 
 
 @pytest.mark.parametrize("history", BAD.values(), ids=BAD)
-def test_not_linearizable(history: list[Operation]) -> None:
+def test_non_linearizable_history_is_rejected(history: list[Operation]) -> None:
     assert not linearizable(history)
 
 
 def draw(rng: random.Random) -> list[Operation]:
-    """What a real register answers to overlapping calls; some are never answered, some answers are lies."""
+    """Return a random history of overlapping calls to a register. Some get no response, and some a wrong one."""
     value = order = number = 0
     written, calls, history = [0], [], []
     taken: dict[int, int] = {}  # call -> what the register held when it took effect
@@ -110,7 +110,7 @@ def fits(order: tuple[Operation, ...]) -> bool:
     return True
 
 
-def test_the_search_finds_an_order_exactly_when_there_is_one() -> None:
+def test_checker_agrees_with_a_brute_force_search() -> None:
     rng = random.Random(1)
     verdicts = []
     for _ in range(4000):

@@ -1,4 +1,4 @@
-"""The simulation of whole members: some seeds, and tests of the simulator itself."""
+"""Runs some seeds of the simulation of whole members, and tests the simulator itself."""
 
 import asyncio
 import gc
@@ -36,7 +36,7 @@ GROUP = 4
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [seed + at for seed in seeds("MEMBER_SEED") for at in range(0, SLICE, GROUP)])
-def test_slice(first: int) -> None:
+def test_seeds_have_no_violation(first: int) -> None:
     commits = 0
     for seed in range(first, first + GROUP):
         outcome = run(Plan.of(seed))
@@ -46,7 +46,7 @@ def test_slice(first: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [4, 5])
-def test_deletes_and_revokes_through_table_files(seed: int) -> None:
+def test_big_deletes_through_table_files_cause_no_violation(seed: int) -> None:
     plan = Plan.of(seed, seconds=4)
     outcome = run(replace(plan, options=replace(plan.options, big_deletes=True)))
     assert outcome.ok, outcome.violation
@@ -54,7 +54,7 @@ def test_deletes_and_revokes_through_table_files(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_all_features_are_used() -> None:
+def test_all_features_mode_exercises_each_feature() -> None:
     outcome = run(Plan.of(3, seconds=3, all_features=True).only(set()))
     assert outcome.ok, outcome.violation
     used = ("member_joined", "message_consumed", "pruned_under_faults", "guarded_put_fast", "auth_changed")
@@ -62,7 +62,7 @@ def test_all_features_are_used() -> None:
 
 
 @pytest.mark.plain_only("mypyc keeps the error of a coroutine that is closed")
-def test_nothing_of_a_run_is_left() -> None:
+def test_finished_run_is_garbage_collected() -> None:
     """If a shared error object is raised, its traceback keeps a whole world alive."""
     assert run(Plan.of(4, seconds=4)).ok
     gc.collect()
@@ -70,15 +70,15 @@ def test_nothing_of_a_run_is_left() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4, 8))
-def test_a_member_that_stops_as_the_calm_begins_comes_back(seed: int) -> None:
+def test_member_that_stops_as_the_fault_phase_ends_is_restarted(seed: int) -> None:
     plan = Plan.of(seed, seconds=2)
-    last_moment = plan.options.safety + SECOND // 10 - 1000  # nanoseconds; the end of the faults is noticed every 0.1 s
+    last_moment = plan.options.safety + SECOND // 10 - 1000  # in nanoseconds; the phase's end is polled every 0.1 s
     outcome = run(replace(plan, faults=[Fault(last_moment, 1, "stop")]))
     assert outcome.ok, outcome.violation
     assert outcome.marks["stopped"]
 
 
-def test_a_seed_does_the_same_twice_and_in_any_process() -> None:
+def test_simulation_is_deterministic_within_and_across_processes() -> None:
     traces: list[list[str]] = [[], []]
     outcomes = [run(Plan.of(5, seconds=4), trace) for trace in traces]
     assert traces[0] == traces[1]
@@ -93,7 +93,7 @@ def test_a_seed_does_the_same_twice_and_in_any_process() -> None:
     assert f"hash {outcomes[0].hash:016x}" in result.stdout
 
 
-def test_switches_leave_the_other_faults_as_they_are() -> None:
+def test_switching_off_one_kind_of_fault_leaves_the_others_unchanged() -> None:
     plan = Plan.of(9)
     for name in SWITCHES:
         assert plan.without(name).faults == [fault for fault in plan.faults if fault.kind != name]
@@ -101,8 +101,8 @@ def test_switches_leave_the_other_faults_as_they_are() -> None:
 
 
 @pytest.mark.slow
-def test_a_mutant_is_found() -> None:
-    """Its bug: a slow watch skips events."""
+def test_simulation_finds_a_known_bug() -> None:
+    """The mutant makes a slow watch skip events."""
     [mutant] = [mutant for mutant in load_all() if mutant.name.startswith("S-53_slow")]
     with mutated(mutant) as root:
         found = simulate(root, "1..20", "--stop", level="member")
@@ -123,8 +123,8 @@ def test_shrinking_keeps_only_what_the_failure_needs(monkeypatch: pytest.MonkeyP
     assert small.faults == [needed]
 
 
-def test_a_lease_that_went_too_early_is_noticed() -> None:
-    """Even if no entry of the log has ended it."""
+def test_lease_that_expires_too_early_is_reported() -> None:
+    """The check also works if the lease disappeared without a log entry."""
     truth = Truth({})
     truth.granted.add(7)
     lease = LeaseLog(7, 3, granted=0.0, alive=[(2.0, 2.1, 3)])
@@ -146,7 +146,7 @@ def loop() -> Iterator[SimLoop]:
     made.bury()
 
 
-def test_time_jumps_and_killed_processes_do_nothing_more(loop: SimLoop) -> None:
+def test_virtual_time_jumps_and_a_killed_process_runs_no_more_code(loop: SimLoop) -> None:
     process, done = Process(loop, "one"), []
 
     async def work() -> None:
@@ -169,7 +169,7 @@ def test_time_jumps_and_killed_processes_do_nothing_more(loop: SimLoop) -> None:
     assert loop.now == 1015 * SECOND
 
 
-def test_a_paused_process_goes_on_where_it_was(loop: SimLoop) -> None:
+def test_paused_process_runs_only_after_it_is_resumed(loop: SimLoop) -> None:
     process, done = Process(loop, "one"), []
 
     async def work() -> None:
@@ -185,7 +185,7 @@ def test_a_paused_process_goes_on_where_it_was(loop: SimLoop) -> None:
         await asyncio.sleep(1)
 
     loop.run_until_complete(main())
-    assert done == [6.0]  # it had not even begun
+    assert done == [6.0]  # the task was paused before its sleep began
 
 
 def test_clocks_run_at_their_own_rates_and_blocking_work_takes_time(loop: SimLoop) -> None:
@@ -206,7 +206,7 @@ def test_clocks_run_at_their_own_rates_and_blocking_work_takes_time(loop: SimLoo
     assert done == [1 * SECOND, 4 * SECOND]
 
 
-def test_work_in_a_thread_takes_its_time(loop: SimLoop) -> None:
+def test_work_in_a_thread_takes_the_simulated_delay(loop: SimLoop) -> None:
     process = Process(loop, "one")
     process.thread_delay = lambda: 2 * SECOND
 
@@ -217,7 +217,7 @@ def test_work_in_a_thread_takes_its_time(loop: SimLoop) -> None:
     loop.run_until_complete(main())
 
 
-def test_what_never_ends_is_noticed(loop: SimLoop) -> None:
+def test_livelock_is_detected(loop: SimLoop) -> None:
     async def spin() -> None:
         while True:
             await asyncio.sleep(0)
@@ -226,7 +226,7 @@ def test_what_never_ends_is_noticed(loop: SimLoop) -> None:
         loop.run_until_complete(spin())
 
 
-def test_a_deadlock_is_noticed(loop: SimLoop) -> None:
+def test_deadlock_is_detected(loop: SimLoop) -> None:
     async def wait() -> None:
         await loop.create_future()
 
@@ -244,7 +244,7 @@ def batch(*puts: bytes) -> MemoryBatch:
     return made
 
 
-def test_a_crash_leaves_a_prefix_of_what_was_not_flushed(tmp_path: Path, loop: SimLoop) -> None:
+def test_crash_keeps_a_prefix_of_the_unflushed_batches(tmp_path: Path, loop: SimLoop) -> None:
     found = set()
     for seed in range(30):
         rows = RowsOnDisk()
@@ -259,7 +259,7 @@ def test_a_crash_leaves_a_prefix_of_what_was_not_flushed(tmp_path: Path, loop: S
     assert found == {(b"a",), (b"a", b"b"), (b"a", b"b", b"c")}
 
 
-def test_iterators_are_pinned(tmp_path: Path, loop: SimLoop) -> None:
+def test_iterator_does_not_see_later_writes(tmp_path: Path, loop: SimLoop) -> None:
     engine = MemoryEngine(tmp_path / "s", RowsOnDisk().at(tmp_path / "s"), loop.root)
     engine.write(batch(b"a", b"b", b"c"))
     scan = engine.scan(b"a", b"z")
@@ -270,7 +270,7 @@ def test_iterators_are_pinned(tmp_path: Path, loop: SimLoop) -> None:
     assert [key for key, _ in engine.scan(b"a", b"z").rows(10)] == [b"c"]
 
 
-def test_the_store_does_the_same_on_both_engines(tmp_path: Path, loop: SimLoop) -> None:
+def test_store_reaches_the_same_state_on_the_memory_engine_and_on_rocksdb(tmp_path: Path, loop: SimLoop) -> None:
     """The simulated members' rows are those that RocksDB would have."""
     rows = RowsOnDisk()
     options = StoreOptions(engine=lambda path: MemoryEngine(path, rows.at(path), loop.root))  # type: ignore[arg-type,return-value]

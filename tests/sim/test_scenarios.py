@@ -1,4 +1,4 @@
-"""Simulations with chosen faults, and the exhaustive search."""
+"""Runs the Raft simulator with chosen faults, and runs the exhaustive search."""
 
 from dataclasses import replace
 
@@ -14,14 +14,14 @@ from raft.types import Role
 
 
 def quiet(seed: int, voters: int, **changed: object) -> Options:
-    """A cluster without faults."""
+    """Return the options for a cluster without faults, with the given overrides."""
     plain = {"voters": voters, "learners": 0, "fault_rates": {}, "message_faults": {}, "clock_error": 0.0}
     return replace(draw(seed, 30), **{**plain, "pre_vote": True, "check_quorum": True, **changed})
 
 
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_partial_partition_costs_no_elections(seed: int) -> None:
-    """S-04: two nodes cannot reach each other, and all others reach both: the leader stays, and terms do not grow."""
+def test_partial_partition_causes_no_elections(seed: int) -> None:
+    """S-04: two nodes cannot reach each other, but all others reach both. The leader stays, and terms do not grow."""
     options = quiet(seed, 5)
     world = World(options)
     world.schedule(draw_requests(options))
@@ -40,8 +40,8 @@ def test_partial_partition_costs_no_elections(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 4))
-def test_partition_with_removal_and_kill(seed: int) -> None:
-    """S-32: members and leaders are removed while others are cut off and killed."""
+def test_removals_during_partitions_and_kills_cause_no_violation(seed: int) -> None:
+    """S-32: members and leaders are removed while others are partitioned and killed."""
     rates = {"member": 1.0, "partition": 0.3, "crash": 0.3, "power_cut": 0.1}
     options = quiet(seed, 3 + 2 * (seed % 2), fault_rates=rates, joiners=4, zombies=seed == 1)
     outcome = run(Plan(options, draw_faults(options), draw_requests(options)))
@@ -49,8 +49,7 @@ def test_partition_with_removal_and_kill(seed: int) -> None:
     assert outcome.marks["joint"], "nothing was changed"
 
 
-def test_search_tells_the_way_to_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A violation is reported with all the moves that lead to it."""
+def test_exhaustive_search_reports_the_steps_that_lead_to_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     bounds = Bounds(deliveries=4, timeouts=1, heartbeats=0, proposals=0, crashes=0)
     report = Search(bounds, pre_vote=False).run()
     assert report.elections > 0
@@ -60,7 +59,7 @@ def test_search_tells_the_way_to_a_violation(monkeypatch: pytest.MonkeyPatch) ->
         Search(bounds, pre_vote=False).run()
 
 
-def test_exhaustive_search_finds_nothing() -> None:
-    """Every order of a few deliveries among three nodes, in two terms."""
+def test_exhaustive_search_finds_no_violation() -> None:
+    """The search tries every order of a few message deliveries among three nodes, over two terms."""
     report = Search(Bounds(7, 2, 0, 0, 1), pre_vote=False).run()
     assert report.states > 50_000

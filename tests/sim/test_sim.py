@@ -1,4 +1,4 @@
-"""The simulation of Raft: some seeds, and tests of the simulator itself."""
+"""Runs some seeds of the Raft simulation, and tests the simulator itself."""
 
 import os
 import re
@@ -21,7 +21,7 @@ GROUP = 4
 
 
 @pytest.mark.parametrize("first", [seed + at for seed in seeds("SIM_SEED") for at in range(0, SLICE, GROUP)])
-def test_slice(first: int) -> None:
+def test_seeds_have_no_violation(first: int) -> None:
     commits = 0
     for seed in range(first, first + GROUP):
         outcome = run(Plan.of(seed))
@@ -30,15 +30,15 @@ def test_slice(first: int) -> None:
     assert commits > 100 * GROUP, "hardly anything was committed: the histories show nothing"
 
 
-def test_remembered_seeds() -> None:
+def test_regression_seeds_have_no_violation() -> None:
     lines = (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     for seed in [int(line.split("#")[0]) for line in lines if line.split("#")[0].strip()]:
         outcome = run(Plan.of(seed))
         assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim {seed}"
 
 
-@pytest.mark.parametrize("seed", [5, 6])  # a log in memory, the real log
-def test_a_seed_does_the_same_twice_and_in_any_process(seed: int) -> None:
+@pytest.mark.parametrize("seed", [5, 6])  # seed 5 uses an in-memory log, and seed 6 the real log
+def test_simulation_is_deterministic_within_and_across_processes(seed: int) -> None:
     traces = [Trace(), Trace()]
     outcomes = [run(Plan.of(seed, seconds=8), trace) for trace in traces]
     assert traces[0].lines == traces[1].lines
@@ -55,15 +55,15 @@ def test_a_seed_does_the_same_twice_and_in_any_process(seed: int) -> None:
         assert f"hash {outcomes[0].hash:016x}" in result.stdout
 
 
-def test_tracing_changes_nothing() -> None:
+def test_tracing_does_not_change_a_run() -> None:
     assert run(Plan.of(5, seconds=8)).hash == run(Plan.of(5, seconds=8), Trace()).hash
 
 
-def test_seeds_differ() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert len({run(Plan.of(seed, seconds=2)).hash for seed in range(1, 6)}) == 5
 
 
-def test_replay_arguments_name_the_plan() -> None:
+def test_replay_arguments_reproduce_the_plan() -> None:
     plan = Plan.of(7).until(9_000_001).without("loss").without("reorder").salted(3)
     plan = Plan(plan.options, plan.faults[::3], plan.requests[5:9], plan.off)
     words = replay_arguments(plan).split()
@@ -79,7 +79,7 @@ def test_replay_arguments_name_the_plan() -> None:
     assert again == plan
 
 
-def test_numbers() -> None:
+def test_number_lists_are_written_and_parsed_as_ranges() -> None:
     assert write_numbers([1, 2, 3, 7, 9, 10]) == "1-3,7,9-10"
     assert write_numbers([]) == "none"
     assert read_numbers("1-3,7,9-10") == {1, 2, 3, 7, 9, 10}
@@ -87,12 +87,12 @@ def test_numbers() -> None:
 
 
 @pytest.mark.parametrize("name", SWITCHES)
-def test_switches_keep_the_schedule(name: str) -> None:
+def test_switching_off_a_fault_kind_keeps_the_fault_schedule(name: str) -> None:
     plan = Plan.of(7)
     assert plan.without(name).faults == plan.faults
 
 
-def test_facts_become_marks() -> None:
+def test_traced_facts_are_counted_as_coverage_marks() -> None:
     marks = Marks()
     for fact in ("became leader", "truncates 4..9", "probes n2 from 3: it refused 9", "lost its quorum"):
         marks.fact(fact)
@@ -103,7 +103,7 @@ def test_facts_become_marks() -> None:
 
 
 @pytest.mark.parametrize("mutant", load_all(), ids=lambda mutant: mutant.name)
-def test_mutants_still_apply(mutant: object, tmp_path: Path) -> None:
+def test_every_mutant_still_applies_to_the_code(mutant: object, tmp_path: Path) -> None:
     for edit in mutant.edits:  # type: ignore[attr-defined]
         target = tmp_path / edit.file
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -112,10 +112,10 @@ def test_mutants_still_apply(mutant: object, tmp_path: Path) -> None:
 
 
 def test_a_mutant_is_found_shrunk_and_replayed() -> None:
-    """Its bug: a late append erases newer entries. The failure is made small, and still fails in the same way."""
+    """The mutant lets a late append erase newer entries. The shrunk failure must reproduce the same violation."""
     [mutant] = [mutant for mutant in load_all() if mutant.scenario == "S-16"]
     with mutated(mutant) as root:
-        found = simulate(root, "4..40", "--stop")  # seed 3 is found too, but its 600 runs end with 42 requests
+        found = simulate(root, "4..40", "--stop")  # seed 3 also fails, but 600 runs shrink it only to 42 requests
         assert found.returncode == 1, found.stdout
         [seed] = re.findall(r"^repro: python -m tests.sim (\d+)$", found.stdout, re.MULTILINE)
         shrunk = simulate(root, seed, "--shrink")

@@ -40,7 +40,7 @@ LOAD_SECONDS = 60.0
 
 class Browser:
     def __init__(self, folder: Path) -> None:
-        """folder: where Chromium keeps its profile."""
+        """`folder` is where Chromium keeps its profile."""
         assert PROGRAM is not None
         self.requests: list[str] = []  # the URLs that pages have requested
         self.complaints: list[str] = []  # errors on the console, such as those of the Content-Security-Policy

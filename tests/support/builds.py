@@ -1,4 +1,4 @@
-"""The code of earlier commits, for tests in which members of two builds work together."""
+"""Extracts the code of earlier commits, for tests in which members of two builds work together."""
 
 import os
 import shutil
@@ -13,7 +13,7 @@ def git(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def commit_of(name: str) -> str:
-    """Its whole id. Raises OSError where there is none, such as in a shallow clone."""
+    """Return the full ID of a commit. Raises OSError if it does not exist, for example in a shallow clone."""
     done = git("rev-parse", "--verify", "--quiet", f"{name}^{{commit}}")
     if done.returncode:
         raise OSError(f"no commit {name} here")
@@ -21,18 +21,21 @@ def commit_of(name: str) -> str:
 
 
 def build_of(commit: str) -> Path:
-    """The directory with its code, for `env --chdir=...` before `python -m kvstore`; made once. commit: a whole id."""
+    """Return a cached directory with the code of `commit`, which must be a full ID.
+
+    To run that code, put `env --chdir=DIRECTORY` before `python -m kvstore`.
+    """
     path = ROOT / "build" / "earlier" / commit
     if not path.exists():
         part = path.with_suffix(f".{os.getpid()}")
         part.mkdir(parents=True)
-        top = git("rev-parse", "--show-toplevel").stdout.strip()  # ROOT may be the copy of `make build`
+        top = git("rev-parse", "--show-toplevel").stdout.strip()  # ROOT may be the copy that `make build` makes
         archive = subprocess.run(
             ["git", "archive", commit, "raft", "kvstore"], cwd=top, capture_output=True, check=True
         )
         subprocess.run(["tar", "-x", "-C", str(part)], input=archive.stdout, check=True)
         try:
             part.rename(path)
-        except OSError:  # another run was quicker
+        except OSError:  # a concurrent run has created it first
             shutil.rmtree(part)
     return path

@@ -30,14 +30,14 @@ NAMES = [
 
 @dataclass(frozen=True)
 class Pair:
-    """PEM files."""
+    """The PEM files of a certificate and its private key."""
 
     cert: Path
     key: Path
 
     @property
     def serial(self) -> int:
-        """Of the certificate in the file."""
+        """The serial number of the certificate that the file holds at this moment."""
         return serial_of(self.cert.read_text())
 
 
@@ -64,11 +64,11 @@ class Authority:
     def sign(
         self, name: str, file: str = "", names: Sequence[x509.GeneralName] = NAMES, organization: str = ""
     ) -> Pair:
-        """A certificate that is good for both ends of a connection.
+        """Issue a certificate that is valid for both server and client authentication.
 
-        name: its common name; organization: stands beside it. names: its alternative ones; this machine's loopback
-        names. file: of what the files are called; written last the certificate, so that whoever waits for a change of
-        it finds both.
+        `name` and `organization` form its subject. `names` are its subject alternative names, by default the loopback
+        names. `file` is the stem of the file names, by default `name`. The certificate is written after the key, so a
+        process that waits for the certificate to change finds both.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         builder = _builder(_name(name, organization), self._name, key.public_key()).add_extension(
@@ -86,7 +86,7 @@ class Authority:
         return pair
 
     def revoke(self, pairs: tuple[Pair, ...]) -> Path:
-        """A list that names those and no others; it takes the place of the last one."""
+        """Write a revocation list of exactly these certificates, replacing the previous list, and return its path."""
         now = datetime.datetime.now(datetime.UTC)
         builder = x509.CertificateRevocationListBuilder().issuer_name(self._name).last_update(now)
         builder = builder.next_update(now + VALID)
@@ -109,16 +109,16 @@ class Certificates:
         self.other = self.other_authority.sign("other")
 
     def revoke(self, *pairs: Pair) -> Path:
-        """The CA's certificate revocation list. Use it only on a set that no other test shares."""
+        """Write the CA's revocation list and return its path. Use this only on a set that no other test shares."""
         return self.authority.revoke(pairs)
 
     def renew_server(self) -> None:
-        """Takes the place of `server` on the disk. For a set of one's own: the session's is shared."""
+        """Replace the server certificate on disk. Use this only on a set that no other test shares."""
         self.authority.sign("server")
 
 
 def tls_flags(tls: Certificates, pair: Pair) -> list[str]:
-    """A member that presents `pair` and requires certificates signed by the CA."""
+    """Return the flags of a member that presents `pair` and requires certificates signed by the CA."""
     return [
         flag
         for prefix in ("", "peer-")
@@ -154,7 +154,7 @@ def _pem(certificate: x509.Certificate) -> bytes:
 
 
 def _replace(path: Path, content: bytes) -> None:
-    """At once: a reader finds the old file or this one."""
+    """Replace the file atomically, so that a reader sees either the old or the new content."""
     beside = path.with_suffix(".new")
     beside.write_bytes(content)
     beside.replace(path)

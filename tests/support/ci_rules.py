@@ -1,4 +1,4 @@
-"""A pytest plugin with the rules that make a green CI run mean something: what may be retried, and what skipped."""
+"""A pytest plugin that enforces which tests CI may retry, and which it may skip."""
 
 import os
 import re
@@ -11,7 +11,8 @@ import pytest
 from tests.support import seed
 
 LOAD_SENSITIVE = "load_sensitive"
-# A checker may see a real bug in one run of ten, so a second attempt would hide it. These paths hold checkers only.
+# A checker is a test that searches for correctness bugs. It may hit a real bug in only one run of ten, so a retry would
+# hide the bug. All tests under these paths are checkers.
 CHECKER_PATHS = (
     "tests/compat/conformance/",
     "tests/fuzz/",
@@ -21,7 +22,7 @@ CHECKER_PATHS = (
     *(f"tests/e2e/test_{name}.py" for name in ("history", "joining", "real_input", "snapshots", "upgrade")),
 )
 CHECKER_NAMES = re.compile(r"chaos|crash|differential|durab|failpoint|fuzz|kill|lineariz|model|random")
-# Elsewhere a file has checkers if it generates its input or imports a history checker.
+# In other paths, a file's tests are checkers if the file generates random input or imports a history checker.
 CHECKER_IMPORTS = re.compile(
     r"^(from|import) (hypothesis|random|raft\.testing\.sim"
     r"|tests\.(support\.(seed|consistency)|fuzz|jepsen|sim|properties))\b",
@@ -38,7 +39,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
-    """Keep binary data out of test ids. An archive holds the time, and workers whose ids differ run no test at all."""
+    """Keep binary data out of test IDs. Archives contain timestamps, and xdist runs nothing if its workers'
+    IDs differ.
+    """
     return argname if isinstance(val, bytes) and not val.decode("latin-1").isprintable() else None
 
 

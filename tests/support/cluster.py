@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 
 class Member:
-    """One `kvstore serve` process; it can be killed and started again on its data directory."""
+    """One `kvstore serve` process, which can be killed and restarted on its data directory."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Member:
         self.tls = tls
         self.data_dir = path / name
         self.log_path = path / f"{name}.log"
-        self.trace_path = path / f"{name}.trace"  # for --raft-trace; an empty line before each later start
+        self.trace_path = path / f"{name}.trace"  # for --raft-trace; an empty line marks each restart
         self.admin_path = path / f"{name}.sock"
         self.client_url = f"{scheme}://{host}:{client_port}"
         self.peer_url = f"{scheme}://{host}:{peer_port}"
@@ -70,7 +70,7 @@ class Member:
         self.environment: dict[str, str] = {}
         self.wrapper: list[str] = []  # put before the command, such as strace and its options
         self.program = PROGRAM
-        self.expected: list[str] = []  # a line of its log that has one of these may tell of an error: it was made
+        self.expected: list[str] = []  # error lines that contain one of these texts were provoked on purpose
         self.process: subprocess.Popen[bytes] | Born | None = None
         self._log_start = 0
         self._channel: grpc.Channel | None = None
@@ -79,7 +79,7 @@ class Member:
         return [*self.wrapper, *self.program, *self.arguments]
 
     def start(self) -> None:
-        """Start the process; returns at once."""
+        """Start the process, without waiting until it is ready."""
         assert not self.running, f"{self.name} runs already"
         self._log_start = self.log_path.stat().st_size if self.log_path.exists() else 0
         if self.trace_path.exists():
@@ -98,7 +98,7 @@ class Member:
             )
 
     def _network(self) -> str | None:
-        """The file of the namespace that the wrapper enters; "" without a wrapper, None if it does anything else."""
+        """Return the network namespace that the wrapper enters: "" without a wrapper, None for any other wrapper."""
         match self.wrapper:
             case []:
                 return ""
@@ -116,13 +116,13 @@ class Member:
         return self.process.pid
 
     def log(self) -> str:
-        """What this run has written to stdout and stderr."""
+        """Return the process's stdout and stderr since its latest start."""
         with self.log_path.open("rb") as log:
             log.seek(self._log_start)
             return log.read().decode(errors="replace")
 
     def wait_ready(self, timeout: float = WAIT_SECONDS) -> None:
-        """Until this run says that it serves. Fails at once when the process ends instead."""
+        """Wait until the member logs that it is ready. Fail immediately if the process exits instead."""
 
         def ready() -> bool:
             if READY in self.log():
@@ -131,11 +131,11 @@ class Member:
             return False
 
         wait_for(ready, lambda: f"{self.name} ready; its log:\n{self.log()[-3000:]}", timeout)
-        # The channel may still be in the back-off of its last failure.
+        # The channel may still be backing off after its last connection failure.
         grpc.channel_ready_future(self.channel).result(timeout)
 
     def wait_exit(self, timeout: float = WAIT_SECONDS) -> int:
-        """The exit code, once the process has ended by itself."""
+        """Wait until the process exits by itself, and return its exit code."""
         assert self.process is not None
         try:
             return self.process.wait(timeout)
@@ -143,14 +143,14 @@ class Member:
             raise AssertionError(f"{self.name} still runs after {timeout:.0f} s:\n{self.log()[-3000:]}") from None
 
     def kill(self) -> None:
-        """SIGKILL and wait. The whole process group, so that a wrapper dies too."""
+        """Send SIGKILL to the whole process group, so that a wrapper dies too, and wait for the exit."""
         if self.process is not None:
             if self.process.poll() is None:
                 os.killpg(self.process.pid, signal.SIGKILL)
             self.process.wait()
 
     def stop(self, timeout: float = WAIT_SECONDS) -> int:
-        """SIGTERM and wait for the exit code."""
+        """Send SIGTERM, wait for the exit, and return the exit code."""
         assert self.process is not None
         if self.process.poll() is None:
             self.process.terminate()
@@ -158,12 +158,12 @@ class Member:
 
     @property
     def channel(self) -> grpc.Channel:
-        """One channel for the life of this object; it connects again by itself after a restart."""
+        """A cached gRPC channel to the member, which reconnects by itself after a restart."""
         if self._channel is None:
             options = [
                 ("grpc.use_local_subchannel_pool", 1),
                 ("grpc.initial_reconnect_backoff_ms", 50),
-                ("grpc.min_reconnect_backoff_ms", 50 if self.tls is None else 1000),  # bounds the handshake too
+                ("grpc.min_reconnect_backoff_ms", 50 if self.tls is None else 1000),  # also limits the handshake
                 ("grpc.max_reconnect_backoff_ms", 200),
                 ("grpc.max_receive_message_length", -1),
             ]
@@ -178,7 +178,7 @@ class Member:
         return self._channel
 
     def status(self, timeout: float = 2.0) -> rpc_pb2.StatusResponse | None:
-        """Maintenance.Status, or None when nobody answers."""
+        """Return the response to Maintenance.Status, or None if the call fails."""
         try:
             stub = rpc_pb2_grpc.MaintenanceStub(self.channel)
             response: rpc_pb2.StatusResponse = stub.Status(rpc_pb2.StatusRequest(), timeout=timeout)
@@ -188,11 +188,11 @@ class Member:
 
     @property
     def member_id(self) -> int:
-        """As the member says itself."""
+        """The member's ID, as it reports it in its status."""
         return int(wait_for(self.status, f"{self.name} answers").header.member_id)
 
     def admin(self, **request: str) -> dict[str, Any]:
-        """One question at the admin socket (Cluster(admin=True)); AssertionError when it is refused."""
+        """Send one request to the admin socket, which needs Cluster(admin=True). Raises AssertionError on a refusal."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(WAIT_SECONDS)
             connection.connect(str(self.admin_path))
@@ -220,7 +220,7 @@ class Member:
 
 
 class Cluster:
-    """`size` members that know each other. A context manager: starts all, kills all."""
+    """A cluster of `size` members. As a context manager, it starts all members on entry and kills them on exit."""
 
     def __init__(
         self,
@@ -236,9 +236,8 @@ class Cluster:
         program: list[str] | None = None,
         peer_ports: list[int] | None = None,
     ) -> None:
-        """admin: give each member an admin socket, for failpoints. hosts: an address for each, instead of loopback.
-
-        program: what is run with the flags instead of ours, such as an etcd.
+        """`admin` gives each member an admin socket, for failpoints. `hosts` gives each an address other than loopback.
+        `program` is run with the flags in place of kvstore, for example an etcd.
         """
         ports, peer_ports = free_ports(size), peer_ports or free_ports(size)
         path.mkdir(parents=True, exist_ok=True)
@@ -268,7 +267,7 @@ class Cluster:
             member.arguments.append(f"--admin-socket={member.admin_path}")
 
     def move_data(self, member: Member, to: Path) -> None:
-        """Before its first start."""
+        """Give the member another data directory. Call this before its first start."""
         member.data_dir = to
         self._prepare(member)
 
@@ -281,7 +280,7 @@ class Cluster:
             f"--listen-peer-urls={member.peer_url}",
             f"--initial-advertise-peer-urls={member.peer_url}",
             f"--initial-cluster={self.initial_cluster}",
-            "--bcrypt-cost=4",  # a password costs 1 ms of the processor instead of 60
+            "--bcrypt-cost=4",  # hashing a password takes 1 ms of CPU instead of 60
             *(tls_flags(self._tls, self._tls.server) if self._tls is not None else ()),
         ]
 
@@ -294,7 +293,7 @@ class Cluster:
             member.wait_ready()
 
     def add_member(self, *, learner: bool = False, timeout: float = WAIT_SECONDS) -> Member:
-        """A new member, known to the cluster and not started: `start`, then `wait_ready`."""
+        """Add a member to the cluster and return it unstarted. The caller runs `start` and `wait_ready`."""
         member = self._make(f"m{next(self._names)}", self._path, *free_ports(2), self._tls)
         request = rpc_pb2.MemberAddRequest(peerURLs=[member.peer_url], isLearner=learner)
 
@@ -302,13 +301,13 @@ class Cluster:
             try:
                 response: rpc_pb2.MemberAddResponse = self.members_stub().MemberAdd(request, timeout=timeout)
             except grpc.RpcError as error:
-                if "unhealthy cluster" in error.details():  # all must have been connected for some seconds
+                if "unhealthy cluster" in error.details():  # members must first be connected for a few seconds
                     return None
                 raise
             return response
 
         answer = wait_for(added, f"{member.name} may be added", timeout)
-        # As an operator is told to write it: all that are members now, the new one by the name it will have.
+        # Build --initial-cluster as an operator would: all current members, including the new one.
         names = {one.peer_url: one.name for one in [*self.members, member]}
         self.initial_cluster = ",".join(f"{names[url]}={url}" for one in answer.members for url in one.peerURLs)
         self._prepare(member)
@@ -317,7 +316,7 @@ class Cluster:
         return member
 
     def join_member(self, through: Member, *flags: str) -> Member:
-        """A new member, started with the peer address of any other and nothing else about the cluster."""
+        """Start and return a new member that knows only the peer address of `through`, which it gets by --join."""
         member = self._make(f"m{next(self._names)}", self._path, *free_ports(2), self._tls)
         self._prepare(member)
         member.arguments = [one for one in member.arguments if not one.startswith("--initial-cluster=")]
@@ -327,7 +326,7 @@ class Cluster:
         return member
 
     def promote(self, member: Member, timeout: float = WAIT_SECONDS) -> None:
-        """Until it is caught up enough to become a voter."""
+        """Promote a learner, retrying until it has caught up enough to become a voter."""
         request = rpc_pb2.MemberPromoteRequest(ID=member.member_id)
 
         def promoted() -> bool:
@@ -342,7 +341,7 @@ class Cluster:
         wait_for(promoted, f"{member.name} is promoted", timeout)
 
     def remove_member(self, member: Member, timeout: float = WAIT_SECONDS) -> None:
-        """Out of the cluster; its process is expected to end by itself."""
+        """Remove a member from the cluster. Its process is expected to exit by itself."""
         request = rpc_pb2.MemberRemoveRequest(ID=member.member_id)
         self.members.remove(member)
         self._removed.append(member)
@@ -356,7 +355,7 @@ class Cluster:
         return rpc_pb2_grpc.ClusterStub(self.running[0].channel)
 
     def stop(self) -> None:
-        """Kill whatever still runs. Idempotent."""
+        """Kill all members that still run. Calling this twice is harmless."""
         for member in self._removed:
             member.close()
         for member in self.members:
@@ -384,7 +383,7 @@ class Cluster:
         return [member for member in self.members if member.running]
 
     def leader(self) -> Member | None:
-        """The running member that says so itself, in the highest term seen; None when there is none."""
+        """Return the running member that reports itself as leader with the highest term, or None."""
         found: tuple[int, Member] | None = None
         for member in self.running:
             status = member.status()
@@ -418,7 +417,7 @@ class Cluster:
 
 
 def clean_environment() -> dict[str, str]:
-    """The environment without settings of a member that the developer may have around."""
+    """Return the environment without any kvstore or etcd settings that the developer may have exported."""
     return {
         name: value
         for name, value in os.environ.items()

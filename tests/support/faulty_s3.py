@@ -14,7 +14,7 @@ URL = "s3://bucket/prod"
 
 
 class Request(BaseHTTPRequestHandler):
-    """`verb` is PUT, GET, LIST, DELETE or POST."""
+    """One HTTP request to the fake S3 server. `verb` is PUT, GET, LIST, DELETE or POST."""
 
     protocol_version = "HTTP/1.1"
 
@@ -22,7 +22,7 @@ class Request(BaseHTTPRequestHandler):
         pass
 
     def respond(self, status: int, body: bytes = b"", headers: dict[str, str] | None = None, sent: int = -1) -> bool:
-        """sent: close the connection after so many bytes of the body."""
+        """Send a response. If `sent` is given, close the connection after that many bytes of the body."""
         self.send_response(status)
         usual = {"Content-Length": str(len(body)), "ETag": '"e"', "Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
         for name, value in (usual | (headers or {})).items():
@@ -79,7 +79,7 @@ class Request(BaseHTTPRequestHandler):
         elif self.verb == "DELETE":
             self.server.files.pop(self.key, None)
             self.respond(204)
-        else:  # neither bulk deletes nor multipart uploads
+        else:  # bulk deletes and multipart uploads are not supported
             self.refuse(400, "NotImplemented")
 
     do_GET = do_PUT = do_POST = do_DELETE = _serve
@@ -91,13 +91,13 @@ class FaultyS3(ThreadingHTTPServer):
         self.files: dict[str, bytes] = {}
         self.verbs: list[str] = []
         self.is_over = threading.Event()
-        self.fault: Callable[[Request], object] = lambda _: False  # true if it has dealt with the request
+        self.fault: Callable[[Request], object] = lambda _: False  # returns true if it has handled the request
 
     def forbid(self, *verbs: str) -> None:
         self.fault = lambda request: request.verb in verbs and request.refuse(403, "AccessDenied")
 
     def handle_error(self, *_: object) -> None:
-        """Clients close their connections at any time."""
+        """Ignore errors, because clients may close their connections at any time."""
 
 
 @contextmanager

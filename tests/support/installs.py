@@ -16,7 +16,7 @@ START_SECONDS = 150.0  # longer than `kvstore local` itself waits
 
 
 def run(*command: object, folder: Path) -> str:
-    """What it prints. It must succeed."""
+    """Run a command, assert that it succeeds, and return its stdout."""
     done = subprocess.run(
         [str(part) for part in command], capture_output=True, text=True, cwd=folder, env=environment(), check=False
     )
@@ -25,25 +25,25 @@ def run(*command: object, folder: Path) -> str:
 
 
 def environment() -> dict[str, str]:
-    """Without what leads to the checkout."""
+    """Return an environment without the variables that point to the checkout."""
     return {name: value for name, value in clean_environment().items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
 
 
 def wheel(project: Path, folder: Path) -> Path:
-    """The wheel of a project, built from its sdist."""
+    """Build a project's wheel from its sdist, and return the wheel's path."""
     source = folder / "source"  # a copy, since a build leaves files in it
     for name in ("kvstore", "raft", "deploy"):
         shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    here = ("--no-build-isolation", "--python", sys.executable)  # with the setuptools that make has installed
+    here = ("--no-build-isolation", "--python", sys.executable)  # use the setuptools that make has installed
     run(UV, "build", "--quiet", *here, source / project.relative_to(ROOT), "-o", folder / "dist", folder=folder)
     [found] = (folder / "dist").glob("*.whl")
     return found
 
 
 def installed(folder: Path, *what: object) -> Path:
-    """The folder of programs of a new environment that has these packages. what: arguments of `pip install`."""
+    """Create a virtual environment, run `pip install` with the arguments `what`, and return its bin folder."""
     run(UV, "venv", "--quiet", "--python", sys.executable, folder / "venv", folder=folder)
     run(UV, "pip", "install", "--quiet", "--python", folder / "venv", *what, folder=folder)
     return folder / "venv" / "bin"
@@ -51,7 +51,7 @@ def installed(folder: Path, *what: object) -> Path:
 
 @contextmanager
 def local(kvstore: Sequence[object], folder: Path, port: int, env: dict[str, str]) -> Iterator[str]:
-    """`kvstore local`, typed in this folder: three members on six ports from `port` on. Gives the first's address."""
+    """Run `kvstore local` in `folder`, with three members on six ports from `port`. Yield the first one's address."""
     log = folder / "local.log"
     with log.open("w") as out:
         process = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""A name server on loopback, for tests. It knows SRV records only, and no test asks another one."""
+"""A DNS server on loopback that serves only SRV records, so that no test has to query a real DNS server."""
 
 import socket
 import threading
@@ -8,7 +8,7 @@ from typing import Any, Self
 
 
 class NameServer:
-    """records: by question, such as "_etcd-client._tcp.example.test", the targets as (host, port)."""
+    """`records` maps a name, such as "_etcd-client._tcp.example.test", to its targets as (host, port)."""
 
     def __init__(self, records: Mapping[str, list[tuple[str, int]]]) -> None:
         self.records = dict(records)

@@ -24,16 +24,16 @@ from typing import Any, NoReturn
 from kvstore.cli.process import load_structlog
 
 SEEDS = 3
-SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER: who is born in a nursery becomes a child of the tests' process
+SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER: makes the forked processes children of the test process
 CLONE_NEWNET = 0x40000000
 POLL_SECONDS = 0.005
-OF_THE_START = ("PYTHON", "LD_", "LC_", "LANG", "MALLOC_", "GRPC_")  # variables that count before the first line runs
+OF_THE_START = ("PYTHON", "LD_", "LC_", "LANG", "MALLOC_", "GRPC_")  # variables that are read at interpreter start
 
 _nurseries: dict[tuple[int, str], "subprocess.Popen[bytes]"] = {}
 
 
 class Born:
-    """What the tests use of subprocess.Popen."""
+    """A process forked by the nursery, with the subset of subprocess.Popen's interface that the tests use."""
 
     def __init__(self, pid: int, args: list[str]) -> None:
         self.pid = pid
@@ -68,7 +68,7 @@ class Born:
 
 
 def can_bear(environment: dict[str, str]) -> bool:
-    """Whether a process with this environment may begin as a copy of one with ours."""
+    """Return whether a process with this environment can be forked, which needs equal startup variables."""
 
     def early(variables: Any) -> dict[str, str]:
         return {name: value for name, value in variables.items() if name.startswith(OF_THE_START)}
@@ -86,12 +86,13 @@ def bear(
     seed: int = 0,
     network: str = "",
 ) -> Born:
-    """Start one of the tools, in a session of its own.
+    """Fork one of the tools from the nursery, in a new session.
 
-    out, error: are appended to. network: the file of a namespace that it shall live in.
+    Its stdout and stderr are appended to the files `out` and `error`. `network` is the file of a network namespace for
+    it to enter.
     """
     for file in (out, error):
-        file.touch()  # whoever reads it need not wait until it is opened
+        file.touch()  # so that a reader need not wait for the child to create it
     order = {"tool": tool, "arguments": arguments, "environment": environment, "cwd": str(Path.cwd())}
     order["network"] = network
     order["files"] = [stdin, str(out), str(error)]
@@ -106,7 +107,7 @@ def bear(
 def run(
     tool: str, arguments: list[str], environment: dict[str, str], stdin: bytes = b"", timeout: float = 30
 ) -> "subprocess.CompletedProcess[bytes]":
-    """As subprocess.run, with captured output."""
+    """Run a tool to completion and capture its output, like subprocess.run."""
     with tempfile.TemporaryDirectory() as folder:
         given, out, error = (Path(folder, name) for name in ("in", "out", "error"))
         given.write_bytes(stdin)
@@ -132,11 +133,11 @@ def _nursery(seed: int, tool: str) -> "subprocess.Popen[bytes]":
     return _nurseries[seed, tool]
 
 
-# In the nursery
+# Code that runs in the nursery process
 
 
 def _serve() -> dict[str, Any]:
-    """Returns in each child, with what it shall be."""
+    """Fork a child for each request on stdin. This function returns only in a child, with that child's request."""
     for line in sys.stdin.buffer:
         order: dict[str, Any] = json.loads(line)
         told, tell = os.pipe()
@@ -150,7 +151,7 @@ def _serve() -> dict[str, Any]:
             os.write(tell, b"%d\n" % child)
             os._exit(0)
         os.close(tell)
-        os.waitpid(between, 0)  # from here on the child is one of the tests' process
+        os.waitpid(between, 0)  # now the child is reparented to the test process
         sys.stdout.buffer.write(os.read(told, 20))
         sys.stdout.buffer.flush()
         os.close(told)
@@ -179,7 +180,7 @@ def _become(order: dict[str, Any]) -> NoReturn:
 
 
 def enter_network(namespace: str | Path) -> None:
-    """This thread, and what it starts."""
+    """Move this thread, and any processes that it starts later, into a network namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     with open(namespace) as file:
         if libc.setns(file.fileno(), CLONE_NEWNET):
@@ -202,13 +203,13 @@ def import_all(tool: str) -> None:
         import kvstore.server.lag
         import kvstore.services
 
-        "a.b".encode("idna")  # imported by the first address that a socket is given
+        "a.b".encode("idna")  # this codec is otherwise imported when a socket first gets an address
 
         return
     importlib.import_module("typer._adapters")
     import pydantic
 
-    pydantic.TypeAdapter(int)  # the first one looks for plugins among all that is installed
+    pydantic.TypeAdapter(int)  # the first TypeAdapter scans all installed packages for plugins
     if tool == "kvstore restore":
         import kvstore.cli.commands
         import kvstore.cli.progress

@@ -10,13 +10,13 @@ from itertools import count
 from typing import Final
 
 _FIRST: Final = 12_000
-_SPAN: Final = 5_000  # of each worker; four of them end at 32,000, Linux's own range begins at 32,768
+_SPAN: Final = 5_000  # ports per worker; four workers end at 32,000, below Linux's ephemeral range at 32,768
 _WORKER: Final = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
-_next = count(os.getpid() * 101)  # another run of the tests beside this one starts elsewhere
+_next = count(os.getpid() * 101)  # a concurrent test run starts at a different port
 
 
 def free_ports(number: int) -> list[int]:
-    """Ports that nobody listens on now; none comes twice before all others have come."""
+    """Return ports on which nothing listens. A port is reused only after the whole range has been tried."""
     ports: list[int] = []
     while len(ports) < number:
         port = _FIRST + _WORKER * _SPAN + next(_next) % _SPAN
@@ -30,7 +30,7 @@ def free_ports(number: int) -> list[int]:
 
 
 def ports_in_a_row(number: int) -> int:
-    """The first of so many that are free now."""
+    """Find `number` consecutive free ports, and return the first."""
     while True:
         ports = free_ports(number)
         if ports[-1] - ports[0] == number - 1:

@@ -42,7 +42,7 @@ sys.exit(code)
 
 @contextmanager
 def program(tool: str) -> Iterator[Path]:
-    """The folder with this program, to be the first one on a PATH."""
+    """Yield a folder that contains the fast stand-in for `tool`. Put the folder first on the PATH."""
     with tempfile.TemporaryDirectory() as folder:
         address, file = Path(folder, "socket"), Path(folder, tool)
         file.write_text(PROGRAM.format(python=sys.executable, address=str(address)))
@@ -51,7 +51,7 @@ def program(tool: str) -> Iterator[Path]:
             [sys.executable, "-m", "tests.support.programs", address, tool],
             stdout=subprocess.PIPE,
             cwd=Path(__file__).parents[2],
-            start_new_session=True,  # whoever asks for a password reads it from stdin
+            start_new_session=True,  # without a terminal, a password prompt reads from stdin
         )
         try:
             assert serving.stdout is not None
@@ -68,19 +68,19 @@ def kvctl() -> AbstractContextManager[Path]:
 
 @functools.cache
 def shared_kvctl() -> str:
-    """The program, until this process ends."""
+    """Return the path of a fast `kvctl` that stays available until this process exits."""
     stack = ExitStack()
     atexit.register(stack.close)
     return str(stack.enter_context(kvctl()) / "kvctl")
 
 
 def _serve(address: str, tool: str) -> None:
-    """Returns in the process that is to become this tool."""
+    """Fork a process for each connection. This function returns only in a forked process that is to run the tool."""
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(address)
         listener.listen(64)
         print("ready", flush=True)
-        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for those who wait
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the intermediate processes automatically
         while True:
             connection, _ = listener.accept()
             if not os.fork():
@@ -94,10 +94,10 @@ def _serve(address: str, tool: str) -> None:
         connection.sendall(b"%d\n" % child)
         ended = os.pidfd_open(child)
         if ended not in select.select([ended, connection], [], [])[0]:
-            os.kill(child, signal.SIGKILL)  # as who has called it was
+            os.kill(child, signal.SIGKILL)  # the caller was killed, so kill the tool too
             os._exit(0)
         _, status = os.waitpid(child, 0)
-        with suppress(BrokenPipeError):  # who has called it was killed at the same moment
+        with suppress(BrokenPipeError):  # the caller was killed at the same moment
             connection.sendall(b"%d\n" % os.waitstatus_to_exitcode(status))
         os._exit(0)
     connection.close()

@@ -1,4 +1,4 @@
-"""A real S3 server on a loopback port, which checks signatures: rclone's."""
+"""Runs rclone as a real S3 server on a loopback port. It verifies request signatures."""
 
 import os
 import shutil
@@ -25,7 +25,7 @@ def _environment(address: str) -> dict[str, str]:
 
 
 def use_environment(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
-    """Point this process and its children at a server, and at no other."""
+    """Point this process and its children at the S3 server `address`, and remove all other AWS settings."""
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
     for name, value in _environment(address).items():
@@ -33,7 +33,10 @@ def use_environment(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
 
 
 def wait_for_shipping_threads() -> None:
-    """They outlive an embedded member, and would send their last requests wherever the environment points next."""
+    """Wait until the log shipping threads are idle.
+
+    They outlive an embedded member, and would send their last requests to wherever the environment points next.
+    """
 
     def are_idle() -> bool:
         return len(daemon_threads._idle) == sum(one.name == "log shipping" for one in threading.enumerate())

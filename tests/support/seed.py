@@ -17,19 +17,19 @@ NEW = random.Random(os.environ.get("PYTEST_XDIST_TESTRUNUID")).randrange(1_000, 
 
 
 def tries_all() -> bool:
-    """True in `make test-all`."""
+    """Return whether this is the thorough run of `make test-all`."""
     return settings.get_current_profile_name() == "thorough"
 
 
 def seeds(variable: str) -> list[int]:
-    """The seeds for one test. If the environment variable is set, its value is the only seed."""
+    """Return the seeds for one test. If the environment variable is set, its value is the only seed."""
     if chosen := os.environ.get(variable):
         return [int(chosen)]
     return [FIXED, *PINNED.get(variable, []), *([NEW] if tries_all() else [])]
 
 
 def share(things: Sequence[T], count: int, variable: str) -> list[T]:
-    """A sample of `count` things for each seed, in their original order. `make test-all` gets all of them."""
+    """Return a sample of `count` things for each seed, in their original order. `make test-all` gets all of them."""
     if tries_all():
         return list(things)
     count = min(count, len(things))

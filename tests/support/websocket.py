@@ -15,7 +15,9 @@ SECONDS = 20.0
 
 
 class WebSocket:
-    """Raises ConnectionRefusedError with the status when the server does not want to."""
+    """A WebSocket connection. Raises ConnectionRefusedError with the HTTP status if the server rejects the
+    handshake.
+    """
 
     def __init__(
         self, host: str, port: int, path: str, subprotocols: list[str] | None = None, origin: str | None = None

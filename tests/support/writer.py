@@ -12,7 +12,7 @@ from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 
 @dataclass
 class Writer:
-    """Puts one after another on the members that stay; each key once, so that each can be looked for."""
+    """Puts unique keys one at a time, rotating over `stubs`, so that a test can look for each acknowledged key."""
 
     stubs: list[rpc_pb2_grpc.KVStub]
     number: int
@@ -46,5 +46,5 @@ class Writer:
 
 
 def gap(times: list[float]) -> float:
-    """The longest time between two answers, in seconds."""
+    """Return the longest time between two consecutive responses, in seconds."""
     return max([later - earlier for earlier, later in itertools.pairwise(times)], default=0.0)

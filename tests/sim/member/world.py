@@ -1,7 +1,7 @@
-"""World: the members of one run, and what clients and members have told about them.
+"""World: the members of one run, and the records of what its clients and members have observed.
 
-While it runs, two members that apply an index must apply the same entry and reach the same revisions, a term has one
-leader, nothing is logged as an error, and no member dies without a reason.
+These invariants are checked throughout the run: members that apply an index apply the same entry and reach the same
+revisions, a term has one leader, nothing is logged as an error, and no member dies without an injected cause.
 """
 
 import sys
@@ -30,27 +30,27 @@ from tests.support.consistency.watches import WatchLog
 class World(Environment):
     def __init__(self, options: Options, path: Path, trace: list[str] | None = None) -> None:
         super().__init__(options, path, trace)
-        self.stopping = False  # clients begin nothing more
+        self.stopping = False  # when True, clients start no new requests
         self.begun = 0
         self.values = 0
-        self.newest_revision = 1  # that a client was told
-        self.compacted = 0  # the highest revision that a compaction was asked for
+        self.newest_revision = 1  # the highest revision that a client has seen
+        self.compacted = 0  # the highest revision for which a compaction was requested
         self.final_revision: int | None = None
         self.history = History()
         self.watches: list[WatchLog] = []
         self.leases: list[LeaseLog] = []
         self.applied_at: dict[int, int] = {}  # index -> when a member first applied it
-        self.users_added: set[str] = set()  # acknowledged
-        self.gone_at: dict[int, int] = {}  # lease -> when a member first had it no more
+        self.users_added: set[str] = set()  # users whose addition was acknowledged
+        self.gone_at: dict[int, int] = {}  # lease -> when it first disappeared on any member
         self.pending: dict[str, Asked] = {}
-        self.log: dict[int, Entry] = {}  # applied by some member
+        self.log: dict[int, Entry] = {}  # the entries that any member has applied, by index
         self.outvoted_until = sys.maxsize  # the first index with too few voters to outvote one wrong clock
-        self._after: dict[int, tuple[int, int, int]] = {}  # index -> revisions and time behind it
+        self._after: dict[int, tuple[int, int, int]] = {}  # index -> (revision, compact revision, time) after it
         self._leaders: dict[int, NodeId] = {}  # by term
         self.rng = options.stream("world")
         self.members = [self.make_member(number) for number in range(1, options.members + 1)]
         self.by_name = {member.name: member for member in self.members}
-        self.removing: set[NodeId] = set()  # members that somebody has asked to remove
+        self.removing: set[NodeId] = set()  # members whose removal has been requested
         self.leaving: list[Member] = []  # removed members that may still run
 
     def make_member(self, number: int, joins: list[Member] | None = None) -> Member:
@@ -76,10 +76,10 @@ class World(Environment):
         elif asked.method == "Txn" and not asked.response.succeeded:
             self.mark("txn_failed")
 
-    # What a member tells
+    # Observing the members
 
     def _observe(self, member: Member, server: KvServer) -> None:
-        """Watch what the server of a member does."""
+        """Hook into a member's server, to check invariants and set coverage marks."""
         machine = server.node._state_machine
         apply, applied = machine.apply, server.applied
 
@@ -134,7 +134,7 @@ class World(Environment):
 
     def _observe_autopilot(self, member: Member, server: KvServer) -> None:
         carry_out, look = server.autopilot._carry_out, server.autopilot._look
-        applied = [0]  # before each look
+        applied = [0]  # the applied index at the start of each autopilot poll
 
         async def observed_look() -> None:
             applied.append(server.store.applied_index)
@@ -199,7 +199,7 @@ class World(Environment):
                 self.members.remove(member)
             return
         if isinstance(error, BootstrapError) and member.config.initial_cluster_state == "existing":
-            # No member has answered, or they did not know it yet. An operator would try again.
+            # No member responded, or none knew of this member yet. An operator would try again.
             member.kill(power=False)
             self.loop.at(self.loop.now + SECOND, self.restart, member, context=self.loop.root.context)
             return
@@ -212,7 +212,7 @@ class World(Environment):
         self._back_later(member)
 
     def later(self, span: int, callback: Callable[..., None], *arguments: Any) -> None:
-        """Call it after `span`, unless faults are over by then."""
+        """Call `callback` after `span` nanoseconds, unless the fault phase is over by then."""
         self.loop.at(self.loop.now + span, self._unless_calm, callback, arguments)
 
     def _unless_calm(self, callback: Callable[..., None], arguments: tuple[Any, ...]) -> None:
@@ -221,7 +221,7 @@ class World(Environment):
 
     def _back_later(self, member: Member) -> None:
         span = self.rng.between(1, self.options.election_timeout)
-        if self.calm:  # it was stopping when the faults ended, and belongs to the core, as all others were killed
+        if self.calm:  # it was stopping when the faults ended, and is in the core, since all other members were killed
             self.loop.at(self.loop.now + span, self.restart, member, context=self.loop.root.context)
         else:
             self.later(span, self.restart, member)

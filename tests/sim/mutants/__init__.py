@@ -1,7 +1,6 @@
-"""Known bugs, put back one by one: the simulator must find each (`make mutants`).
+"""Mutants: known bugs that are reintroduced one at a time, and that the simulator must find (`make mutants`).
 
-A mutant is a TOML file with the scenario, a description of the bug, and edits of files. Each `old` must occur exactly
-once, so that a mutant is noticed that no longer fits the code.
-
-docs/internals/scenarios.md explains numbers such as S-16.
+A mutant is a TOML file with a scenario number, a description of the bug, and edits to source files. The `old` text of
+each edit must occur exactly once, so a mutant that no longer matches the code is noticed. docs/internals/scenarios.md
+explains numbers such as S-16.
 """

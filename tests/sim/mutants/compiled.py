@@ -1,6 +1,7 @@
-"""One compiled build with all mutants in it, since a build for each would take hours.
+"""Makes one compiled build that contains all mutants, since a build for each mutant would take hours.
 
-Each function that a mutant changes gets its body beside the right one, and the variable MUTANT chooses.
+Each function that a mutant changes contains both the mutated and the correct body. The environment variable MUTANT
+selects between them.
 """
 
 import ast
@@ -19,14 +20,14 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 class _Undeclared(ast.NodeTransformer):
-    """Only the first body may declare a variable's type."""
+    """Removes variable annotations, because only the first of a function's bodies may declare a variable's type."""
 
     def visit_AnnAssign(self, node: ast.AnnAssign) -> ast.stmt:
         return ast.Pass() if node.value is None else ast.Assign([node.target], node.value, lineno=0)
 
 
 class _Opaque(ast.NodeTransformer):
-    """mypyc cannot compile what follows `if False`."""
+    """Wraps constant conditions in bool(), because mypyc cannot compile the code under `if False`."""
 
     def visit_If(self, node: ast.If) -> ast.AST:
         test = re.sub(r"(^|and |or )(True|False)\b", r"\1bool(\2)", ast.unparse(node.test))
@@ -59,14 +60,14 @@ def with_all(file: str, mutants: list[Mutant]) -> str:
         module.body += [
             one for one in changed.body if not isinstance(one, Function | ast.ClassDef) and ast.dump(one) not in known
         ]
-    # The build writes into empty lines. A mutant need not be well typed.
+    # The build inserts code into blank lines, so keep them. Type errors are ignored, since a mutant may have some.
     head = f'"""Mutants."""\n\n{SWITCH}'
     parts = [re.sub(r"(?m)^ .*$", r"\g<0>  # type: ignore", ast.unparse(one)) for one in module.body[1:]]
     return "\n\n\n".join([head, *parts])
 
 
 def build(mutants: list[Mutant]) -> Path:
-    """Returns the folder with the code. Modules that are not compiled have no mutants yet."""
+    """Build all mutants and return the folder. Mutants of uncompiled modules are applied later, one at a time."""
     copy_checkout(FOLDER)
     for file in FILES:
         if here := [one for one in mutants if file in one.files]:

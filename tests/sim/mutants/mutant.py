@@ -1,7 +1,7 @@
-"""One mutant: reads its file, applies it to a copy of the code, and searches a seed that finds it.
+"""Loads a mutant, applies it to a copy of the code, and searches for a seed that detects it.
 
-`level` is the simulator that must find it: "raft" for Raft alone, which is the default, "member" for whole members,
-"gossip" or "backups". With "apply" or "isolation" it is that test of tests/properties.
+A mutant's `level` names the simulator that must detect it: "raft" (the default) for Raft alone, "member" for whole
+members, "gossip" or "backups". The levels "apply" and "isolation" name tests in tests/properties.
 """
 
 import os
@@ -22,7 +22,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[3]
 FOLDER = Path(__file__).parent
 MODULES = {"raft": "tests.sim", "apply": "tests.properties.apply", "isolation": "tests.properties.isolation"}
-FOLDERS = {  # what a result depends on, by level
+FOLDERS = {  # by level: the folders whose code a cached result depends on
     "raft": ["raft"],
     "member": ["raft", "kvstore", "tests/sim/member"],
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
@@ -34,7 +34,7 @@ FOLDERS = {  # what a result depends on, by level
 
 class Found(NamedTuple):
     seed: int  # 0: not found
-    seconds: float  # of search
+    seconds: float  # how long the search took
     violation: str
 
 
@@ -52,7 +52,7 @@ class Mutant:
     bug: str
     level: str
     edits: tuple[Edit, ...]
-    digest: str  # of its file
+    digest: str  # the hash of the mutant's TOML file
 
     @property
     def files(self) -> set[str]:
@@ -69,7 +69,7 @@ class Mutant:
     def apply(self, root: Path) -> None:
         for file in self.files:
             path = root / file
-            if not any(path.parent.glob(f"{path.stem}.*.so")):  # that has it already (compiled.py)
+            if not any(path.parent.glob(f"{path.stem}.*.so")):  # a compiled module already contains it (compiled.py)
                 path.write_text(self.edited(file, path.read_text()))
 
 
@@ -92,7 +92,7 @@ def load_all() -> list[Mutant]:
 
 @contextmanager
 def mutated(mutant: Mutant, built: Path | None = None) -> Iterator[Path]:
-    """A directory with the code as the mutant has it, and the simulator's command line."""
+    """Yield a temporary directory with a copy of the simulator and of the code, to which the mutant is applied."""
     with tempfile.TemporaryDirectory(prefix="mutant-") as name:
         root = Path(name)
         if built is not None:
@@ -100,7 +100,7 @@ def mutated(mutant: Mutant, built: Path | None = None) -> Iterator[Path]:
             mutant.apply(root)
             yield root
             return
-        # Bytecode that is being written, and modules of `make build`, which would hide the edit.
+        # Skip bytecode that is being written, and the compiled modules of `make build`, which would hide the edit.
         ignore = shutil.ignore_patterns("*.pyc.*", "*.so")
         shutil.copytree(ROOT / "raft", root / "raft", ignore=ignore)
         if mutant.level != "raft":
@@ -117,7 +117,7 @@ def mutated(mutant: Mutant, built: Path | None = None) -> Iterator[Path]:
 
 
 def simulate(root: Path, *arguments: str, level: str = "raft", mutant: str = "") -> subprocess.CompletedProcess[str]:
-    """`python -m tests.sim`, or of another level, with the code of `root`."""
+    """Run the simulator of the given level on the code in `root`."""
     return subprocess.run(
         [sys.executable, "-m", MODULES.get(level, f"tests.sim.{level}"), *arguments],
         cwd=root,
@@ -129,7 +129,7 @@ def simulate(root: Path, *arguments: str, level: str = "raft", mutant: str = "")
 
 
 def hunt(mutant: Mutant, last: int, built: Path | None = None) -> Found:
-    """The first seed of 1..last that ends in a violation."""
+    """Return the first seed from 1 to `last` that ends in a violation with this mutant."""
     begin = time.monotonic()
     with mutated(mutant, built) as root:
         result = simulate(root, f"1..{last}", "--stop", level=mutant.level, mutant=mutant.name)

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_for
 
 EVERYTHING = b"\0"
 
-_BEGINNING = re.compile(r'(?=\{"level": ")')  # inside a line of the log these quotes would be escaped
+_BEGINNING = re.compile(r'(?=\{"level": ")')  # the start of a log record; inside one, these quotes are escaped
 _LEVEL = re.compile(r'\{"level": "(\w+)"')
 
 
@@ -22,7 +22,7 @@ def changes_of(member: Member) -> list[kv_pb2.Event]:
 
 
 def check_members(cluster: Cluster) -> Truth:
-    """All members tell the same history and hash alike. Returns that history, none of which may be pruned."""
+    """Assert that all members have the same history and hash, and return that history, which must not be pruned."""
     events, compact_revision = common_history(cluster)
     truth = Truth(events)
     truth.compact_revision = compact_revision
@@ -47,7 +47,7 @@ def common_history(cluster: Cluster) -> tuple[list[kv_pb2.Event], int]:
         return len({status and status.raftAppliedIndex for status in map(Member.status, cluster.members)}) == 1
 
     def histories() -> list[list[kv_pb2.Event]] | None:
-        """None: a write that nobody waits for any more came meanwhile, or is not everywhere yet."""
+        """Return each member's history, or None if a late write arrived meanwhile or is not replicated yet."""
         before, firsts = hashes(), first_revisions()
         found = [changes_of(member) for member in cluster.members]
         return found if len(before) == len(firsts) == 1 and (hashes(), first_revisions()) == (before, firsts) else None
@@ -60,7 +60,7 @@ def common_history(cluster: Cluster) -> tuple[list[kv_pb2.Event], int]:
 
 
 def fill_tables(member: Member) -> None:
-    """A user with a role, so that there is something to compare."""
+    """Create a user with a role, so that the auth tables have content to compare."""
     auth = rpc_pb2_grpc.AuthStub(member.channel)
     permission = auth_pb2.Permission(permType=auth_pb2.Permission.READ, key=EVERYTHING, range_end=EVERYTHING)
     auth.RoleAdd(rpc_pb2.AuthRoleAddRequest(name="reader"), timeout=30)
@@ -70,7 +70,7 @@ def fill_tables(member: Member) -> None:
 
 
 def tables_of(member: Member) -> dict[str, object]:
-    """What no HashKV covers, as this member holds it itself."""
+    """Return the member's local view of the tables that HashKV does not cover."""
     auth = rpc_pb2_grpc.AuthStub(member.channel)
     cluster = rpc_pb2_grpc.ClusterStub(member.channel)
     members = cluster.MemberList(rpc_pb2.MemberListRequest(linearizable=False), timeout=30).members
@@ -94,7 +94,7 @@ def tables_of(member: Member) -> dict[str, object]:
 
 
 def check_tables(cluster: Cluster) -> list[str]:
-    """Members, leases, alarms, users and roles are the same everywhere."""
+    """Return the differences between the members' views of members, leases, alarms, users and roles."""
     found: dict[str, dict[str, object]] = {}
 
     def same() -> bool:
@@ -120,9 +120,9 @@ def _first_difference(one: list[kv_pb2.Event], other: list[kv_pb2.Event]) -> str
 
 
 def check_log(member: Member) -> None:
-    """Nothing in the log of any run of the member says that something went wrong inside."""
+    """Assert that the member has logged no unexpected error in any of its runs."""
     for line in member.log_path.read_text(errors="replace").splitlines():
-        # SIGKILL ends a write between two pages: behind what a process had begun stands the next one's first line.
+        # SIGKILL can cut a write short, so the next process's first record may continue a partial line.
         parts = [part for part in _BEGINNING.split(line) if part] or [line]
         for part in parts:
             if not any(text in part for text in member.expected):
@@ -130,4 +130,4 @@ def check_log(member: Member) -> None:
                 level = found[1] if found else "not of the logger"
                 assert level in {"debug", "info", "warning"}, f"{member.name}: {line}"
                 if part == parts[-1]:
-                    json.loads(part)  # whole
+                    json.loads(part)  # the last record of a line must be complete

@@ -26,20 +26,20 @@ CONFIGURATIONS_MAX = 200_000
 
 
 class Undecided(Exception):
-    """The search for a linearization became too large. Never to be read as a pass."""
+    """Raised when the search for a linearization becomes too large. This must never count as a pass."""
 
 
 class Truth:
     """The states of all keys at all revisions, replayed from the changes."""
 
     def __init__(self, events: Iterable[kv_pb2.Event]) -> None:
-        """events: of every key from the first revision on, oldest first."""
+        """`events` are the changes of all keys since the first revision, oldest first."""
         self.complaints: list[str] = []
-        self.compact_revision = 0  # at the end, where somebody has asked for it
+        self.compact_revision = 0  # the compact revision at the end of the run, if the caller sets it
         self.events: dict[int, list[kv_pb2.Event]] = defaultdict(list)
         self.wrote: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
         self._states: dict[bytes, tuple[list[int], list[KeyState | None]]] = {}
-        self._kvs: dict[bytes, list[kv_pb2.KeyValue | None]] = defaultdict(list)  # beside them, as the events have it
+        self._kvs: dict[bytes, list[kv_pb2.KeyValue | None]] = defaultdict(list)  # the raw KeyValue of each state
         for event in events:
             self._add(event)
         self.last = max(self.wrote, default=1)
@@ -85,14 +85,14 @@ class Truth:
         return self._kvs[key][number - 1] if number else None
 
     def revisions_of(self, key: bytes) -> list[int]:
-        """That changed it."""
+        """Return the revisions that changed the key."""
         return self._states.get(key, ([], []))[0]
 
     def present(self, low: bytes, high: bytes, revision: int) -> set[bytes]:
         return {key for key in self._states if low <= key < high and self.at(key, revision) is not None}
 
 
-# By the order of revisions
+# The checker that trusts revisions
 
 
 def check_revisions(history: History, truth: Truth) -> list[str]:
@@ -102,14 +102,14 @@ def check_revisions(history: History, truth: Truth) -> list[str]:
     for operation in done:
         complaints += _content(operation, truth)
         newest = 0 if operation.stale else answers.newest_before(operation.invoked)
-        # Lower than what was answered before it began; and a write needs a revision of its own.
+        # An operation must not report a revision below one returned before it began, and a write needs a higher one.
         if operation.revision < newest or (operation.wrote and operation.revision == newest):
             complaints.append(f"revision {newest} was answered before this began: {operation}")
     return complaints + _acknowledged_once(done) + _origins(history.operations, truth, answers)
 
 
 class _Answers:
-    """The highest revision that anybody had been told at a time."""
+    """Looks up the highest revision that any client had received before a given time."""
 
     def __init__(self, done: list[Operation]) -> None:
         self._times: list[float] = []
@@ -124,7 +124,11 @@ class _Answers:
 
 
 def _content(operation: Operation, truth: Truth) -> list[str]:
-    """What it wrote is its revision; what it saw is the state before, or, if it wrote nothing, of its revision."""
+    """Check an operation against the truth.
+
+    A write must match the changes of its revision, and must have seen the state before that revision. A read must have
+    seen the state at its revision.
+    """
     revision = operation.revision
     if revision > truth.last:
         return [f"from a revision that is not there: {operation}"]
@@ -149,7 +153,7 @@ def _acknowledged_once(done: list[Operation]) -> list[str]:
 
 
 def _origins(operations: list[Operation], truth: Truth, answers: _Answers) -> list[str]:
-    """Every revision that was acknowledged to nobody is of one write of unknown outcome, and done once."""
+    """Check that each unacknowledged revision comes from one write with an unknown outcome, applied only once."""
     complaints = []
     acknowledged = {one.revision for one in operations if one.outcome is Outcome.OK and one.wrote}
     by_value = {value: one for one in operations for value in one.wrote.values() if value is not None}
@@ -159,10 +163,10 @@ def _origins(operations: list[Operation], truth: Truth, answers: _Answers) -> li
     used: set[int] = set()
     for revision, wrote in truth.wrote.items():
         if revision in acknowledged:
-            continue  # _content compares it with its write
+            continue  # _content checks acknowledged writes
         key, value = next(iter(wrote.items()))
         if not LOW <= key < HIGH:
-            continue  # not of the clients
+            continue  # not a key of the workload
         if value is None:
             maybe_deleted[key] -= 1
             if maybe_deleted[key] < 0:
@@ -186,16 +190,16 @@ def _value(state: KeyState | None) -> bytes | None:
     return None if state is None else state.value
 
 
-# By a search
+# The checker that searches for a linearization
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Step:
-    """One operation as one key sees it: values only."""
+    """The effect of one operation on one key, reduced to values."""
 
     invoked: float
     returned: float | None  # None: it may take effect at any time from `invoked` on, or never
-    compares: bool  # takes effect only where the value is `saw`
+    compares: bool  # if True, it takes effect only if the value is `saw`
     saw: bytes | None
     writes: bool
     wrote: bytes | None
@@ -209,7 +213,7 @@ class _Step:
 
 
 def check_linearizable(history: History) -> list[str]:
-    """Each key for itself; an operation on several keys is one on each. Raises Undecided."""
+    """Check each key separately. An operation on several keys counts as one on each key. Raises Undecided."""
     complaints = []
     for key, steps in sorted(_steps(history.operations).items()):
         stuck = _search(steps)
@@ -219,7 +223,10 @@ def check_linearizable(history: History) -> list[str]:
 
 
 def _steps(operations: list[Operation]) -> dict[bytes, list[_Step]]:
-    """By key, in order of invocation. Writes of unknown outcome whose value nobody saw explain nothing: left out."""
+    """Return the steps of each key, in order of invocation.
+
+    A write with an unknown outcome is omitted if no operation saw its value, since it cannot explain any response.
+    """
     seen = {state.value for one in operations for state in one.saw.values() if state is not None}
     steps: dict[bytes, list[_Step]] = defaultdict(list)
     for one in sorted(operations, key=lambda one: one.invoked):
@@ -240,7 +247,7 @@ _Configuration = tuple[bytes | None, frozenset[_Step]]  # a state, and the pendi
 
 
 def _search(steps: list[_Step]) -> Operation | None:
-    """None, or the operation at whose return no configuration is left."""
+    """Search for a linearization. Return None if there is one, and otherwise the first operation that rules it out."""
     calls = [(step.invoked, 0, step) for step in steps]
     returns = [(step.returned, 1, step) for step in steps if step.returned is not None]
     pending: list[_Step] = []
@@ -258,7 +265,7 @@ def _search(steps: list[_Step]) -> Operation | None:
 
 
 def _until(target: _Step, pending: list[_Step], configurations: set[_Configuration]) -> set[_Configuration]:
-    """All configurations in which `target` has taken effect, that follow from those given."""
+    """Return all configurations that are reachable from the given ones and in which `target` has taken effect."""
     reached: set[_Configuration] = set()
     known = set(configurations)
     waiting = list(configurations)
@@ -279,7 +286,10 @@ def _until(target: _Step, pending: list[_Step], configurations: set[_Configurati
 
 
 def _candidates(pending: list[_Step], effective: frozenset[_Step]) -> Iterable[_Step]:
-    """Of deletes with an unknown outcome the first will do: it may take effect whenever a later one may."""
+    """Yield the pending steps that may take effect next.
+
+    Among deletes with an unknown outcome only the first is tried, since it can take effect whenever a later one can.
+    """
     deleting = False
     for step in pending:
         if step in effective:
@@ -301,8 +311,10 @@ def check_watches(history: History, truth: Truth) -> list[str]:
 
 
 def _check_watch(session: WatchSession, truth: Truth, compacted: int) -> list[str]:
-    """The events are the truth's from start_revision up to the last one told, and a revision is never in two
-    responses. A response without events (progress) says that everything up to its revision has been told."""
+    """Check that a watch delivered exactly the true events from its start revision on, never splitting a revision.
+
+    A response without events is a progress notification: all events up to its revision must have been delivered.
+    """
     who = f"a watch on {session.member} from {session.start_revision}"
     complaints = []
     told = session.start_revision - 1
@@ -327,7 +339,7 @@ def _check_watch(session: WatchSession, truth: Truth, compacted: int) -> list[st
 
 
 def _same(told: list[kv_pb2.Event], expected: list[kv_pb2.Event], truth: Truth, compacted: int) -> bool:
-    """A previous value may be missing only where it may have been compacted."""
+    """Return whether the delivered events are the expected ones. A prev_kv may be missing only if it was compacted."""
     return len(told) == len(expected) and all(
         one == _with_previous(other, truth)
         or (not one.HasField("prev_kv") and one == other and other.kv.mod_revision <= compacted)

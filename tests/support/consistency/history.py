@@ -28,8 +28,8 @@ import grpc.aio
 from kvstore.pb import kv_pb2, rpc_pb2, rpc_pb2_grpc
 
 CALL_SECONDS = 1.5
-BACKOFF_SECONDS = 0.05  # at most, after a failure
-LOW, HIGH = b"chaos/", b"chaos0"  # all keys are in between
+BACKOFF_SECONDS = 0.05  # the longest pause after a failure
+LOW, HIGH = b"chaos/", b"chaos0"  # the range that contains all keys of the workload
 DEFINITE_FAILURES = frozenset(
     {
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -46,7 +46,7 @@ CHANNEL_OPTIONS = [
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 500),  # how long one attempt to connect may take
     ("grpc.max_reconnect_backoff_ms", 200),
-    ("grpc.keepalive_time_ms", 6000),  # servers take one ping in 5 s, and hang up on who sends more
+    ("grpc.keepalive_time_ms", 6000),  # servers accept one ping per 5 s, and disconnect clients that send more
     ("grpc.keepalive_timeout_ms", 1000),
     ("grpc.max_receive_message_length", -1),
 ]
@@ -66,13 +66,13 @@ class KeyState:
 
 class Outcome(Enum):
     OK = "ok"
-    FAILED = "failed"  # certainly not done
+    FAILED = "failed"  # certainly not applied
     UNKNOWN = "unknown"
 
 
 @dataclass(slots=True)
 class Operation:
-    """`saw` of an UNKNOWN operation is what it would have had to see to write what it would have written."""
+    """One recorded request. If its outcome is UNKNOWN, `saw` is the state that its write requires."""
 
     kind: str
     client: int
@@ -80,11 +80,11 @@ class Operation:
     invoked: float  # monotonic seconds
     returned: float
     outcome: Outcome
-    revision: int = 0  # of the answer's header
+    revision: int = 0  # from the response's header
     saw: dict[bytes, KeyState | None] = field(default_factory=dict)
     wrote: dict[bytes, bytes | None] = field(default_factory=dict)
-    stale: bool = False  # a serializable read: may be old, must have been true
-    whole: tuple[bytes, bytes] | None = None  # a range read [low, high): `saw` holds all that was there
+    stale: bool = False  # a serializable read, which may return any past state
+    whole: tuple[bytes, bytes] | None = None  # for a range read: [low, high), all of whose keys are in `saw`
 
 
 @dataclass(slots=True)
@@ -95,18 +95,18 @@ class WatchResponse:
 
 @dataclass(slots=True)
 class WatchSession:
-    """One watch from its creation to the end of its stream."""
+    """One watch, from its creation until its stream closes."""
 
     member: str
     low: bytes
     high: bytes
     start_revision: int
     responses: list[WatchResponse] = field(default_factory=list)
-    compact_revision: int = 0  # ended by the server, since nothing below is there any more
+    compact_revision: int = 0  # set if the server cancelled the watch because of a compaction
 
     @property
     def next_revision(self) -> int:
-        """Where to go on: everything below has been told."""
+        """The revision at which to resume. All events before it have been delivered or compacted."""
         told = [one.events[-1].kv.mod_revision if one.events else one.revision for one in self.responses]
         return max([self.start_revision - 1, *told, self.compact_revision - 1]) + 1
 
@@ -115,11 +115,11 @@ class WatchSession:
 class History:
     operations: list[Operation] = field(default_factory=list)
     watches: list[WatchSession] = field(default_factory=list)
-    compact_revision: int = 0  # the highest that anybody has asked for
+    compact_revision: int = 0  # the highest revision for which a compaction was requested
 
 
 class Endpoint:
-    """One member, as its clients reach it."""
+    """A client's channel and stubs for one member."""
 
     def __init__(self, name: str, target: str) -> None:
         self.name = name
@@ -130,10 +130,10 @@ class Endpoint:
 
 
 class Workload:
-    """Clients and watchers on all members, in a thread with a loop of its own.
+    """Runs clients and watchers against all members, in a thread with its own event loop.
 
-    Keys are prefix + epoch + number; an epoch ends after `epoch_operations`, so that no key's history is longer than
-    a search for a linearization can bear.
+    A key consists of a prefix, an epoch and a number. The epoch changes every `epoch_operations` operations, which
+    keeps each key's history short enough for the linearizability check.
     """
 
     def __init__(
@@ -147,7 +147,7 @@ class Workload:
         epoch_operations: int = 300,
         pause: float = 0.0,
     ) -> None:
-        """members: name -> host:port. pause: seconds at most between two operations of a client."""
+        """`members` maps names to host:port. `pause` is the most seconds between two operations of a client."""
         self.history = History()
         self._members = members
         self._seed = seed
@@ -159,8 +159,8 @@ class Workload:
         self._values = itertools.count(1)
         self._begun = 0
         self._endpoints: list[Endpoint] = []
-        self._stopping = False  # clients begin nothing more
-        self._final_revision: int | None = None  # watchers end when they were told all up to it
+        self._stopping = False  # when True, clients start no new operations
+        self._final_revision: int | None = None  # watchers stop once they have received all events up to it
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), daemon=True)
 
     def start(self) -> None:
@@ -170,7 +170,7 @@ class Workload:
         self._stopping = True
 
     def stop(self, final_revision: int, timeout: float = 30) -> None:
-        """Wait until the watchers have been told everything."""
+        """Stop the clients, and wait until the watchers have received all events up to `final_revision`."""
         self._stopping = True
         self._final_revision = final_revision
         self._thread.join(timeout)
@@ -189,7 +189,7 @@ class Workload:
 
     @property
     def written(self) -> int:
-        """Acknowledged writes."""
+        """The number of acknowledged writes."""
         return sum(1 for one in self.history.operations if one.wrote and one.outcome is Outcome.OK)
 
     # Clients
@@ -202,7 +202,7 @@ class Workload:
             await asyncio.sleep(rng.random() * (self._pause if done else BACKOFF_SECONDS))
 
     async def _one(self, rng: random.Random, client: int, endpoint: Endpoint) -> Operation | None:
-        """One random operation; None when it was a read that failed."""
+        """Perform one random operation and return its record, or None for a failed read."""
         self._begun += 1
         key = self._key(rng.randrange(self._keys))
         kind = rng.choices(
@@ -247,7 +247,7 @@ class Workload:
         return operation
 
     async def _compare(self, client: int, endpoint: Endpoint, key: bytes, seen: KeyState | None) -> Operation:
-        """Compare and swap; another read of the key when it fails."""
+        """Compare and swap the key. If the compare fails, the txn reads the key instead."""
         value = self._value()
         compare = rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.VERSION, version=0)
         if seen is not None:
@@ -274,7 +274,7 @@ class Workload:
         return operation
 
     async def _pair(self, client: int, endpoint: Endpoint, one: bytes, other: bytes) -> Operation:
-        """Two keys in one revision."""
+        """Write two keys in one revision."""
         operation = self._invoke("pair", client, endpoint)
         values = {one: self._value(), other: self._value()}
         operation.wrote = {**values}
@@ -292,7 +292,7 @@ class Workload:
         return operation
 
     async def _read(self, kind: str, client: int, endpoint: Endpoint, key: bytes) -> Operation | None:
-        """get: linearizable. stale: serializable. range: the whole epoch, linearizable."""
+        """Read by `kind`: "get" is linearizable, "stale" is serializable, and "range" reads all keys of the epoch."""
         request = rpc_pb2.RangeRequest(key=key, serializable=kind == "stale")
         operation = self._invoke(kind, client, endpoint)
         operation.stale = request.serializable
@@ -313,7 +313,10 @@ class Workload:
         return Operation(kind, client, endpoint.name, time.monotonic(), float("inf"), Outcome.UNKNOWN)
 
     async def _finish(self, operation: Operation, call: Any, kept: bool = True) -> Any:
-        """The response, or None; the outcome is noted. kept: in the history whatever comes back."""
+        """Await the call and record its outcome. Return the response, or None on an error.
+
+        With `kept`, the operation is added to the history whatever its outcome.
+        """
         if kept:
             self.history.operations.append(operation)
         try:
@@ -331,7 +334,7 @@ class Workload:
     # Watchers
 
     async def _watcher(self, number: int) -> None:
-        """Watch all keys from revision 1 on; when a stream ends, go on at some member where it ended."""
+        """Watch all keys from revision 1. When a stream closes, resume the watch on a random member."""
         rng = random.Random(f"{self._seed}/watch/{number}")
         start = 1
         while self._final_revision is None or start <= self._final_revision:
@@ -340,12 +343,12 @@ class Workload:
             self.history.watches.append(session)
             await self._watch(session, endpoint, rng)
             start = session.next_revision
-            if self._final_revision is None and rng.random() < 0.2:  # sometimes from the past
+            if self._final_revision is None and rng.random() < 0.2:  # sometimes resume in the past
                 start = max(1, start - rng.randrange(200))
             await asyncio.sleep(BACKOFF_SECONDS)
 
     async def _watch(self, session: WatchSession, endpoint: Endpoint, rng: random.Random) -> None:
-        """Until the stream breaks, we had enough of it, or there is nothing more to come."""
+        """Record one watch until its stream breaks, a random timeout expires, or the final revision is reached."""
         create = rpc_pb2.WatchCreateRequest(
             key=session.low, range_end=session.high, start_revision=session.start_revision, prev_kv=True
         )
@@ -364,7 +367,7 @@ class Workload:
                         session.compact_revision = response.compact_revision
                         return
                     if response.created:
-                        continue  # its header says nothing about events
+                        continue  # the header of this response promises no delivered events
                     session.responses.append(WatchResponse(response.header.revision, list(response.events)))
                     if self._final_revision is not None and session.next_revision > self._final_revision:
                         return

@@ -22,7 +22,7 @@ from kvstore.pb import rpc_pb2 as pb
 
 
 class Told(Protocol):
-    """What really happened."""
+    """The true history, against which watches are checked."""
 
     @property
     def last_revision(self) -> int: ...
@@ -32,12 +32,12 @@ class Told(Protocol):
 
 @dataclass(slots=True)
 class WatchLog:
-    """One watch from its creation to the end of its stream."""
+    """One watch, from its creation until its stream closes."""
 
     member: str
     request: pb.WatchCreateRequest
-    responses: list[pb.WatchResponse] = field(default_factory=list)  # `created` is the first
-    told: int = 0  # everything up to here has been told; counted as a client would, checked later
+    responses: list[pb.WatchResponse] = field(default_factory=list)  # the first one has `created` set
+    told: int = 0  # the revision up to which a client would consider all events delivered
 
     def took(self, response: pb.WatchResponse) -> None:
         self.responses.append(response)
