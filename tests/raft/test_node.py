@@ -580,7 +580,7 @@ async def test_a_follower_whose_disk_has_lost_acknowledged_entries_stops(cluster
 async def test_follower_that_voted_for_itself_does_not_save_its_commit_index_on_stop(
     vote: NodeId, saved_commit: int
 ) -> None:
-    """A rescue treats a commit index saved after a vote for itself as a leader's final one, and drops later entries."""
+    """Rescuing the log would mistake that record for a deposed leader's last one, and drop the later entries."""
     cluster = Cluster(3, clock=True)
     storage = cluster.storages[1] = MemoryStorage(Configuration(tuple(cluster.ids)))
     storage.save(HardState(1, vote, 0), [Entry(1, 1, b"a"), Entry(2, 1, b"b")], True)

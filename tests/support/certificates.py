@@ -1,12 +1,13 @@
 """Certificates for tests: a trusted CA, the certificates that it signed, and a second, untrusted CA.
 
-    certificates.ca                          # trusted by both ends
-    certificates.server.cert, .server.key    # for 127.0.0.1, ::1 and localhost; good for both ends
+    certificates.ca                          # trusted by servers and clients
+    certificates.server.cert, .server.key    # for 127.0.0.1, ::1 and localhost; also valid for clients
     certificates.client.cert, .client.key
     certificates.other_ca, certificates.other
-    certificates.renew_server()              # the same files, another certificate
+    certificates.renew_server()              # writes a new certificate to the same files
 
-All are EC keys, so a set takes milliseconds. The fixture `certificates` (tests/conftest.py) makes one set per session.
+All keys are EC keys, so creating a set takes milliseconds. The fixture `certificates` (tests/conftest.py) creates one
+set per session.
 """
 
 import datetime

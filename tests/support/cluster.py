@@ -1,4 +1,4 @@
-"""The launcher of real member processes (kvstore, an older build or etcd) on free loopback ports.
+"""Launches real member processes (kvstore, an older build or etcd) on free loopback ports.
 
     with Cluster(3, tmp_path) as cluster:          # started, every member ready
         leader = cluster.wait_leader()             # a Member
@@ -6,12 +6,12 @@
         cluster.wait_leader(other_than=leader)
         leader.start(); leader.wait_ready()        # same ports, same data directory
         cluster.endpoints                          # ["http://127.0.0.1:40001", ...] of all members
-        cluster.kv()                               # a generated KV stub on the first running member; kv(member) on one
+        cluster.kv()                               # a KV stub for the first running member, or kv(member)
 
-`Cluster(size, path, flags=[...], environment={...})` gives every member more flags; with `tls=certificates` all ports
-speak TLS and ask for a certificate. Logs are at
-`member.log_path`; `member.log()` is their text. Nothing here sleeps for a fixed time: each wait polls a
-condition and fails with the member's last log lines.
+`Cluster(size, path, flags=[...], environment={...})` gives every member more flags and variables. With
+`tls=certificates`, all ports use TLS and require a client certificate. A member logs to `member.log_path`, and
+`member.log()` returns the text. Nothing here sleeps for a fixed time: each wait polls a condition, and a timeout shows
+the member's last log lines.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
-"""The model test of backups: clusters ship to a faulty object store in virtual time, and are lost and restored.
+"""The simulation of backups: clusters ship their logs to a faulty object store, and are lost and restored.
 
-The members, their logs and RocksDB, the shipper, retention, the backup job and the restore are the real ones. Time,
-threads, the network and the object store are simulated.
+The members, their logs and RocksDB, the shipper, retention, the backup job and the restore are real. Time, threads, the
+network and the object store are simulated.
 
-    threads.py   blocking code in virtual time          store.py      the object store and its faults
-    cluster.py   members, their client and their jobs   checks.py     what is promised, and the restores that test it
-    world.py     one seed: its operations and its end   __main__.py   make sim WHAT=backups
+    __main__.py  the command line (`make sim WHAT=backups`)
+    world.py     runs one seed: its faults, cluster losses and backup jobs
+    cluster.py   the members of a cluster, and the client that writes to them
+    store.py     the object store and its faults
+    threads.py   runs blocking code in virtual time
+    checks.py    the guarantees of backups, and the restores that test them
 """

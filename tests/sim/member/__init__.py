@@ -1,23 +1,44 @@
-"""The simulation of whole members: the second level of the simulator.
+"""The simulation of whole members, one level above the simulation of Raft alone.
 
-Several members live on one event loop with virtual time. They run the real code from the handlers of the services down
-to the log: services, KvServer, batcher, read barrier, raft.Node, applier, MVCC, watch hub. Simulated are time, random
-numbers, threads, the network, the files of the log, RocksDB (a map in memory that forgets in a crash what was not
-flushed) and the clients.
+Several members run on one event loop with virtual time. They run the real code from the service handlers down to the
+log: services, KvServer, batcher, read barrier, raft.Node, applier, MVCC and watch hub. The simulated parts are time,
+random numbers, threads, the network, the log's files, the clients, and RocksDB, which is replaced by an in-memory map
+that loses unflushed data in a crash.
 
-    options.py      what a seed decides                 plan.py        run one seed
-    loop.py         virtual time; processes             phases.py      what a run consists of, and the verdict
-    environment.py  what surrounds all members          world.py       the members, and what they have told
-    network.py      between members                     member.py      one member, its lives, its data directory
-    front.py        between clients and members         engine.py      the rows of a store
-    nemesis.py      faults                              directed.py    faults that need several things in a row
-    clients.py      requests                            watchers.py    watches
-    leases.py       leases, and when they must end      admins.py      changes of users and roles
-    changes.py      changes of the members              records.py     what clients remember
-    tasks.py        tasks, and workers that come and go
-    ttls.py         TTLs on keys, and counters
-    retries.py      writes that are repeated with an idempotency key
-    checks.py       whether all answers were possible   marks.py       rare situations that must be met
+Running a seed:
+    cli.py          the command line (`make sim LEVEL=member`)
+    long_run.py     long, resumable runs on all cores (`make sim WHAT=long`)
+    options.py      the settings that a seed determines
+    plan.py         runs one seed
+    phases.py       the phases of a run, and its verdict
+
+The simulated system:
+    loop.py         virtual time and processes
+    environment.py  the state that all members share
+    world.py        the set of members, and the invariants that are checked during a run
+    member.py       one member, with its processes and its data directory
+    network.py      the network between members
     joins.py        how new members reach the others
-    cli.py          make sim LEVEL=member               long_run.py    make sim WHAT=long
+    front.py        the connections between clients and members
+    engine.py       the in-memory replacement for RocksDB
+
+Faults:
+    nemesis.py      random faults
+    directed.py     scripted sequences of faults
+    clocks.py       wrong wall clocks
+
+Workloads:
+    clients.py      reads, writes and transactions
+    watchers.py     watches
+    leases.py       leases and their expiry
+    ttls.py         TTLs on keys, and counters
+    retries.py      writes that are retried with an idempotency key
+    tasks.py        tasks, workers and consumers
+    admins.py       changes of users and roles
+    changes.py      membership changes
+
+Checks:
+    records.py      the clients' records of their requests
+    checks.py       compares all responses with the log
+    marks.py        rare situations that the seeds must reach
 """

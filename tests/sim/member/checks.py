@@ -1,14 +1,14 @@
-"""Checks whether all answers to clients and watchers were possible, given the log that the members have applied.
+"""Checks that all responses to clients and watchers are consistent with the log that the members have applied.
 
-Truth replays that log through the reference model of the store's tests. It knows what each request did and had to
-answer, and the state of every key at every revision. These functions compare it with the answers:
+Truth replays that log through the reference model of the store's tests. It gives the effect and the expected response
+of each request, and the state of every key at every revision. These functions compare it with the actual responses:
 
-    check_requests      an acknowledged request took effect once, with this answer; one of unknown outcome at most once;
-                        a refused one never
-    check_reads         an answer is that of the model at the revision in its header
-    check_order         revisions do not contradict the clock
-    check_linearizable  each key is linearizable, whatever the headers say
-    check_watch_logs    each watch has the nine properties
+    check_requests      An acknowledged request took effect once, with that response. A request with an unknown outcome
+                        took effect at most once, and a rejected request never.
+    check_reads         A read returns the model's state at the revision in its header.
+    check_order         The order of revisions agrees with real time.
+    check_linearizable  Each key is linearizable, whatever the headers say.
+    check_watch_logs    Each watch has the nine properties listed in tests/support/consistency/watches.py.
 """
 
 from collections import defaultdict

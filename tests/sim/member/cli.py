@@ -1,9 +1,9 @@
 """The command line for the simulation of whole members.
 
-    SEED                    run one seed; --trace prints every event, --shrink makes a failure small
-    FIRST..LAST             run a range; prints each failure, then the sums
+    SEED                    run one seed; --trace prints every event, and --shrink minimises a failure
+    FIRST..LAST             run a range of seeds, and print each failure and then the totals
 
-For each failing seed it prints the command that replays it. The exit code is 0 only when nothing was violated.
+For each failing seed, the command that replays it is printed. The exit code is 0 only if there was no violation.
 """
 
 import argparse

@@ -1,10 +1,11 @@
-"""python -m tests.sim.mutants [NAME...]: puts each known bug back into a copy of the code, and looks for a seed.
+"""python -m tests.sim.mutants [NAME...]: reintroduces each known bug in a copy of the code, and searches for a
+seed that detects it.
 
     --last N     give up on a mutant after seed N (200 for Raft and whole members, 60 at the other levels)
-    --compiled   in the compiled build
-    --fresh      forget what an earlier run has found; without it, only what has changed is run again
+    --compiled   use the compiled build
+    --fresh      ignore cached results; by default a mutant is run again only if it or the code has changed
 
-Results are kept in build/mutants.json, by the contents of the code and of the mutant.
+Results are cached in build/mutants.json, keyed by the hashes of the code and of the mutant.
 """
 
 import argparse

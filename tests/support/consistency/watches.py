@@ -1,16 +1,17 @@
 """Checks nine properties of a watch, from its creation until its stream closes, for simulated and real members.
 
-    filter          only events of its keys and kinds
-    ordered         revisions never go back
-    unique          no event twice
-    atomic          a revision is in one response, or in fragments that were asked for
-    bookmarkable    progress says a revision only when everything up to it has been told
-    reliable        everything between the first and the last event that belongs to it
-    resumable       from its start revision on
-    previous        prev_kv is what the key was, when it was asked for and is not compacted
-    created         an event creates a key only where there was none
+    filter          The watch delivers only events of the requested keys and types.
+    ordered         Revisions never decrease.
+    unique          No event is delivered twice.
+    atomic          A revision arrives in one response, or in fragments if the client requested fragments.
+    bookmarkable    A progress notification reports a revision only after all events up to it have been delivered.
+    reliable        No matching event is missing between the first and the last delivered event.
+    resumable       Delivery begins at the start revision.
+    previous        If prev_kv was requested and is not compacted, it is the key's previous state.
+    created         An event creates a key only if the key did not exist.
 
-All but two are one comparison: what is told after revision r, up to revision s, are the truth's events of (r, s].
+All but two of these follow from one comparison: the events delivered after revision r, up to revision s, must equal the
+true events of the revisions (r, s].
 """
 
 from collections.abc import Sequence
