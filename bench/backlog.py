@@ -21,7 +21,7 @@ from bench.measure import QUICK, Effort, RefusedError, Scene, closed, seed
 from bench.rows import PUT
 from bench.turns import TURN, TURNS, Numbers, compare
 from kvstore.client import Client
-from kvstore.client.session import Session
+from kvstore.client.recipes.session import Session
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 
 FEW: Final = 100

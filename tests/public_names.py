@@ -24,7 +24,7 @@ from typing import Any, Unpack, get_args, get_origin
 import typer
 
 from kvstore.cli.commands import app
-from kvstore.gateway.routes import ROUTES
+from kvstore.gateway.json.routes import ROUTES
 from kvstore.kvctl.main import build
 from kvstore.kvctl.settings import ENVIRONMENT_PREFIXES, OPTIONS
 from kvstore.settings.compatible import FILE_SECTIONS

@@ -1,10 +1,12 @@
 """Programs written for earlier versions keep working: every name in public_names.txt still exists."""
 
+import importlib
 import inspect
 from collections.abc import Callable, Iterable
 
 import pytest
 
+from kvstore.client.former_names import CURRENT_NAMES
 from tests.public_names import FILE, served, static
 
 
@@ -72,3 +74,9 @@ def test_no_public_name_is_gone(is_served: bool) -> None:
 )
 def test_signature_change_is_allowed_only_if_all_old_calls_still_work(now: str, is_good: bool) -> None:
     assert (missing(["f(a, b=0, *, c=0)"], [now]) == []) is is_good
+
+
+def test_moved_modules_import_by_their_former_names() -> None:
+    assert CURRENT_NAMES["kvstore.client.lock"] == "kvstore.client.recipes.lock"
+    for former, current in CURRENT_NAMES.items():
+        assert importlib.import_module(former) is importlib.import_module(current)

@@ -95,10 +95,10 @@ BANS = [
     ),
     Ban("kvstore/", banned("raft.pb", "raft.codec"), "the wire format of the peers is raft's own"),
     Ban(
-        "kvstore/backup/bbolt/",
+        "kvstore/backup/etcd/bbolt/",
         banned("asyncio", "grpc", "google", "kvstore"),
         "bbolt is a library of its own: it knows pages, and nothing of etcd",
-        allowed=("kvstore.backup.bbolt",),
+        allowed=("kvstore.backup.etcd.bbolt",),
     ),
     Ban(
         "kvstore/server/lessor.py",
@@ -150,8 +150,8 @@ BANS = [
             "no local clock, chance or thread may decide what every member must decide alike",
             only=(
                 "kvstore/mvcc/slices.py",  # the clock decides only when to yield, never what is computed
-                "kvstore/mvcc/disk_threads.py",  # its threads return the same rows in the same order
-                "kvstore/mvcc/cold_reads.py",  # its threads only fill caches
+                "kvstore/mvcc/engine/disk_threads.py",  # its threads return the same rows in the same order
+                "kvstore/mvcc/engine/cold_reads.py",  # its threads only fill caches
             ),
         )
         for folder in ("kvstore/mvcc/", "kvstore/state/")
@@ -166,7 +166,6 @@ ENTRY_POINTS = {
     "raft": "the library's users import its modules",
     "kvstore/__main__.py": "python -m kvstore",
     "kvstore/cli/commands.py": "the script `kvstore`",
-    "kvstore/client/claims.py": "a former name that programs may import",
     "kvstore/cli/etcd.py": "the script `kvstore-etcd`",
     "kvstore/contrib/django/apps.py": "Django finds it by its name",
     "kvstore/contrib/django/management/commands/kvstore_worker.py": "manage.py kvstore_worker",
@@ -174,7 +173,7 @@ ENTRY_POINTS = {
     "kvstore/contrib/limits.py": "programs import it",
     "kvstore/kvctl/main.py": "the script `kvctl`",
     "kvstore/rpc/server/relay/__main__.py": "kvstore/rpc/server/relay/pool.py runs it",
-    "kvstore/tasks/stand_in.py": "kvstore/tasks/keeper_main.py imports it by name",
+    "kvstore/tasks/processes/stand_in.py": "kvstore/tasks/processes/keeper_main.py imports it by name",
     "kvstore/testing/member.py": "kvstore/testing/cluster.py runs it",
     "kvstore/cli/health.py": "the HEALTHCHECK of deploy/Dockerfile runs it",
     "kvstore/testing/plugin.py": "pytest finds it by its entry point",

@@ -7,6 +7,13 @@ import re
 from pathlib import Path
 from typing import Final
 
+from kvstore.server.queues import cron
+from kvstore.services.queues import checks as task_checks
+from kvstore.services.queues import dispatch, subscriptions, workers
+from kvstore.services.queues import tasks as task_service
+from kvstore.state.queues import assignment, attempts, clearing, limits, options, reads, staging, submission, timers
+from kvstore.state.queues import tasks as task_state
+
 from kvstore.auth import manage
 from kvstore.backup import codec, save
 from kvstore.client import topics as client_topics
@@ -18,17 +25,11 @@ from kvstore.server import passwords, user_quotas
 from kvstore.server.data import backups
 from kvstore.server.maintenance import alarms, history_retention, quota
 from kvstore.server.members import membership
-from kvstore.server.queues import cron
 from kvstore.server.requests import batcher
 from kvstore.services import auth, downloads, kv, lease, lock_queue, writes
 from kvstore.services.history import service as history
-from kvstore.services.queues import checks as task_checks
-from kvstore.services.queues import dispatch, subscriptions, workers
-from kvstore.services.queues import tasks as task_service
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, draining, expiry, quota_commands, receipts
-from kvstore.state.queues import assignment, attempts, clearing, limits, options, reads, staging, submission, timers
-from kvstore.state.queues import tasks as task_state
 from raft.transport.base import SPEED_MAX
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"

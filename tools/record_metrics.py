@@ -38,7 +38,9 @@ def families() -> list[Metric]:
 
 def row(family: Metric) -> str:
     name = f"{family.name}_total" if family.type == "counter" else family.name
-    kind = "counter" if family.type == "unknown" else family.type  # see `short_counter` in kvstore/gateway/families.py
+    kind = (
+        "counter" if family.type == "unknown" else family.type
+    )  # see `short_counter` in kvstore/gateway/metrics/families.py
     labels = {
         *getattr(family, "_labelnames", ()),
         *[label for sample in family.samples for label in sample.labels if label != "le"],

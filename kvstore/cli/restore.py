@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
 
 import typer
 
-from kvstore.backup import archive, bucket
-from kvstore.backup.catalog import read_catalog
-from kvstore.backup.codec import BackupError, read_keys
-from kvstore.backup.drivers import Transient
-from kvstore.backup.timeline import FOLDER, has_log
+from kvstore.backup.complete import archive, bucket
+from kvstore.backup.complete.catalog import read_catalog
+from kvstore.backup.complete.codec import BackupError, read_keys
+from kvstore.backup.complete.drivers import Transient
+from kvstore.backup.complete.timeline import FOLDER, has_log
 from kvstore.cli.progress import Progress
 from kvstore.common.times import last_nanosecond, parse_point
 from kvstore.settings.config import ServerConfig, resolve

@@ -13,7 +13,7 @@ import structlog
 
 from kvstore.client.logs import Event
 from kvstore.member import logs
-from kvstore.tasks.log_context import label_records
+from kvstore.tasks.attempt.log_context import label_records
 
 LOGGER: Final = "kvstore.tasks.worker"
 _RECORD_FIELDS: Final = {

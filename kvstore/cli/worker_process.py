@@ -15,7 +15,7 @@ from kvstore.cli.worker_threads import Threads
 from kvstore.client.errors import ClientError
 from kvstore.common.event_loop import loop_factory
 from kvstore.tasks import App, Worker
-from kvstore.tasks.signals import on_stop_signals
+from kvstore.tasks.attempt.signals import on_stop_signals
 
 T = TypeVar("T")
 

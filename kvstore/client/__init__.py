@@ -4,20 +4,23 @@ Names are imported on first use, so that `import kvstore.client.errors` does not
 """
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
+
+from kvstore.client.former_names import FormerNames
 
 if TYPE_CHECKING:
     from kvstore.client import errors, txn
     from kvstore.client.client import Client
     from kvstore.client.consumer import DeadLetter
-    from kvstore.client.election import Election
     from kvstore.client.erasure import EraseResult, Erasure, ErasureProgress, Erasures
     from kvstore.client.errors import ClientError, MessagesPruned, NotANumber, OutOfBounds
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.lease import KeepAlive
-    from kvstore.client.lock import Lock
     from kvstore.client.quotas import PrefixQuota, Quotas, TopicLimits, UserQuota
-    from kvstore.client.session import Session
+    from kvstore.client.recipes.election import Election
+    from kvstore.client.recipes.lock import Lock
+    from kvstore.client.recipes.session import Session
     from kvstore.client.sync import SyncClient
     from kvstore.client.types import (
         Alarm,
@@ -57,6 +60,8 @@ if TYPE_CHECKING:
         WatchResponse,
     )
     from kvstore.client.watch import Watch
+
+sys.meta_path.append(FormerNames())
 
 __all__ = [
     "Alarm",
@@ -131,7 +136,7 @@ _MODULES = {
     "DeadLetter": "consumer",
     "Difference": "history",
     "Differences": "history",
-    "Election": "election",
+    "Election": "recipes.election",
     "EraseResult": "erasure",
     "Erasure": "erasure",
     "ErasureProgress": "erasure",
@@ -139,14 +144,14 @@ _MODULES = {
     "HistoryBudget": "history",
     "HistoryRetention": "history",
     "KeepAlive": "lease",
-    "Lock": "lock",
+    "Lock": "recipes.lock",
     "MessagesPruned": "errors",
     "NotANumber": "errors",
     "OutOfBounds": "errors",
     "PastKeys": "history",
     "PrefixQuota": "quotas",
     "Quotas": "quotas",
-    "Session": "session",
+    "Session": "recipes.session",
     "SyncClient": "sync",
     "TopicLimits": "quotas",
     "UserQuota": "quotas",

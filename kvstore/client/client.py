@@ -18,16 +18,16 @@ from typing import Final, Literal, Unpack
 
 from kvstore.client.auth import AuthCalls
 from kvstore.client.consumer import PREFETCH, Consumer, DeadLetter, dead_letters
-from kvstore.client.election import Election
 from kvstore.client.errors import DataLoss, Unavailable, Unimplemented
-from kvstore.client.gaps import OnGap
 from kvstore.client.history import Time
-from kvstore.client.lock import LOCK_TTL, Lock
-from kvstore.client.session import SESSION_TTL, Session
+from kvstore.client.recipes.election import Election
+from kvstore.client.recipes.lock import LOCK_TTL, Lock
+from kvstore.client.recipes.session import SESSION_TTL, Session
 from kvstore.client.subscription import Subscription
-from kvstore.client.subscription_options import RetryOptions, SubscriptionOptions, subscription_request
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicClient
+from kvstore.client.topics.gaps import OnGap
+from kvstore.client.topics.options import RetryOptions, SubscriptionOptions, subscription_request
 from kvstore.client.types import (
     Alarm,
     AlarmList,

@@ -30,14 +30,14 @@ from kvstore.client.errors import (
     StaleAttempt,
     Unavailable,
 )
-from kvstore.client.failures import error_text, failure_of
-from kvstore.client.gaps import OnGap, PendingGap, check_on_gap
-from kvstore.client.inbox import Inbox
 from kvstore.client.logs import Logger
-from kvstore.client.subscription_options import SubscriptionOptions, subscription_request
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.throttling import until_admitted
 from kvstore.client.topics import TopicClient
+from kvstore.client.topics.failures import error_text, failure_of
+from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
+from kvstore.client.topics.inbox import Inbox
+from kvstore.client.topics.options import SubscriptionOptions, subscription_request
+from kvstore.client.topics.throttling import until_admitted
 from kvstore.client.types import Message
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb

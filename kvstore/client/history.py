@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 
 from kvstore.client.calls import Calls, Stream
-from kvstore.client.endpoints import Endpoint, wait_for_quota
+from kvstore.client.calls.endpoints import Endpoint, wait_for_quota
 from kvstore.client.errors import QuotaExceeded, Unavailable, Unimplemented
 from kvstore.client.quotas import QuotaClient
 from kvstore.client.types import Bytes, Change, KeyValue, key_range, to_bytes

@@ -8,12 +8,12 @@ from typing import Any, Final, Self, Unpack
 
 from kvstore import rpc
 from kvstore.client import txn as ops
+from kvstore.client.blocking.direct_gets import DirectGets
 from kvstore.client.calls import Calls, Stream, with_header
+from kvstore.client.calls.credentials import Credentials
+from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.commits import commit, of_keys_service
-from kvstore.client.credentials import Credentials
-from kvstore.client.direct_gets import DirectGets
 from kvstore.client.durations import Duration
-from kvstore.client.endpoints import EndpointPool
 from kvstore.client.errors import ClientError, Compacted, LeaseNotFound, Unavailable, Unimplemented
 from kvstore.client.lease import KeepAlive, LeaseHub, keep_alive_once
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions

@@ -18,7 +18,7 @@ from typing import Any, Final, Self, TypeAlias
 
 import grpc.aio
 
-from kvstore.client.endpoints import EOF, Endpoint, EndpointPool, to_client_error
+from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
 from kvstore.client.errors import ClientError, NotFound, Overloaded, Unavailable
 from kvstore.client.types import LeaseKept
 from kvstore.errors import LEASE_NOT_FOUND

@@ -22,16 +22,16 @@ from kvstore.client.calls import Calls
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
-from kvstore.client.failures import error_text, failure_of
-from kvstore.client.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.history import HistoryClient, Time
-from kvstore.client.subscriber import UNREGISTERED, Subscriber
-from kvstore.client.subscription_loops import LoopGuard
-from kvstore.client.subscription_options import RetryOptions, subscription_request
-from kvstore.client.subscription_session import SubscriptionSession
-from kvstore.client.subscription_turn import NO_OFFSET, RETRY_SECONDS, Turn
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.throttling import until_admitted
+from kvstore.client.topics.failures import error_text, failure_of
+from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
+from kvstore.client.topics.options import RetryOptions, subscription_request
+from kvstore.client.topics.ordered.loops import LoopGuard
+from kvstore.client.topics.ordered.subscriber import UNREGISTERED, Subscriber
+from kvstore.client.topics.ordered.turn import NO_OFFSET, RETRY_SECONDS, Turn
+from kvstore.client.topics.session import SubscriptionSession
+from kvstore.client.topics.throttling import until_admitted
 from kvstore.client.types import Bytes, Change, Message, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS

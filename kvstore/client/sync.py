@@ -31,16 +31,16 @@ from kvstore.client.blocking import (
 )
 from kvstore.client.client import Client
 from kvstore.client.consumer import Consumer
-from kvstore.client.election import Election
 from kvstore.client.errors import WatchCanceled
-from kvstore.client.gaps import PendingGap
 from kvstore.client.history import Difference, Differences, Past, PastKeys
 from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS
 from kvstore.client.lease import KeepAlive
-from kvstore.client.lock import LOCK_TTL, Lock
-from kvstore.client.session import SESSION_TTL, Session
+from kvstore.client.recipes.election import Election
+from kvstore.client.recipes.lock import LOCK_TTL, Lock
+from kvstore.client.recipes.session import SESSION_TTL, Session
 from kvstore.client.subscription import Subscription
 from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.types import Bytes, Change, Event, GetResult, Header, KeyValue, LeaseKept, Message, WatchResponse
 from kvstore.client.watch import Watch
 from kvstore.rpc import ChannelTls

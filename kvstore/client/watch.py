@@ -23,8 +23,8 @@ from typing import Final, Literal, Self, TypedDict
 
 import grpc.aio
 
-from kvstore.client.credentials import LOG_IN_AGAIN
-from kvstore.client.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
+from kvstore.client.calls.credentials import LOG_IN_AGAIN
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
 from kvstore.client.errors import ClientError, Compacted, RateLimited, Unavailable, WatchCanceled
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import Code, KvError

@@ -1,4 +1,4 @@
-"""The feature levels of a cluster (kvstore/state/features.py), each with the rules that begin at it."""
+"""The feature levels of a cluster (kvstore/state/cluster/features.py), each with the rules that begin at it."""
 
 from typing import Final
 

@@ -12,7 +12,7 @@ from kvstore.mvcc.engine import Engine, StoreError
 from kvstore.mvcc.leases import decode_row
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.prefix_quotas import prefix_bounds
 
 __all__ = ["StoreError", "keys", "open_state", "rows", "summary"]

@@ -12,7 +12,7 @@ Same-origin requests are always allowed, as are requests without an Origin heade
 
 from typing import Any, Final, final
 
-from kvstore.gateway.rpc import PLAIN
+from kvstore.gateway.json.rpc import PLAIN
 
 V3: Final = "/v3/"
 OLD_V3: Final = "/v3beta/"

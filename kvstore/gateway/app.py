@@ -2,7 +2,7 @@
 
     /health /livez /readyz      kvstore/gateway/health.py
     /version                    some clients use it to select an API version
-    /metrics                    for Prometheus (kvstore/gateway/metrics.py)
+    /metrics                    for Prometheus (kvstore/gateway/metrics/__init__.py)
     /debug/vars                 for debugging (kvstore/gateway/variables.py)
     /ui/                        the web UI (kvstore/gateway/ui.py)
 
@@ -26,9 +26,9 @@ from kvstore.gateway.health import Health, failure
 from kvstore.gateway.metrics import CONTENT_TYPE, Metrics
 from kvstore.gateway.variables import CONTENT_TYPE as VARIABLES_TYPE
 from kvstore.gateway.variables import variables
-from kvstore.mvcc.range import count_keys
+from kvstore.mvcc.reads.range import count_keys
 from kvstore.rpc.server.counts import Counts
-from kvstore.services.queues.lag import LagMeter
+from kvstore.services.topics.lag import LagMeter
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, final
 
 from kvstore.gateway.access import Access
 from kvstore.gateway.app import Pages, make_app
-from kvstore.gateway.rpc import Gateway
+from kvstore.gateway.json.rpc import Gateway
 from kvstore.rpc.options import REQUEST_OVERHEAD_BYTES
 from kvstore.rpc.server.http1 import Http1Handover
 

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from kvstore.server.data.directory import Identity, OpenMember
     from kvstore.server.lag import LoopLag
     from kvstore.server.server import KvServer
-    from kvstore.state.cluster import Member
+    from kvstore.state.cluster.members import Member
     from raft.core.ports import Tracer
 
 STOP_GRACE_SECONDS: Final = 2.0  # for calls under way; watches are ended at once
@@ -208,8 +208,8 @@ def _store_options(
     config: ServerConfig, members: "list[Member]", die: Callable[[BaseException], NoReturn]
 ) -> "StoreOptions":
     from kvstore.common.memory_budget import ResponseBudget
-    from kvstore.mvcc.cache_size import default_cache_bytes
     from kvstore.mvcc.engine import Engine
+    from kvstore.mvcc.engine.cache_size import default_cache_bytes
     from kvstore.mvcc.store import StoreCorrupt, StoreError, StoreOptions
     from kvstore.server.data.repair import mark
 

@@ -14,11 +14,11 @@ from typing import Final, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_events, leases_of
+from kvstore.mvcc.engine.table_file import TableFile
 from kvstore.mvcc.latest import latest_scan
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.scans import CHUNK_BYTES, LARGE, large_kv
 from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.table_file import TableFile
 from kvstore.mvcc.transaction import WriteGroup
 from raft.varint import varint
 

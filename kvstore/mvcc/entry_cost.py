@@ -9,7 +9,7 @@ Every request has a share of its own, which it uses first, so an expensive reque
 from typing import Final, final
 
 from kvstore.errors import not_applied
-from kvstore.mvcc.meter import Allowance
+from kvstore.mvcc.reads.meter import Allowance
 
 ENTRY_KEYS: Final = 1_000_000  # one to two seconds
 ENTRY_BYTES: Final = 256 << 20

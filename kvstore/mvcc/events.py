@@ -9,7 +9,7 @@ from typing import Final, final
 from kvstore.common.key_ranges import contains, range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
-from kvstore.mvcc.meter import Meter
+from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.store import Reader
 
 _CHUNK: Final = 256

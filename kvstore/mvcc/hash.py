@@ -13,9 +13,9 @@ from zlib import crc32
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv
-from kvstore.mvcc.range import check_revision
+from kvstore.mvcc.reads.range import check_revision
+from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.store import Reader
-from kvstore.mvcc.versions import Version, Versions
 
 _CHUNK: Final = 128
 

@@ -27,7 +27,7 @@ from rocksdict import WriteBatch
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.latest import NOWHERE, Ended
-from kvstore.mvcc.meter import Meter
+from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import EngineReader, MvccStore, Reader

@@ -18,9 +18,9 @@ from kvstore.errors import COMPACTED
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv
 from kvstore.mvcc.latest import LatestScan
-from kvstore.mvcc.range import check_revision
+from kvstore.mvcc.reads.range import check_revision
+from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.store import ReadView
-from kvstore.mvcc.versions import Version, Versions
 
 RANGE_VERSIONS: Final = 1000  # a range ends with the key that has reached this ...
 RANGE_BYTES: Final = 1 << 20  # ... or this

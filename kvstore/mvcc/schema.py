@@ -52,7 +52,7 @@ TTL_RECORD: Final = b"y"  # + revision + key: what the history knows about the T
 TTLS_UNRECORDED: Final = TTL_RECORD  # the last revision whose TTLs the history does not know; missing: it knows all
 
 RECEIPT: Final = b"i"  # + a row of receipts.py: the outcomes of writes with an idempotency key
-TASK: Final = b"q"  # + a row of kvstore/state/queues/
+TASK: Final = b"q"  # + a row of kvstore/state/tasks/
 QUOTA: Final = b"u"  # + a row of quotas.py
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy
 FEATURE_LEVEL: Final = CLUSTER + b"features"

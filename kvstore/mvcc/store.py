@@ -25,13 +25,13 @@ from kvstore.auth.table import AuthTable
 from kvstore.common.key_ranges import contains
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.mvcc import quotas, schema
-from kvstore.mvcc.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.encoding import ERASED_TAIL
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.latest import ANYWHERE, NOWHERE, Ended, Hidden, LatestScan, hides, latest_scan, load_ended
 from kvstore.mvcc.live import load_live
-from kvstore.mvcc.page_counts import PageCounts
+from kvstore.mvcc.reads.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
+from kvstore.mvcc.reads.page_counts import PageCounts
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, value_in
 from kvstore.mvcc.slices import (
     BACKGROUND_REST,
@@ -384,7 +384,7 @@ class MvccStore(EngineReader):
         self.read_queue = asyncio.Lock()  # where the readers of views wait for their next slice
         self.quotas = quotas.QuotaTable()
         self.estimate_time: Callable[[], int] = _no_estimate  # of the log time; the member sets it
-        self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/queues/)
+        self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/tasks/)
         self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
         self.page_counts = PageCounts()
         self._counts: list[KeyCounts] = []  # newest first

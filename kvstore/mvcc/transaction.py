@@ -28,9 +28,9 @@ from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.latest import NOWHERE, Hidden, LatestScan, hides, latest_scan
 from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
-from kvstore.mvcc.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
 from kvstore.mvcc.quotas import QuotaChanges
+from kvstore.mvcc.reads.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.scans import LARGE, Scan, large_kv
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, StateRow, Totals, history_state

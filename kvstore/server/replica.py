@@ -12,9 +12,9 @@ from kvstore.pb.rpc_pb2 import ResponseHeader
 from kvstore.server.requests.proposal import Proposal
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import Op
-from kvstore.state.queues.tasks import Tasks
+from kvstore.state.queue_commands import Tasks
 from raft.node import Node
 
 

@@ -20,7 +20,7 @@ from typing import Any, Final, final
 
 import structlog
 
-from kvstore.backup.save import SnapshotFiles
+from kvstore.backup.etcd.save import SnapshotFiles
 from kvstore.common.failpoints import fail, fail_async
 from kvstore.errors import (
     BAD_LEADER_TRANSFEREE,
@@ -66,8 +66,6 @@ from kvstore.server.members.membership import Membership
 from kvstore.server.members.overview import Overview
 from kvstore.server.members.peers import LOST_DATA, Peers
 from kvstore.server.members.versions import ClusterVersions
-from kvstore.server.queues import schedule_check
-from kvstore.server.queues.timers import TaskClock
 from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
 from kvstore.server.requests.headers import Headers
@@ -75,10 +73,12 @@ from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
+from kvstore.server.tasks import schedule_check
+from kvstore.server.tasks.timers import TaskClock
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
-from kvstore.state.cluster import OTHER_INSTANCE
+from kvstore.state.cluster.members import OTHER_INSTANCE
 from kvstore.state.command import Op
 from raft.config import Config
 from raft.core.ports import Tracer

@@ -22,13 +22,13 @@ from kvstore.services.lock_queue import Waiters
 from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
 from kvstore.services.permissions import is_only_learner
-from kvstore.services.queues.dispatchers import Dispatchers
-from kvstore.services.queues.gaps import GapService
-from kvstore.services.queues.jobs import MemberJobs
-from kvstore.services.queues.subscriptions import SubscriptionService
-from kvstore.services.queues.tasks import TaskService
 from kvstore.services.quotas import QuotaService
 from kvstore.services.range_stream import RangeStreamService
+from kvstore.services.tasks.jobs import MemberJobs
+from kvstore.services.tasks.service import TaskService
+from kvstore.services.topics.dispatchers import Dispatchers
+from kvstore.services.topics.gaps import GapService
+from kvstore.services.topics.subscriptions import SubscriptionService
 from kvstore.services.watch import WatchService
 from kvstore.services.writes import Writes
 

@@ -14,7 +14,7 @@ from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import Identity
 from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import KEY_NOT_PROVIDED, KvError
-from kvstore.mvcc.meter import Meter
+from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.keys_pb2 import FindTtlRequest, FindTtlResponse, KeysPutRequest, KeysTxnRequest, TimeToLiveRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call

@@ -10,7 +10,7 @@ followed by a body that apply or the store has already encoded.
 
 A small read is served at once. A read that may be long gets a task, which reads a fixed view in slices. The revision in
 the header of a read is that of the state that was read, not the requested one. While rows come from the disk, a read
-that may need it waits for threads first (mvcc/cold_reads.py), and is then served from the state of that moment.
+that may need it waits for threads first (mvcc/engine/cold_reads.py), and is then served from the state of that moment.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS
 from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import point_response, range_response
-from kvstore.mvcc.meter import Meter
-from kvstore.mvcc.range import range_, range_small, response_parts
+from kvstore.mvcc.reads.meter import Meter
+from kvstore.mvcc.reads.range import range_, range_small, response_parts
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.pb.rpc_pb2 import CompactionRequest, RangeRequest, TxnRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call

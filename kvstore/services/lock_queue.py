@@ -5,9 +5,9 @@
 A claimant waits until no key is older than its own. It watches only the newest of the older keys, so a deletion wakes
 one claimant and not all of them.
 
-The Python client has the same queue (client/lock_queue.py). There, every step is retried until a member responds or the
-session is lost. Here, a call that fails or is cancelled withdraws the claim and deletes its key, even if the key was
-still being created. The key is left to expire with its lease only if the whole process exits.
+The Python client has the same queue (client/recipes/lock_queue.py). There, every step is retried until a member
+responds or the session is lost. Here, a call that fails or is cancelled withdraws the claim and deletes its key, even
+if the key was still being created. The key is left to expire with its lease only if the whole process exits.
 """
 
 import asyncio

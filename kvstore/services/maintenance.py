@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Any
 
-from kvstore.backup.save import blobs
+from kvstore.backup.etcd.save import blobs
 from kvstore.common.histogram import HASHES, HASHES_BY_REVISION
 from kvstore.errors import NO_LEADER
 from kvstore.mvcc.hash import hash_kv

@@ -6,7 +6,7 @@ from contextlib import aclosing
 from typing import Any, Final, final
 
 from kvstore.mvcc.encoding import field, range_response
-from kvstore.mvcc.range_stream import check_range_stream, range_stream
+from kvstore.mvcc.reads.range_stream import check_range_stream, range_stream
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.server.generated import one_stream
 from kvstore.rpc.server.interface import RpcServer

@@ -23,7 +23,7 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.entry_cost import EntryCost
-from kvstore.mvcc.meter import Meter
+from kvstore.mvcc.reads.meter import Meter
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call

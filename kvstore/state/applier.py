@@ -32,8 +32,9 @@ from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.state import alarms, auth, cluster
+from kvstore.state import auth
 from kvstore.state.checks import single_key
+from kvstore.state.cluster import alarms, members
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.draining import is_draining
 from kvstore.state.leases import leases_to_revoke
@@ -41,11 +42,11 @@ from kvstore.state.newer_fields import without_newer_fields
 from kvstore.state.operations import NO_RESULT, Result, apply_operation, try_fast_path, txn_in
 from kvstore.state.origins import encode_author, encode_origin, encode_plain_origin, encode_record
 from kvstore.state.plain_puts import Run, runs_of, time_of
-from kvstore.state.queues import attempts
-from kvstore.state.queues.permissions import refuse_guarded
-from kvstore.state.queues.tasks import Tasks
+from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
 from kvstore.state.response_size import are_small, reads_of
+from kvstore.state.tasks import attempts
+from kvstore.state.tasks.permissions import refuse_guarded
 from kvstore.state.txn import AppliedResult, try_guarded_put
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
@@ -150,7 +151,7 @@ class Applier:
             elif entry.kind == CONFIGURATION:
                 joint, context = self._read_configuration(entry.data)
                 await fail_async("memberBeforeApply")
-                cluster.apply_configuration(group, entry.data, context, joint)
+                members.apply_configuration(group, entry.data, context, joint)
             size = group.size_bytes + self.tasks.changed_bytes + self.receipts.rows.changed_bytes
             if size >= GROUP_BYTES or self.tasks.mark:
                 await self._commit(group, entry, results)

@@ -19,8 +19,8 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.state.queues.assignment import Ledger
-from kvstore.state.queues.permissions import refuse_worker
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.permissions import refuse_worker
 from kvstore.state.txn import AppliedResult
 
 Rule = Callable[[AuthTable, Identity, Request], KvError | None]
@@ -60,7 +60,7 @@ def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError 
 
 
 def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
-    """`refuse` checks the txn of every request. Permissions on queues are checked by state/queues/permissions.py."""
+    """`refuse` checks the txn of every request. Permissions on queues are checked by state/tasks/permissions.py."""
 
 
 _RULES: Final[dict[str, Rule]] = {
@@ -87,7 +87,7 @@ _RULES: Final[dict[str, Rule]] = {
     "auth_role_delete": _root,
     "auth_role_grant_permission": _root,
     "auth_role_revoke_permission": _root,
-    "ack": _user,  # state/queues/attempts.py checks the queues
+    "ack": _user,  # state/tasks/attempts.py checks the queues
     "history": _history,
     "time": _time,
     "quota": _quota,

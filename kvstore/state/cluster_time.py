@@ -8,8 +8,8 @@ from typing import Final
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.history.time_corrections import ROW, offset_of, parse_corrections
 from kvstore.pb.command_pb2 import TimeCorrection, TimeCorrections
-from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.timer_rows import MILLISECOND
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import MILLISECOND
 
 CORRECTIONS_MAX: Final = 100  # they fit into one small row
 

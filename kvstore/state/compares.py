@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyTxn
-from kvstore.mvcc.meter import Allowance
+from kvstore.mvcc.reads.meter import Allowance
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.pb.kv_pb2 import KeyValue

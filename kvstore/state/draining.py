@@ -14,8 +14,8 @@ from kvstore.mvcc.quotas import QuotaTable
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.state.queues.selection import may_read
 from kvstore.state.quota import op_cost
+from kvstore.state.topics.selection import may_read
 
 OFFSET_BYTES_MAX: Final = 32
 LOCK_BYTES_MAX: Final = 300  # a host name and a process id

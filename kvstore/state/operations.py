@@ -8,13 +8,14 @@ from kvstore.common.transactions import AnyTxn, txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.state import alarms, auth, cluster, features, history_retention, versions
+from kvstore.state import auth, history_retention
+from kvstore.state.cluster import alarms, features, members, versions
 from kvstore.state.command import UnknownRequest
 from kvstore.state.expiry import delete_expired
 from kvstore.state.leases import apply_checkpoint, apply_grant
-from kvstore.state.queues.fast_path import try_task
-from kvstore.state.queues.tasks import Tasks
+from kvstore.state.queue_commands import Tasks
 from kvstore.state.quota_commands import apply_quota
+from kvstore.state.tasks.fast_path import try_task
 from kvstore.state.txn import AppliedResult, is_plain, single, try_compare_and_set, try_single_key, txn
 
 Result: TypeAlias = AppliedResult | KvError
@@ -95,7 +96,7 @@ _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "cluster_version": lambda group, request, _: versions.apply_cluster_version(group, request.cluster_version),
     "feature_level": lambda group, request, _: features.apply_feature_level(group, request.feature_level),
     "history": lambda group, request, _: history_retention.apply_history(group, request.history, request.user),
-    "member_publish": lambda group, request, _: cluster.apply_publish(group, request.member_publish),
-    "member_update": lambda group, request, _: cluster.apply_update(group, request.member_update),
+    "member_publish": lambda group, request, _: members.apply_publish(group, request.member_publish),
+    "member_update": lambda group, request, _: members.apply_update(group, request.member_update),
     **{op: lambda group, request, _: auth.apply_auth(group, request) for op in auth.AUTH_OPS},
 }

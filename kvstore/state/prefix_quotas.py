@@ -15,9 +15,9 @@ from kvstore.common.offsets import offset_key
 from kvstore.common.reserved import QUEUE_KEYS, TOPIC_KEYS
 from kvstore.common.transactions import AnyOp
 from kvstore.mvcc import schema
-from kvstore.mvcc.meter import Allowance
 from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
+from kvstore.mvcc.reads.meter import Allowance
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota

@@ -24,9 +24,9 @@ from kvstore.mvcc.deletes import delete_keys
 from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, key_of, range_response
 from kvstore.mvcc.entry_cost import SHARE_BYTES, EntryCost
 from kvstore.mvcc.latest import latest_scan
-from kvstore.mvcc.meter import Meter
 from kvstore.mvcc.overlay import add_interval
-from kvstore.mvcc.range import range_, range_point
+from kvstore.mvcc.reads.meter import Meter
+from kvstore.mvcc.reads.range import range_, range_point
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup

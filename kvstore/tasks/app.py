@@ -12,8 +12,8 @@ from kvstore import rpc
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import NotFound
-from kvstore.client.task_groups import PART_TASKS
 from kvstore.client.task_ids import is_chosen, is_generated
+from kvstore.client.tasks.groups import PART_TASKS
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.change import Transaction
 from kvstore.tasks.connections import Connections

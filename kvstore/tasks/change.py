@@ -8,10 +8,10 @@ from typing import Any, Final, ParamSpec, TypeVar, Unpack
 
 from kvstore.client import txn as ops
 from kvstore.client.blocking import loop_thread
+from kvstore.client.calls.idempotency import NO_LIMITS, Limits
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
-from kvstore.client.idempotency import NO_LIMITS, Limits
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops

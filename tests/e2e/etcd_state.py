@@ -6,7 +6,7 @@ import random
 import subprocess
 from pathlib import Path
 
-from kvstore.backup.schema import split_revision
+from kvstore.backup.etcd.schema import split_revision
 from kvstore.client import Client
 from kvstore.client import txn as ops
 from kvstore.client.types import KeyValue

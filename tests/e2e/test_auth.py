@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from kvstore.client import Client, ClientError
-from kvstore.client.endpoints import Endpoint
+from kvstore.client.calls.endpoints import Endpoint
 from kvstore.client.errors import InvalidRequest, PermissionDenied
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc

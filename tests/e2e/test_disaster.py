@@ -21,8 +21,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvstore.backup.bucket import Bucket
-from kvstore.backup.timeline import Timeline, spans, timeline_names
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.timeline import Timeline, spans, timeline_names
 from kvstore.client import Client, SyncClient, txn
 from kvstore.client.errors import ClientError
 from kvstore.client.types import Change

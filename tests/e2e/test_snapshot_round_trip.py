@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.backup.save import FILES_MAX
+from kvstore.backup.etcd.save import FILES_MAX
 from kvstore.client import Client
 from kvstore.client.errors import Compacted
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc

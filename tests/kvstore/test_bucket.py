@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup import bucket, disk, drivers
-from kvstore.backup.bucket import Bucket, Link
+from kvstore.backup.complete import bucket, disk, drivers
+from kvstore.backup.complete.bucket import Bucket, Link
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.support.faulty_s3 import URL, FaultyS3, faulty_s3

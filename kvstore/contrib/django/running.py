@@ -23,7 +23,7 @@ from kvstore.contrib.django.backend import KvstoreBackend
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.records import Run
 from kvstore.tasks import App, Attempt, NonRetryable, TaskFunction, current
-from kvstore.tasks.outcome import Failure
+from kvstore.tasks.attempt.outcome import Failure
 
 log = Logger(__name__)
 

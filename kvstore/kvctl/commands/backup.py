@@ -7,11 +7,11 @@ from typing import IO, TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import typer
 
-from kvstore.backup import disk
-from kvstore.backup.archive import KIND, Archive, Header, Listed, is_backup, list_backups
-from kvstore.backup.bucket import Bucket, open_file
-from kvstore.backup.codec import Recoder, read_key, read_keys
-from kvstore.backup.drivers import BucketError, Transient
+from kvstore.backup.complete import disk
+from kvstore.backup.complete.archive import KIND, Archive, Header, Listed, is_backup, list_backups
+from kvstore.backup.complete.bucket import Bucket, open_file
+from kvstore.backup.complete.codec import Recoder, read_key, read_keys
+from kvstore.backup.complete.drivers import BucketError, Transient
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import Unimplemented
 from kvstore.kvctl.changes import iso_time, say

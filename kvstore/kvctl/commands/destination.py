@@ -16,7 +16,7 @@ from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
-    from kvstore.backup.catalog import Catalog, Summary
+    from kvstore.backup.complete.catalog import Catalog, Summary
 
 STATUS_TITLES: Final = ("MEMBER", "ROLE", "STATUS")
 PROBLEMS_SHOWN: Final = 20
@@ -78,7 +78,7 @@ async def backup_timelines(
 
     kvctl backup timelines s3://backups/prod -w table
     """
-    from kvstore.backup.catalog import TITLES, read_catalog
+    from kvstore.backup.complete.catalog import TITLES, read_catalog
 
     session.no_fields("backup timelines")
     with reported(destination):
@@ -94,7 +94,7 @@ async def backup_timelines(
 
 
 def _timeline_json(one: "Summary") -> dict[str, Any]:
-    from kvstore.backup.timeline import cluster_of
+    from kvstore.backup.complete.timeline import cluster_of
 
     return {
         "timeline": one.name,
@@ -114,10 +114,10 @@ def _choice_needed(catalog: "Catalog") -> str:
 
 def verify_destination(session: Session, destination: str, keys: Sequence[bytes], *, is_deep: bool) -> None:
     """Verify all backup files and timelines in a folder, or one timeline. Raises BackupError, Failure."""
-    from kvstore.backup.archive import list_backups
-    from kvstore.backup.bucket import Bucket
-    from kvstore.backup.catalog import read_catalog
-    from kvstore.backup.verify import Verifier
+    from kvstore.backup.complete.archive import list_backups
+    from kvstore.backup.complete.bucket import Bucket
+    from kvstore.backup.complete.catalog import read_catalog
+    from kvstore.backup.complete.verify import Verifier
     from kvstore.cli.progress import Progress
 
     bucket, catalog = Bucket(destination), read_catalog(destination)

@@ -179,7 +179,7 @@ async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
 
 
 async def observe(session: Session, name: bytes) -> None:
-    from kvstore.client import lock_queue
+    from kvstore.client.recipes import lock_queue
 
     async with session.client() as client:
         async for found in lock_queue.observe(client, name):

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvstore.backup import disk
-from kvstore.backup.archive import Archive, is_backup
+from kvstore.backup.complete import disk
+from kvstore.backup.complete.archive import Archive, is_backup
 from kvstore.cli.progress import Progress
 from kvstore.kvctl.changes import say
 from kvstore.kvctl.commands.backup import check_output
@@ -17,7 +17,7 @@ from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
-    from kvstore.backup.file import SnapshotStatus
+    from kvstore.backup.etcd.file import SnapshotStatus
 
 LEFT_OUT: Final = (
     "Note: a snapshot leaves out the time and the user of each change, and the history before the last compaction "
@@ -99,7 +99,7 @@ async def snapshot_status(
 
 
 def _snapshot_status(file: Path) -> "SnapshotStatus":
-    from kvstore.backup.file import SnapshotFileError, database_bytes, has_hash, status, verify
+    from kvstore.backup.etcd.file import SnapshotFileError, database_bytes, has_hash, status, verify
 
     try:
         is_hashed = has_hash(file.stat().st_size)  # a copy of etcd's member/snap/db has no hash
@@ -113,7 +113,7 @@ def _snapshot_status(file: Path) -> "SnapshotStatus":
 
 def _backup_status(file: Path) -> "SnapshotStatus":
     """Check a complete backup, because scripts run this subcommand on the files of scheduled backups."""
-    from kvstore.backup.file import SnapshotStatus
+    from kvstore.backup.etcd.file import SnapshotStatus
 
     with file.open("rb") as source, Progress("read", file.stat().st_size, in_bytes=True) as progress:
         archive = Archive(source, str(file))

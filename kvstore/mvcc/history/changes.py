@@ -10,7 +10,7 @@ from kvstore.mvcc.encoding import is_delete
 from kvstore.mvcc.history.log import StoredEvent, events_of
 from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.history.ttl_records import dated_changes, event_fields, record_of
-from kvstore.mvcc.meter import metered
+from kvstore.mvcc.reads.meter import metered
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
 

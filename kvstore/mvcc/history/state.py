@@ -19,7 +19,7 @@ from kvstore.mvcc.encoding import event_key, key_of
 from kvstore.mvcc.events import kv_at
 from kvstore.mvcc.history.log import LIST_BYTES, LIST_EVENTS, events_of
 from kvstore.mvcc.history.records import check_known
-from kvstore.mvcc.range import source_of
+from kvstore.mvcc.reads.range import source_of
 from kvstore.mvcc.store import MvccStore, ReadView
 from kvstore.pb.kv_pb2 import KeyValue
 

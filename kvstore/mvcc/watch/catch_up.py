@@ -7,7 +7,7 @@ from typing import Final, Protocol, final
 from kvstore.common.key_ranges import contains
 from kvstore.mvcc.encoding import event_kv
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents, prev_kv, read_events
-from kvstore.mvcc.meter import Meter
+from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.encoding import PREV_KV

@@ -32,7 +32,7 @@ from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.errors import COMPACTED, RESPONSE_MEMORY_FULL, KvError
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.history.records import is_complete_after
-from kvstore.mvcc.meter import Meter
+from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.catch_up import RecentEvents, StoredEvents

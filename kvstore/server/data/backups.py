@@ -1,4 +1,4 @@
-"""Takes complete backups of a running member (kvstore/backup/archive.py).
+"""Takes complete backups of a running member (kvstore/backup/complete/archive.py).
 
 A backup is read from a checkpoint, in a thread. The checkpoint consists of hard links, so it takes disk space only as
 the store drops files that the checkpoint still has. Each link is therefore removed as soon as its file has been read,
@@ -16,9 +16,9 @@ from typing import Any, Final, final
 
 import structlog
 
-from kvstore.backup import codec, disk
-from kvstore.backup.archive import KIND, Header
-from kvstore.backup.codec import BackupError
+from kvstore.backup.complete import codec, disk
+from kvstore.backup.complete.archive import KIND, Header
+from kvstore.backup.complete.codec import BackupError
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import StoreError

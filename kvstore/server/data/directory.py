@@ -57,8 +57,8 @@ from kvstore.server.members.srv_records import discovered
 from kvstore.server.members.static_join import Joining, JoinRefused, ask_to_join, hear, other_peer_urls
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.flags import LOCAL_PEER
-from kvstore.state.cluster import ClusterTable, Member, cluster_id, member_id
-from kvstore.state.versions import long, parse_minor, read_versions
+from kvstore.state.cluster.members import ClusterTable, Member, cluster_id, member_id
+from kvstore.state.cluster.versions import long, parse_minor, read_versions
 from kvstore.version import ETCD_VERSION
 from raft.errors import RaftError, StorageError
 from raft.snapshot import repair_log

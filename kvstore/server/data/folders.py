@@ -47,7 +47,7 @@ RECOVERY: Final = (
 
 _STATE: Final = re.compile(r"state-(0|[1-9][0-9]{0,18})")
 _PART: Final = re.compile(r"state-([1-9][0-9]{0,18})\.part")
-# .tmp: a checkpoint that RocksDB has not finished; snapshot-file: made by kvstore/backup/save.py
+# .tmp: a checkpoint that RocksDB has not finished; snapshot-file: made by kvstore/backup/etcd/save.py
 _OURS: Final = re.compile(r"(state|snapshot)-[0-9]+(\.part|\.tmp)?|snapshot-file-\w+|CURRENT\.new")
 
 

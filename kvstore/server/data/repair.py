@@ -34,7 +34,7 @@ from kvstore.server.fsync import sync_directory, sync_file
 from kvstore.server.members.leader_calls import HASH_KV, ChannelFactory, MemberChannels
 from kvstore.server.members.static_join import hear
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import Member
+from kvstore.state.cluster.members import Member
 from raft.snapshot import SnapshotFailed
 from raft.transport.identity import PeerIdentity
 

@@ -1,9 +1,9 @@
 """Restore: creates the data directory of a member of a new cluster from a snapshot file.
 
 Each member of the new cluster is restored from the same file, with the same --initial-cluster and token. So all members
-begin with the same state, as if it were the snapshot of an entry that they all have (kvstore/backup/load.py), and their
-logs begin after that entry. Their IDs are those that a new cluster with these settings would have.
-All other sources of a restore are in kvstore/server/recovery/.
+begin with the same state, as if it were the snapshot of an entry that they all have (kvstore/backup/etcd/load.py), and
+their logs begin after that entry. Their IDs are those that a new cluster with these settings would have. All other
+sources of a restore are in kvstore/server/recovery/.
 
 The directory is created under a temporary name and renamed when it is complete and durable. If the process exits
 earlier, no member can mistake the remains for a data directory, and the next attempt removes them.
@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvstore.backup import file, load
-from kvstore.backup.bbolt.reader import BboltError
-from kvstore.backup.file import OnProgress, SnapshotFileError
+from kvstore.backup.etcd import file, load
+from kvstore.backup.etcd.bbolt.reader import BboltError
+from kvstore.backup.etcd.file import OnProgress, SnapshotFileError
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.data.directory import (
     FEATURES_FILE,
@@ -40,7 +40,7 @@ from kvstore.server.data.directory import (
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.fsync import sync_directory
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import ClusterTable, Member, cluster_id
+from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
 from raft.errors import RaftError
 from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration

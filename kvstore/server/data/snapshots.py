@@ -38,7 +38,7 @@ from kvstore.mvcc.store import MvccStore, StoreError, StoreOptions
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.fsync import sync_directory, sync_file
 from kvstore.server.members.peers import configuration_of
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.members import ClusterTable
 from raft.snapshot import (
     ReceivedSnapshot,
     SnapshotFailed,

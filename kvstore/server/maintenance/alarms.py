@@ -13,8 +13,8 @@ from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmTy
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
-from kvstore.state.alarms import check_alarm, of_type, read_alarms
 from kvstore.state.applier import Result
+from kvstore.state.cluster.alarms import check_alarm, of_type, read_alarms
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)

@@ -6,7 +6,7 @@ the work needs no leader, and a member that was down does it when it returns.
     step                                                     recorded in
     1. empty the values in the rows (mvcc/history/erasing.py)  the row `m erased`
     2. delete the log's files up to its present end
-    3. rewrite the store's files (mvcc/scrubbing.py)           the row `m scrubbed`
+    3. rewrite the store's files (mvcc/engine/scrubbing.py)           the row `m scrubbed`
     4. wait until older checkpoints and files are removed
     5. replace the log that is shipped to --backup-dir         the file DATA/erased
 
@@ -22,14 +22,14 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
-from kvstore.backup.save import SnapshotFiles
+from kvstore.backup.etcd.save import SnapshotFiles
 from kvstore.common.failpoints import fail_async
 from kvstore.common.room import require_disk
 from kvstore.errors import MALFORMED, Code, KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.engine.scrubbing import scrub, unused_files
 from kvstore.mvcc.history.erasing import erase_rows
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.scrubbing import scrub, unused_files
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.watch import WatchHub
 from kvstore.pb.command_pb2 import HistoryCommand

@@ -3,7 +3,7 @@
 The policy is part of the replicated state. Until one is set, history may use as much space as the quota allows the
 keys. A cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before
 their disks fill up. What subscriptions have not read is kept beyond the policy, up to a limit of its own
-(server/queues/retention.py).
+(server/topics/retention.py).
 """
 
 import asyncio
@@ -24,8 +24,8 @@ from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.server.maintenance.quota import DEFAULT_BYTES
 from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
-from kvstore.server.queues.retention import SubscriptionRetention
 from kvstore.server.replica import Replica
+from kvstore.server.topics.retention import SubscriptionRetention
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)

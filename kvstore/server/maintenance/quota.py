@@ -5,8 +5,8 @@ about to compact by itself (reclaim.py) do not count. What is remembered for ide
 sixteenth of the quota: it goes away by itself, and no delete could free it if it filled the store.
 
 The quota is a setting and may differ between members, so apply does not use it. Apply refuses writes because of the
-alarm, which goes through the log (state/alarms.py). Requests are also refused here, before they are proposed, so that
-they fail early and the alarm is already active when the first client sees the error.
+alarm, which goes through the log (state/cluster/alarms.py). Requests are also refused here, before they are proposed,
+so that they fail early and the alarm is already active when the first client sees the error.
 
 Services read one attribute for each list of calls: `tight` is true when a single request could exceed the quota. Only
 then do they compute the cost of each request.

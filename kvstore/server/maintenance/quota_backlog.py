@@ -26,20 +26,20 @@ from kvstore.mvcc.slices import Budget
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import FAILED, Subscription
-from kvstore.server.queues.backlog import queued
-from kvstore.server.queues.tally import Tally
 from kvstore.server.replica import Replica
+from kvstore.server.topics.backlog import queued
+from kvstore.server.topics.tally import Tally
 from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import is_backlog_full
-from kvstore.state.queues.assignment import DELIVERIES
-from kvstore.state.queues.gaps import resume_revision, row_after
-from kvstore.state.queues.groups import GROUPS
-from kvstore.state.queues.lifecycle import TASK_BYTES
-from kvstore.state.queues.offsets import offset_of
-from kvstore.state.queues.reads import DEAD, ENDS, TASKS, queue_of, read_end
-from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.selection import may_read
-from kvstore.state.queues.subscriptions import is_subscription, message_offset
+from kvstore.state.tasks.consumer_groups import is_subscription, message_offset
+from kvstore.state.tasks.groups import GROUPS
+from kvstore.state.tasks.ledger.assignment import DELIVERIES
+from kvstore.state.tasks.lifecycle import TASK_BYTES
+from kvstore.state.tasks.reads import DEAD, ENDS, TASKS, queue_of, read_end
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.topics.gaps import resume_revision, row_after
+from kvstore.state.topics.offsets import offset_of
+from kvstore.state.topics.selection import may_read
 
 REST: Final = 9  # a measurement is followed by a pause of so many times its length, within these bounds
 REST_SECONDS_MIN: Final = 0.01

@@ -21,13 +21,13 @@ from kvstore.mvcc.live import NO_MARK, mark_at
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType, CompactionRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
 from kvstore.server.maintenance.quota import HIGH_SHARE, Quota
-from kvstore.server.maintenance.topic_keys import TopicKeys
 from kvstore.server.replica import Replica
+from kvstore.server.topics.message_keys import TopicKeys
 from kvstore.state.command import Op
-from kvstore.state.queues.options import KEEP_MS
-from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.timer_rows import MILLISECOND, TIMERS, timers_until
-from kvstore.state.queues.timers import may_expire_early
+from kvstore.state.tasks.options import KEEP_MS
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS, timers_until
+from kvstore.state.tasks.timers import may_expire_early
 
 log = structlog.get_logger(__name__)
 

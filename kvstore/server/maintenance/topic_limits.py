@@ -20,11 +20,11 @@ from kvstore.mvcc.history.retention import SLACK
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.quota_pb2 import TopicLimits
 from kvstore.server.maintenance.history_retention import HistoryPruner
-from kvstore.server.maintenance.topic_keys import TopicKeys
-from kvstore.server.queues.tally import Series, Tally
 from kvstore.server.replica import Replica
+from kvstore.server.topics.message_keys import TopicKeys
+from kvstore.server.topics.tally import Series, Tally
 from kvstore.state.command import Op
-from kvstore.state.queues.timer_rows import MILLISECOND
+from kvstore.state.tasks.timer_rows import MILLISECOND
 
 log = structlog.get_logger(__name__)
 

@@ -26,7 +26,7 @@ from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.settings.config import ServerConfig
 from kvstore.state.checks import good_peer_urls
-from kvstore.state.cluster import token_hash
+from kvstore.state.cluster.members import token_hash
 from kvstore.state.command import Op
 from raft.transport.grpc import GrpcTransport
 

@@ -25,7 +25,7 @@ from kvstore.server.members.leader_calls import JOIN, MEMBERS, SERVICE, ChannelF
 from kvstore.server.members.peers import ReportedMembers
 from kvstore.server.members.static_join import Joining, JoinRefused, other_peer_urls
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import Member
+from kvstore.state.cluster.members import Member
 from raft.transport.grpc import SERVER_OPTIONS, address_of
 
 log = structlog.get_logger(__name__)

@@ -16,7 +16,7 @@ from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
-from kvstore.state.cluster import Member
+from kvstore.state.cluster.members import Member
 
 log = structlog.get_logger(__name__)
 

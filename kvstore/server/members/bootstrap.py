@@ -28,7 +28,7 @@ from kvstore.server.members.features import supports_level
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.static_join import JoinRefused
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import cluster_id, member_id
+from kvstore.state.cluster.members import cluster_id, member_id
 
 log = structlog.get_logger(__name__)
 

@@ -1,7 +1,8 @@
 """The feature gate: whether all members can apply a kind of request, so that it is safe to propose.
 
-A member exits on a log entry that it does not understand. The replicated feature level (state/features.py) records what
-all members understand, and the newest level implies every feature in the table below. No member is queried then.
+A member exits on a log entry that it does not understand. The replicated feature level (state/cluster/features.py)
+records what all members understand, and the newest level implies every feature in the table below. No member is queried
+then.
 
 A new cluster has the newest level from its first log entry. Until a request has been applied, a leader queries the
 other members and, unless one runs an older release, puts the level in front of its entry. The decision follows from the

@@ -3,7 +3,7 @@
     any member   change() -> LeaderCalls "ChangeMembers" -> the leader: read barrier, checks, then
                  add, remove, promote   Node.change_configuration, with the MemberChange as context
                  update                 an ordinary request: Raft's configuration has no URLs
-                 -> all members apply it (state/cluster.py); the first member responds when it has done so too
+                 -> all members apply it (state/cluster/members.py); the first member responds when it has done so too
 
 The checks are etcd's (server.go: mayAddMember, mayRemoveMember, mayPromoteMember), in the same order and with the same
 errors. They prevent changes that could leave the cluster without a quorum: while added members have never started, or
@@ -47,7 +47,7 @@ from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import CHANGE_MEMBERS, LeaderCalls
 from kvstore.server.members.peers import Peers, endpoints_of
 from kvstore.server.replica import Replica
-from kvstore.state.cluster import Member, invited_id, member_id, token_hash
+from kvstore.state.cluster.members import Member, invited_id, member_id, token_hash
 from kvstore.state.command import Op
 from raft.errors import ChangeRefused, NotLeader, Stopped
 from raft.types import ConfigurationChange

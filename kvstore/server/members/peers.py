@@ -32,7 +32,7 @@ from kvstore.pb.peer_pb2 import MemberRow, MembersRequest, MemberView
 from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.replica import Replica
-from kvstore.state.cluster import ClusterTable, Member
+from kvstore.state.cluster.members import ClusterTable, Member
 from kvstore.version import ETCD_VERSION
 from raft.core.membership import decode_configuration
 from raft.errors import PeerRefused

@@ -23,7 +23,7 @@ from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members.leader_calls import ChannelFactory, ask_members
 from kvstore.server.members.peers import ReportedMembers, endpoints_of, lost_data
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import Member
+from kvstore.state.cluster.members import Member
 
 log = structlog.get_logger(__name__)
 

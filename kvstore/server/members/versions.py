@@ -23,8 +23,16 @@ from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.versions import (
+    Minor,
+    check_downgrade,
+    downgrade_body,
+    long,
+    may_become,
+    parse_minor,
+    read_versions,
+)
 from kvstore.state.command import Op
-from kvstore.state.versions import Minor, check_downgrade, downgrade_body, long, may_become, parse_minor, read_versions
 from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
 
 log = structlog.get_logger(__name__)

@@ -23,11 +23,11 @@ from typing import Final
 
 import structlog
 
-from kvstore.backup.archive import job_files
-from kvstore.backup.bucket import Bucket
-from kvstore.backup.catalog import Summary, read_catalog
-from kvstore.backup.codec import BackupError, read_keys
-from kvstore.backup.timeline import FOLDER, Timeline, cluster_of, timeline_names
+from kvstore.backup.complete.archive import job_files
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.catalog import Summary, read_catalog
+from kvstore.backup.complete.codec import BackupError, read_keys
+from kvstore.backup.complete.timeline import FOLDER, Timeline, cluster_of, timeline_names
 from kvstore.common.times import shown_ns
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.data.directory import RESTORED_DIRECTORY, BootstrapError, first_members
@@ -40,7 +40,7 @@ from kvstore.server.recovery.new_cluster import Meter, restore_from
 from kvstore.server.recovery.point_in_time import Target, log_source
 from kvstore.server.recovery.replay import opened
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import ClusterTable, Member, cluster_id
+from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
 
 log = structlog.get_logger(__name__)
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final, final
 
-from kvstore.backup.timeline import Base, Part, Timeline, chain_after
+from kvstore.backup.complete.timeline import Base, Part, Timeline, chain_after
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
 AUDIT_SECONDS: Final = 15.0  # between two listings, for each page of names that a listing takes

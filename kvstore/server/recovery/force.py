@@ -36,7 +36,7 @@ from kvstore.server.recovery.replay import opened, replay
 from kvstore.server.recovery.rescue import read_tail
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.flags import LOCAL_PEER
-from kvstore.state.cluster import ClusterTable, Member, replace_members
+from kvstore.state.cluster.members import ClusterTable, Member, replace_members
 from raft.errors import RaftError
 from raft.storage.segmented import SegmentedStorage
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from kvstore.backup.archive import Archive
-from kvstore.backup.bucket import open_file
-from kvstore.backup.codec import BackupError
-from kvstore.backup.lineage import Lineage, Position
-from kvstore.backup.load import Loaded
+from kvstore.backup.complete.archive import Archive
+from kvstore.backup.complete.bucket import open_file
+from kvstore.backup.complete.codec import BackupError
+from kvstore.backup.complete.lineage import Lineage, Position
+from kvstore.backup.etcd.load import Loaded
 from kvstore.common.times import shown_ns
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
@@ -28,8 +28,8 @@ from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.restore import Restored, RestoreError, complete_directory, new_directory
 from kvstore.server.recovery.replay import opened
 from kvstore.settings.config import ServerConfig
-from kvstore.state import alarms
-from kvstore.state.cluster import ClusterTable, cluster_id, replace_members
+from kvstore.state.cluster import alarms
+from kvstore.state.cluster.members import ClusterTable, cluster_id, replace_members
 
 _CHUNK: Final = 4096
 COUNTED_MAX: Final = 100_000  # keys; counting all of a large store would take longer than unpacking it

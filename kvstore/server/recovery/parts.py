@@ -1,10 +1,10 @@
-"""The log entries in a part of a shipped log (kvstore/backup/timeline.py)."""
+"""The log entries in a part of a shipped log (kvstore/backup/complete/timeline.py)."""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.backup.codec import BackupError
-from kvstore.backup.timeline import ENTRY_HEAD, Part, PartHeader, Timeline, body_of
+from kvstore.backup.complete.codec import BackupError
+from kvstore.backup.complete.timeline import ENTRY_HEAD, Part, PartHeader, Timeline, body_of
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.recovery.replay import entry_time
 from raft.errors import Compacted

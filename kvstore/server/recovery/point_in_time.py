@@ -15,11 +15,11 @@ from pathlib import Path
 from time import time_ns
 from typing import final
 
-from kvstore.backup.bucket import DOWNLOADS
-from kvstore.backup.catalog import Catalog, Summary, table
-from kvstore.backup.codec import BackupError
-from kvstore.backup.drivers import is_fault_of_file
-from kvstore.backup.timeline import PARTS, Base, Part, chain_after
+from kvstore.backup.complete.bucket import DOWNLOADS
+from kvstore.backup.complete.catalog import Catalog, Summary, table
+from kvstore.backup.complete.codec import BackupError
+from kvstore.backup.complete.drivers import is_fault_of_file
+from kvstore.backup.complete.timeline import PARTS, Base, Part, chain_after
 from kvstore.common.times import shown_ns
 from kvstore.mvcc.history.records import Records, last_time
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -29,7 +29,7 @@ from kvstore.server.data.restore import RestoreError
 from kvstore.server.recovery.new_cluster import Meter, Source
 from kvstore.server.recovery.parts import Contents, fingerprint, read_part
 from kvstore.server.recovery.replay import entry_time, opened, replay
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import encode_batch
 from raft.types import INDEX_MAX, Entry
 

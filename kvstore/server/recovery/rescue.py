@@ -17,7 +17,7 @@ from itertools import count, takewhile
 from pathlib import Path
 from typing import Final
 
-from kvstore.backup import disk
+from kvstore.backup.complete import disk
 from kvstore.common.times import shown_ns
 from kvstore.debug.directory import NotThere, state_directory
 from kvstore.mvcc.history.records import last_time
@@ -36,7 +36,7 @@ from kvstore.server.data.restore import RestoreError
 from kvstore.server.members.peers import configuration_of
 from kvstore.server.recovery.new_cluster import Meter, Source
 from kvstore.server.recovery.replay import opened, replay
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.members import ClusterTable
 from raft.storage.dump import LogImage, read_log
 from raft.storage.record import HEAD_SIZE, RecordType, decode_origin
 from raft.types import INDEX_MAX, Entry

@@ -20,11 +20,11 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.backup.bucket import Bucket
-from kvstore.backup.catalog import read_catalog
-from kvstore.backup.codec import BackupError
-from kvstore.backup.drivers import Forbidden
-from kvstore.backup.timeline import FOLDER, Timeline, new_name, started_at
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.catalog import read_catalog
+from kvstore.backup.complete.codec import BackupError
+from kvstore.backup.complete.drivers import Forbidden
+from kvstore.backup.complete.timeline import FOLDER, Timeline, new_name, started_at
 from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema

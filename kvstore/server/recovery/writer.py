@@ -7,16 +7,16 @@ from typing import Final, TypeVar, final
 
 import structlog
 
-from kvstore.backup import pruning
-from kvstore.backup.codec import BackupError, KeyNeeded, missing_key
-from kvstore.backup.drivers import Forbidden, is_fault_of_file
-from kvstore.backup.timeline import Base, Part, PartHeader, Timeline, body_of
+from kvstore.backup.complete import pruning
+from kvstore.backup.complete.codec import BackupError, KeyNeeded, missing_key
+from kvstore.backup.complete.drivers import Forbidden, is_fault_of_file
+from kvstore.backup.complete.timeline import Base, Part, PartHeader, Timeline, body_of
 from kvstore.common.room import require_disk
 from kvstore.common.times import shown_ns
 from kvstore.errors import KvError
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.history.time_corrections import read_offset
-from kvstore.mvcc.range import count_keys
+from kvstore.mvcc.reads.range import count_keys
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
 from kvstore.server.recovery.coverage import Coverage

@@ -21,7 +21,7 @@ from kvstore.mvcc.history.erasing import preview, read_erasure
 from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
 from kvstore.mvcc.history.state import differences, state_at
 from kvstore.mvcc.history.ttl_records import ttl_at
-from kvstore.mvcc.meter import metered
+from kvstore.mvcc.reads.meter import metered
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import history_pb2 as pb

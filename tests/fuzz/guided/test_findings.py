@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.backup import schema
+from kvstore.backup.etcd import schema
 from kvstore.pb.tasks_pb2 import LedgerTotals
 from kvstore.rpc.http2.headers import KEY
 from kvstore.rpc.http2.hpack import encode

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup import codec, disk
-from kvstore.backup.archive import KIND, Archive, Header, list_backups
-from kvstore.backup.bucket import Bucket, BucketError, open_file
-from kvstore.backup.codec import BackupError, Decoder, Encoder, Recoder, encode, read_key
+from kvstore.backup.complete import codec, disk
+from kvstore.backup.complete.archive import KIND, Archive, Header, list_backups
+from kvstore.backup.complete.bucket import Bucket, BucketError, open_file
+from kvstore.backup.complete.codec import BackupError, Decoder, Encoder, Recoder, encode, read_key
 from kvstore.common import room
 from tests.kvstore.test_bucket import served  # noqa: F401
 

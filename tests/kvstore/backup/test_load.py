@@ -8,15 +8,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.backup.bbolt.reader import BboltError, BboltReader
-from kvstore.backup.load import INDEX, TERM, Loaded, load
+from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
+from kvstore.backup.etcd.load import INDEX, TERM, Loaded, load
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.events import read_events
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import keys_of
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Role, User
@@ -24,8 +24,8 @@ from kvstore.pb.history_pb2 import ReadHistoryRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.lease_pb2 import Lease
 from kvstore.pb.rpc_pb2 import AlarmMember
-from kvstore.state.alarms import read_alarms
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.alarms import read_alarms
+from kvstore.state.cluster.members import ClusterTable
 from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import MEMBERS, save
 from tests.kvstore.state.support import State

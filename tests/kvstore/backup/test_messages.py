@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup import schema
+from kvstore.backup.etcd import schema
 from kvstore.common.offsets import END_OF_REVISION, offset_key
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.kvctl.changes import iso_time

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.backup import save as save_module
-from kvstore.backup.bbolt.writer import BboltWriter
-from kvstore.backup.revisions import RevisionSet
-from kvstore.backup.save import BLOB_BYTES, SnapshotFiles, SpooledFile, blobs
+from kvstore.backup.etcd import save as save_module
+from kvstore.backup.etcd.bbolt.writer import BboltWriter
+from kvstore.backup.etcd.revisions import RevisionSet
+from kvstore.backup.etcd.save import BLOB_BYTES, SnapshotFiles, SpooledFile, blobs
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.encoding import delete_event
@@ -28,7 +28,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import ClusterVersion, HistoryCommand
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.lease_pb2 import Lease
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.members import ClusterTable
 from tests.kvstore.backup.bbolt.files import decode
 from tests.kvstore.backup.files import MEMBERS, save
 from tests.kvstore.state.support import State

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.bbolt.reader import BboltError, BboltReader
-from kvstore.backup.load import load
+from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
+from kvstore.backup.etcd.load import load
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskState, TaskSubmitRequest, TaskWorkRequest
 from kvstore.state.applier import AppliedResult
-from kvstore.state.queues.reads import list_tasks
+from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.programs import ETCDCTL_34, ETCDUTL

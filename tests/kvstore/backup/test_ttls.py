@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.bbolt.reader import BboltError
-from kvstore.backup.ttls import store_rows
+from kvstore.backup.etcd.bbolt.reader import BboltError
+from kvstore.backup.etcd.ttls import store_rows
 from kvstore.client import txn
 from kvstore.mvcc import schema
 from kvstore.pb.keys_pb2 import KeysExpiry

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.client.background_loop import new_loop
 from kvstore.client.blocking import loop_thread
-from kvstore.client.idempotency import KeySource
+from kvstore.client.blocking.background_loop import new_loop
+from kvstore.client.calls.idempotency import KeySource
 
 FORK_AFTER_A_LOOKUP = """
 import asyncio, os, socket, sys

@@ -7,9 +7,10 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.client import errors, lock_queue
+from kvstore.client import errors
 from kvstore.client.client import Client
-from kvstore.client.session import Session
+from kvstore.client.recipes import lock_queue
+from kvstore.client.recipes.session import Session
 from kvstore.client.types import Event, GetResult, Header, KeyValue, WatchResponse
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.client import Client, errors, txn
-from kvstore.client.endpoints import EndpointPool
+from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.types import GetResult, PutResult, TxnResult, prefix_end
 from tests.kvstore.client.clusters import Cluster
 

@@ -10,7 +10,9 @@ import grpc
 import pytest
 
 from kvstore import errors as table
-from kvstore.client import SyncClient, direct_gets, errors, hedge
+from kvstore.client import SyncClient, errors
+from kvstore.client.blocking import direct_gets
+from kvstore.client.calls import hedge
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ChannelTls, default_front
 from kvstore.rpc.client.direct import DirectConnection

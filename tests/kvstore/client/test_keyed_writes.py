@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from kvstore import errors as table
-from kvstore.client import Client, errors, hedge, keyed_write
+from kvstore.client import Client, errors
+from kvstore.client.calls import hedge, keyed_write
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2

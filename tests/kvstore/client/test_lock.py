@@ -8,8 +8,8 @@ import grpc.aio
 import pytest
 
 from kvstore.client import Client, GetResult, errors, txn
-from kvstore.client.election import Election
-from kvstore.client.lock import Lock, _release
+from kvstore.client.recipes.election import Election
+from kvstore.client.recipes.lock import Lock, _release
 from kvstore.pb.v3election_pb2 import CampaignRequest, ResignRequest
 from kvstore.pb.v3election_pb2_grpc import ElectionStub
 from kvstore.pb.v3lock_pb2 import LockRequest, UnlockRequest

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import Client, Message, gaps, txn
+from kvstore.client import Client, Message, txn
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import Unavailable
-from kvstore.client.failures import failure_of
 from kvstore.client.history import follow_lists
+from kvstore.client.topics import gaps
+from kvstore.client.topics.failures import failure_of
 from tests.kvstore.services.member import RunningMember
 
 

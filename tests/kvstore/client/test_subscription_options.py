@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from kvstore.client.durations import InvalidOption
-from kvstore.client.subscription_options import subscription_request
+from kvstore.client.topics.options import subscription_request
 
 
 @pytest.mark.parametrize("name", [None, 7])

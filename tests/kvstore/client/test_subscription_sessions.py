@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import Client, SyncClient, subscription_session, txn
+from kvstore.client import Client, SyncClient, txn
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import InvalidRequest, Unavailable
+from kvstore.client.topics import session as subscription_session
 from kvstore.embedded import Member
-from kvstore.services.queues import tasks as task_service
+from kvstore.services.tasks import service as task_service
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.gateway.access import Access
-from kvstore.gateway.rpc import Gateway
+from kvstore.gateway.json.rpc import Gateway
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from tests.kvstore.gateway.test_json import SECONDS, begin, line, post
 from tests.kvstore.services.member import RunningMember

@@ -12,11 +12,11 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.gateway.access import Access
-from kvstore.gateway.documents import Documents
-from kvstore.gateway.mapping import MappingError, parse
-from kvstore.gateway.responses import Converter
-from kvstore.gateway.routes import ROUTES
-from kvstore.gateway.rpc import Gateway
+from kvstore.gateway.json.documents import Documents
+from kvstore.gateway.json.mapping import MappingError, parse
+from kvstore.gateway.json.responses import Converter
+from kvstore.gateway.json.routes import ROUTES
+from kvstore.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.rpc.server.base import Call, Stream

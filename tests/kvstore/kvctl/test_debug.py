@@ -10,7 +10,7 @@ from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.state.applier import Applier
-from kvstore.state.cluster import ClusterTable, Member
+from kvstore.state.cluster.members import ClusterTable, Member
 from raft.core.membership import encode_configuration
 from raft.storage.segmented import SegmentedStorage
 from raft.trace import JsonlTracer

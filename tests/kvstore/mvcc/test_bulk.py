@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, range_response
-from kvstore.mvcc.range import RangeResult, response_parts
+from kvstore.mvcc.reads.range import RangeResult, response_parts
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from raft.varint import varint

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import counts, deletes
+from kvstore.mvcc import deletes
 from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.mvcc.range import range_, range_small
+from kvstore.mvcc.reads import counts
+from kvstore.mvcc.reads.range import range_, range_small
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
@@ -46,8 +47,8 @@ async def check_page(store: MvccStore, request: pb.RangeRequest) -> None:
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(counts, "BLOCK_MAX", 8)
     monkeypatch.setattr(counts, "_CHUNK", 4)
-    monkeypatch.setattr("kvstore.mvcc.range._CHUNK", 4)
-    monkeypatch.setattr("kvstore.mvcc.range.SMALL_ROWS", 4)
+    monkeypatch.setattr("kvstore.mvcc.reads.range._CHUNK", 4)
+    monkeypatch.setattr("kvstore.mvcc.reads.range.SMALL_ROWS", 4)
     monkeypatch.setattr(deletes, "BIG_DELETE", 25)
 
 

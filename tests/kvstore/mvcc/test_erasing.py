@@ -10,12 +10,12 @@ from random import Random
 import pytest
 
 from kvstore.mvcc import deletes, schema
+from kvstore.mvcc.engine.scrubbing import scrub, unused_files
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.mvcc.history import erasing
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.history.erasing import comparable_view, erase_rows, preview
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.scrubbing import scrub, unused_files
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.history_pb2 import Erasure

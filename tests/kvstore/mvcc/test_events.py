@@ -5,7 +5,7 @@ from pathlib import Path
 from kvstore.mvcc.events import prev_kv, read_events
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.reads.range import range_
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State
 

@@ -19,7 +19,7 @@ from kvstore.mvcc.history import state as history_state
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.history.state import differences, state_at
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.reads.range import range_
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import EntryRecord
 from kvstore.pb.kv_pb2 import KeyValue
@@ -191,7 +191,9 @@ async def test_history_from_before_a_restored_snapshot_file_is_refused(tmp_path:
         await state.put(b"a")
     batch = state.store.engine.batch()
     batch.delete_range(schema.record_row(0), schema.record_row(5))
-    batch.put(schema.record_row(4), EntryRecord(index=1, term=1).SerializeToString())  # as kvstore/backup/load.py does
+    batch.put(
+        schema.record_row(4), EntryRecord(index=1, term=1).SerializeToString()
+    )  # as kvstore/backup/etcd/load.py does
     state.store.write(batch)
     records.check_known(state.store, 2)  # revision 2 is not compacted yet, so its rows exist
     await state.apply(pb.CompactionRequest(revision=4))

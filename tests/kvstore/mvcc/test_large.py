@@ -9,7 +9,7 @@ import pytest
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.hash import corrupt_key
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import MvccStore, Reader, StoreCorrupt, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue

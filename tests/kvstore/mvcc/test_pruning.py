@@ -10,7 +10,7 @@ from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history import pruning
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand

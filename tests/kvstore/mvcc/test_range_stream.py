@@ -7,8 +7,8 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc.range import range_
-from kvstore.mvcc.range_stream import RangeChunk, check_range_stream, range_stream
+from kvstore.mvcc.reads.range import range_
+from kvstore.mvcc.reads.range_stream import RangeChunk, check_range_stream, range_stream
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State
 

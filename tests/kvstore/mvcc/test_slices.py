@@ -10,7 +10,7 @@ import pytest
 from kvstore.mvcc.events import read_events
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.slices import Budget, in_thread
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import rpc_pb2 as pb

@@ -11,7 +11,7 @@ from rocksdict import Options, Rdict, WriteBatch
 from kvstore.mvcc import schema
 from kvstore.mvcc.events import kv_at
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import PAGE_BYTES, MvccStore, StoreCorrupt, StoreInUse, UnknownStoreFormat
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State

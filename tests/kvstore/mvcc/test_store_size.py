@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.common import descriptors
 from kvstore.common.descriptors import Callers
-from kvstore.mvcc import cache_size
+from kvstore.mvcc.engine import cache_size
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.settings.config import resolve

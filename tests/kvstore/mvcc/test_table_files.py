@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import deletes, schema, table_file
-from kvstore.mvcc.engine import Engine, StoreError
+from kvstore.mvcc import deletes, schema
+from kvstore.mvcc.engine import Engine, StoreError, table_file
+from kvstore.mvcc.engine.scrubbing import scrub
+from kvstore.mvcc.engine.table_file import TableFile
 from kvstore.mvcc.events import read_events
-from kvstore.mvcc.scrubbing import scrub
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.table_file import TableFile
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State, state_hash
 

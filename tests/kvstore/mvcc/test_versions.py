@@ -5,10 +5,11 @@ from random import Random
 
 import pytest
 
-from kvstore.mvcc import schema, versions
+from kvstore.mvcc import schema
 from kvstore.mvcc.hash import corrupt_key, hash_kv
+from kvstore.mvcc.reads import versions
+from kvstore.mvcc.reads.versions import Versions
 from kvstore.mvcc.scans import Scan
-from kvstore.mvcc.versions import Versions
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State
 

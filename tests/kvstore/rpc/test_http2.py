@@ -8,7 +8,7 @@ import hpack
 import ngh2
 import pytest
 
-from kvstore.client.idempotency import KeySource
+from kvstore.client.calls.idempotency import KeySource
 from kvstore.rpc import ServerOptions
 from kvstore.rpc.http2 import hpack as compression
 from kvstore.rpc.http2.connection import WASTE_MAX, WASTE_PER_SECOND, Connection

@@ -10,7 +10,7 @@ import grpc.aio
 import pytest
 
 from kvstore.gateway.access import Access
-from kvstore.gateway.rpc import Gateway
+from kvstore.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ChannelOptions, ChannelTls, ServerOptions, ServerTls, make_channel, make_server
 from kvstore.rpc.client import nghttp2

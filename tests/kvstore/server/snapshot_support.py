@@ -11,7 +11,7 @@ from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.snapshots import FolderWriter, Snapshots, configuration_of
-from kvstore.state.cluster import ClusterTable, Member
+from kvstore.state.cluster.members import ClusterTable, Member
 from raft.snapshot import ReceivedSnapshot, SnapshotReader
 from raft.types import SnapshotMeta
 from tests.kvstore.state.support import MEMBER, State

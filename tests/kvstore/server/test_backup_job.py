@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup import codec
-from kvstore.backup.archive import KIND, UNCOPIED, Archive, Header, list_backups
-from kvstore.backup.bucket import Bucket
-from kvstore.backup.codec import BackupError
-from kvstore.backup.pruning import prune_files
-from kvstore.backup.timeline import new_name
+from kvstore.backup.complete import codec
+from kvstore.backup.complete.archive import KIND, UNCOPIED, Archive, Header, list_backups
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.codec import BackupError
+from kvstore.backup.complete.pruning import prune_files
+from kvstore.backup.complete.timeline import new_name
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.services.queues import backup_job
+from kvstore.services.tasks import backup_job
 from tests.kvstore.server.live import Live, LiveMember
 
 DAY = 86_400 * 10**9

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup import codec
-from kvstore.backup.archive import Archive
+from kvstore.backup.complete import codec
+from kvstore.backup.complete.archive import Archive
 from kvstore.client import Client
 from kvstore.common import room
 from kvstore.errors import KvError

@@ -14,7 +14,7 @@ from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members import auto_join, bootstrap
 from kvstore.server.members.bootstrap import Action, members_of, next_step
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import cluster_id, member_id
+from kvstore.state.cluster.members import cluster_id, member_id
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.ports import free_ports
 from tests.support.waiting import until

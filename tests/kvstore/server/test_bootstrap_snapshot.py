@@ -9,7 +9,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.directory import BootstrapError, OpenMember, first_members, open_member
 from kvstore.server.data.folders import StateFolders
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.members import ClusterTable
 from raft.core.membership import encode_configuration
 from raft.types import Configuration, Entry, HardState
 

@@ -19,10 +19,10 @@ from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
 from kvstore.server.members import clocks
 from kvstore.server.members.leader_calls import CLOCK
-from kvstore.services.queues.backup_job import BackupJob
+from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
-from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.schedules import read_schedule
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import read_schedule
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 

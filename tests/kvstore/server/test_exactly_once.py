@@ -13,7 +13,7 @@ from kvstore import errors
 from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY, KEY_REUSED, KEYED_METHODS, RETENTION_MS
 from kvstore.errors import Code, KvError
 from kvstore.gateway.access import Access
-from kvstore.gateway.rpc import Gateway
+from kvstore.gateway.json.rpc import Gateway
 from kvstore.mvcc import schema
 from kvstore.pb import POOL, history_pb2, keys_pb2, quota_pb2, tasks_pb2, v3lock_pb2
 from kvstore.pb import rpc_pb2 as pb

@@ -21,7 +21,7 @@ from kvstore.server.members import auto_join, autopilot, autopilot_loop, members
 from kvstore.server.members.leader_calls import JOIN
 from kvstore.server.members.peers import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import invited_id, token_hash
+from kvstore.state.cluster.members import invited_id, token_hash
 from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.ports import free_ports
 from tests.support.waiting import until

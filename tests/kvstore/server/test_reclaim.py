@@ -14,7 +14,7 @@ from kvstore.mvcc.history.horizon import Horizon
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.maintenance import reclaim
-from kvstore.server.maintenance.topic_keys import TopicKeys
+from kvstore.server.topics.message_keys import TopicKeys
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 

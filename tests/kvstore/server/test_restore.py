@@ -18,7 +18,7 @@ from kvstore.server.data import restore as module
 from kvstore.server.data.directory import OpenMember, first_members, open_member
 from kvstore.server.data.restore import RestoreError, restore
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import cluster_id
+from kvstore.state.cluster.members import cluster_id
 from tests.kvstore.backup.files import save
 from tests.kvstore.state.support import State, state_hash
 

@@ -11,7 +11,7 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import Result
-from kvstore.state.cluster import ClusterTable, Member
+from kvstore.state.cluster.members import ClusterTable, Member
 from kvstore.state.command import Op
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
-from kvstore.server.queues import cron, timers
+from kvstore.server.tasks import cron, timers
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 

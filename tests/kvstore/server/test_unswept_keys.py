@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from kvstore.backup.messages import Messages
+from kvstore.backup.etcd.messages import Messages
 from kvstore.client import Client
 from kvstore.common.offsets import offset_key
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.debug.state import keys
 from kvstore.mvcc import deletes
 from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.server.maintenance.topic_keys import TopicKeys
+from kvstore.server.topics.message_keys import TopicKeys
 from tests.kvstore.services.member import RunningMember
 
 TOPIC = "orders.#"  # this name looks like a pattern, so it is accepted only if the topic exists

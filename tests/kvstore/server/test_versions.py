@@ -10,7 +10,7 @@ from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.data.directory import BootstrapError, open_member
 from kvstore.server.members import peers, versions
-from kvstore.state.versions import Versions
+from kvstore.state.cluster.versions import Versions
 from tests.kvstore.server.live import Live, refused
 from tests.support.waiting import until
 

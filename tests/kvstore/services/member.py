@@ -25,13 +25,13 @@ from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.versions import ClusterVersions
-from kvstore.server.queues.timers import TaskClock
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.proposal import Proposal
+from kvstore.server.tasks.timers import TaskClock
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.services import register
 from kvstore.state.applier import AppliedResult, Applier, Result
-from kvstore.state.cluster import Member
+from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op, encode_batch, encode_request
 from raft.node import Node
 from tests.kvstore.state.support import Entry

@@ -13,7 +13,7 @@ from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.maintenance import quota_backlog
 from kvstore.server.maintenance.quota_backlog import REPORT_SECONDS, BacklogMeter
-from kvstore.services.queues import dispatch
+from kvstore.services.topics import dispatch
 from kvstore.state.command import Op
 from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember

@@ -11,7 +11,7 @@ from kvstore.client import Client, txn
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand, TasksFeed
-from kvstore.services.queues import dispatch, dispatchers
+from kvstore.services.topics import dispatch, dispatchers
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until

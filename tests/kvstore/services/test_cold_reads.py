@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from rocksdict import DbClosedError
 
-from kvstore.mvcc import cold_reads, schema
-from kvstore.mvcc.engine import Engine, StoreCorrupt
-from kvstore.mvcc.meter import Meter
+from kvstore.mvcc import schema
+from kvstore.mvcc.engine import Engine, StoreCorrupt, cold_reads
+from kvstore.mvcc.reads.meter import Meter
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.services.test_services import Peer, peer  # noqa: F401
 from tests.support.waiting import until

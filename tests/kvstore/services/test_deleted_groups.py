@@ -8,7 +8,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.errors import NotFound
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.server.queues import retention
+from kvstore.server.topics import retention
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 

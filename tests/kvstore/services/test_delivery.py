@@ -13,7 +13,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc.server.local import Origin
-from kvstore.services.queues import workers
+from kvstore.services.tasks import workers
 from kvstore.state.checks import ALL_OPS_MAX
 from kvstore.tasks import App, TaskFailed, current
 from kvstore.tasks.worker import Worker
@@ -75,7 +75,7 @@ async def test_task_id_used_in_another_queue_neither_blocks_nor_duplicates_a_tas
 async def test_task_list_pages_past_unreadable_tasks_without_revealing_their_ids(
     users: Users, monkeypatch, remembered
 ) -> None:
-    monkeypatch.setattr("kvstore.services.queues.tasks.LOOKED_MAX", 4)
+    monkeypatch.setattr("kvstore.services.tasks.service.LOOKED_MAX", 4)
     ann = await users.add("ann", ("read", "kvstore/tasks/ann"))
     others = [Task(id=f"secret {number}", queue="bob") for number in range(10)]
     await users.root.tasks.submit([Task(id="a", queue="ann"), *others, Task(id="z", queue="ann")])

@@ -22,7 +22,7 @@ from kvstore.pb.history_pb2 import (
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.rpc import make_channel
 from kvstore.services.history import service
-from kvstore.state.cluster import Member
+from kvstore.state.cluster.members import Member
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.test_services import Peer, refused
 

@@ -13,7 +13,7 @@ from kvstore.errors import TIMEOUT, KvError
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.maintenance import task_hashes
 from kvstore.server.maintenance.task_hashes import TaskHashes
-from kvstore.services.queues import backup_job, jobs
+from kvstore.services.tasks import backup_job, jobs
 from tests.kvstore.server.live import Live
 from tests.kvstore.services.member import RunningMember
 

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from kvstore import errors
 from kvstore.common.memory_budget import STALE_SECONDS, Reservation, ResponseBudget
 from kvstore.errors import KvError
-from kvstore.gateway.rpc import Gateway
+from kvstore.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import LeaseStub, WatchStub
 from kvstore.rpc import FRONTS, ServerOptions, make_channel, make_server

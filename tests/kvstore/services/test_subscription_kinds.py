@@ -18,12 +18,12 @@ from kvstore.client.errors import (
     RevisionError,
     Unimplemented,
 )
-from kvstore.client.subscription_options import subscription_request
-from kvstore.gateway.task_metrics import subscription_metrics
+from kvstore.client.topics.options import subscription_request
+from kvstore.gateway.metrics.tasks import subscription_metrics
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.peer_pb2 import MemberView
-from kvstore.services.queues.lag import LagMeter
-from kvstore.state.cluster import Member
+from kvstore.services.topics.lag import LagMeter
+from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until

@@ -15,8 +15,8 @@ from kvstore.client.errors import MessagesPruned, PreconditionFailed, Unavailabl
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.queues import dispatch
-from kvstore.state.cluster import Member
+from kvstore.services.topics import dispatch
+from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 

@@ -18,10 +18,10 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.live import MARK_BYTES
-from kvstore.server.maintenance import topic_keys
 from kvstore.server.maintenance.topic_limits import TopicLimiter
-from kvstore.server.queues import tally
-from kvstore.server.queues.tally import PRECISION, Series
+from kvstore.server.topics import message_keys as topic_keys
+from kvstore.server.topics import tally
+from kvstore.server.topics.tally import PRECISION, Series
 from kvstore.state import quota_commands
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.test_unread_messages import both_kinds, gaps, prune, publish, read

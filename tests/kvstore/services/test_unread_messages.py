@@ -15,8 +15,8 @@ from kvstore.client.errors import RevisionError
 from kvstore.mvcc import schema
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.server.queues import retention
-from kvstore.services.queues import dispatch, dispatchers
+from kvstore.server.topics import retention
+from kvstore.services.topics import dispatch, dispatchers
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until

@@ -13,7 +13,8 @@ from urllib.request import Request, urlopen
 import grpc.aio
 import pytest
 
-from kvstore.client import Client, PrefixQuota, SyncClient, endpoints, errors
+from kvstore.client import Client, PrefixQuota, SyncClient, errors
+from kvstore.client.calls import endpoints
 from kvstore.embedded import Member
 from kvstore.errors import quota_exceeded, retry_after
 from kvstore.kvctl.main import build

@@ -18,11 +18,11 @@ from pathlib import Path
 from google.protobuf.message import Message
 from rocksdict import WriteBatch
 
-from kvstore.mvcc import deletes, table_file, transaction
-from kvstore.mvcc.engine import Engine
+from kvstore.mvcc import deletes, transaction
+from kvstore.mvcc.engine import Engine, table_file
+from kvstore.mvcc.engine.table_file import TableFile
 from kvstore.mvcc.history import pruning
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.table_file import TableFile
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
 from tests.kvstore.state.support import Entry, State, entry

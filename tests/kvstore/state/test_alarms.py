@@ -9,8 +9,8 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.state.alarms import UNKNOWN_ALARM, read_alarms
 from kvstore.state.applier import AppliedResult, Result
+from kvstore.state.cluster.alarms import UNKNOWN_ALARM, read_alarms
 from kvstore.state.quota import put_cost, txn_cost
 from tests.kvstore.state.support import State, entry, response, state_hash
 

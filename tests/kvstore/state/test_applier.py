@@ -8,7 +8,7 @@ from kvstore import errors
 from kvstore.errors import KvError
 from kvstore.mvcc import deletes, transaction
 from kvstore.mvcc.events import read_events
-from kvstore.mvcc.range import range_, range_small
+from kvstore.mvcc.reads.range import range_, range_small
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb

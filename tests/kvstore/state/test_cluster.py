@@ -7,7 +7,7 @@ import pytest
 from kvstore import errors
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.state.applier import AppliedResult
-from kvstore.state.cluster import OTHER_INSTANCE, ClusterTable, Member, cluster_id, member_id
+from kvstore.state.cluster.members import OTHER_INSTANCE, ClusterTable, Member, cluster_id, member_id
 from kvstore.state.command import Op, encode_batch, encode_request
 from tests.kvstore.state.support import Entry, State
 

@@ -4,7 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvstore.mvcc import schema, table_file
+from kvstore.mvcc import schema
+from kvstore.mvcc.engine import table_file
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.store import MvccStore
 from tests.kvstore.state.crash_child import COMPACTED, compaction_entries, delete_entries

@@ -12,7 +12,7 @@ from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.events import read_events
 from kvstore.mvcc.latest import load_ended
 from kvstore.mvcc.leases import LeaseChange, LeaseRow, LeaseSweeper, keys_of, read_leases
-from kvstore.mvcc.range import range_, range_small
+from kvstore.mvcc.reads.range import range_, range_small
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb

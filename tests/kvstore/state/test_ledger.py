@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.state.queues import queue_state
-from kvstore.state.queues.assignment import Ledger
-from kvstore.state.queues.timer_rows import DELIVERY, SECOND, timer_time
+from kvstore.state.tasks.ledger import queue_state
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.timer_rows import DELIVERY, SECOND, timer_time
 
 
 class Rows(dict[bytes, bytes]):

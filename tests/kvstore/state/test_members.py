@@ -9,7 +9,7 @@ from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import MemberChange, MemberPublish
 from kvstore.state.applier import CONFIGURATION, AppliedResult, Applier
-from kvstore.state.cluster import ClusterTable, Member
+from kvstore.state.cluster.members import ClusterTable, Member
 from kvstore.state.command import Op, UnknownRequest, encode_batch, encode_request
 from tests.kvstore.state.support import Entry, State, state_hash
 

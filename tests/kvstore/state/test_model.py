@@ -11,7 +11,7 @@ from kvstore.mvcc.encoding import range_response
 from kvstore.mvcc.events import prev_kv, read_events
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper, keys_of, read_leases
-from kvstore.mvcc.range import range_, range_small
+from kvstore.mvcc.reads.range import range_, range_small
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb

@@ -19,10 +19,10 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
-from kvstore.services.queues.checks import check_early, check_submit
-from kvstore.state.queues.reads import list_tasks
-from kvstore.state.queues.staging import IDLE_SECONDS, PART_LOST, submit_part
-from kvstore.state.queues.submission import GROUP_TAKEN
+from kvstore.services.tasks.checks import check_early, check_submit
+from kvstore.state.tasks.reads import list_tasks
+from kvstore.state.tasks.staging import IDLE_SECONDS, PART_LOST, submit_part
+from kvstore.state.tasks.submission import GROUP_TAKEN
 from tests.kvstore.state.test_tasks import Cluster, group, put
 
 GROUP = group("a", "b", "c", "d", "e")

@@ -16,9 +16,9 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskCommand, TaskSubmitRequest
-from kvstore.services.queues.checks import check_submit
-from kvstore.state.queues import clearing
-from kvstore.state.queues.reads import list_tasks
+from kvstore.services.tasks.checks import check_submit
+from kvstore.state.tasks import clearing
+from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.state.support import State, entry, state_hash
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, put
 

@@ -6,13 +6,14 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TasksDue
+from kvstore.state import queue_commands as tasks
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import UnknownRequest
-from kvstore.state.queues import limits, tasks
-from kvstore.state.queues.reads import list_tasks, read_options
-from kvstore.state.queues.rows import PIECE_BYTES, TaskRows
-from kvstore.state.queues.schedules import list_schedules
-from kvstore.state.queues.timer_rows import MILLISECOND
+from kvstore.state.tasks import limits
+from kvstore.state.tasks.reads import list_tasks, read_options
+from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
+from kvstore.state.tasks.schedules import list_schedules
+from kvstore.state.tasks.timer_rows import MILLISECOND
 from tests.kvstore.state.support import State, entry
 from tests.kvstore.state.test_tasks import WORKER, Cluster, cluster  # noqa: F401
 
@@ -60,7 +61,7 @@ async def test_raising_the_feature_level_removes_empty_queue_rows_of_earlier_ver
 async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(guarded, monkeypatch) -> None:
     monkeypatch.setattr(tasks, "STARTS_MAX", 4)
     monkeypatch.setattr(tasks, "RUNNING_MAX", 9)
-    monkeypatch.setattr("kvstore.state.queues.assignment.SHARE", 2)
+    monkeypatch.setattr("kvstore.state.tasks.ledger.assignment.SHARE", 2)
     await guarded.submit(*[Task(id=str(number), queue="q") for number in range(11)])
     await guarded.work(100)
     ledger, running = guarded.state.applier.tasks.ledger, []

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSetQueueRequest, TaskSubmitRequest
 from kvstore.state.applier import AppliedResult
-from kvstore.state.queues import fast_path, lifecycle, rows
+from kvstore.state.tasks import fast_path, lifecycle, rows
 from tests.kvstore.state.support import state_hash
 from tests.kvstore.state.test_tasks import Cluster
 

@@ -41,14 +41,14 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import UnknownRequest
-from kvstore.state.queues.assignment import Ledger
-from kvstore.state.queues.attempts import STALE_ATTEMPT
-from kvstore.state.queues.groups import NO_GROUP
-from kvstore.state.queues.options import backoff_ms
-from kvstore.state.queues.reads import list_tasks, read_status
-from kvstore.state.queues.schedules import NO_SCHEDULE, list_schedules
-from kvstore.state.queues.submission import NO_TASK
-from kvstore.state.queues.timer_rows import MILLISECOND, SECOND, timers_until
+from kvstore.state.tasks.attempts import STALE_ATTEMPT
+from kvstore.state.tasks.groups import NO_GROUP
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.options import backoff_ms
+from kvstore.state.tasks.reads import list_tasks, read_status
+from kvstore.state.tasks.schedules import NO_SCHEDULE, list_schedules
+from kvstore.state.tasks.submission import NO_TASK
+from kvstore.state.tasks.timer_rows import MILLISECOND, SECOND, timers_until
 from tests.kvstore.state.support import State, entry, state_hash
 
 WORKER = 5

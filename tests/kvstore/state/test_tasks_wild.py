@@ -12,10 +12,10 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, WAITING, Task
-from kvstore.services.queues.checks import fill_in
-from kvstore.state.queues.reads import list_tasks
-from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.totals import count_totals
+from kvstore.services.tasks.checks import fill_in
+from kvstore.state.tasks.reads import list_tasks
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.totals import count_totals
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, cluster, feed_of_two  # noqa: F401
 
 IDS = ["a", "b", "c", "mail/1/2.0", "mail/1/3.0"]

@@ -10,8 +10,8 @@ from kvstore import errors
 from kvstore.client import txn
 from kvstore.errors import KvError
 from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.range import range_, range_small
-from kvstore.mvcc.range_stream import range_stream
+from kvstore.mvcc.reads.range import range_, range_small
+from kvstore.mvcc.reads.range_stream import range_stream
 from kvstore.mvcc.store import EXPIRY_GRACE_NS
 from kvstore.pb import keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvstore.client.errors import InvalidRequest, NoSpace, NotFound
-from kvstore.client.session import Session
+from kvstore.client.recipes.session import Session
 from kvstore.errors import NO_LEADER, TOO_MANY_REQUESTS
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import Task

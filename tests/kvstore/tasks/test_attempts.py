@@ -18,8 +18,9 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.embedded import Member
 from kvstore.errors import NO_LEADER
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks import App, Handle, NonRetryable, Retry, TaskFailed, current, task_log
-from kvstore.tasks.outcome import Failure
+from kvstore.tasks import App, Handle, NonRetryable, Retry, TaskFailed, current
+from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.worker import task_log
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
@@ -125,7 +126,7 @@ async def test_a_completion_that_cannot_be_sent_fails_the_attempt(whole_member: 
 
 
 async def test_unstoppable_functions_are_abandoned_up_to_a_limit(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.tasks.runner.CANCEL_SECONDS", 0.01)
+    monkeypatch.setattr("kvstore.tasks.worker.runner.CANCEL_SECONDS", 0.01)
     monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 0.02)
     monkeypatch.setattr("kvstore.tasks.worker.ABANDONED_MAX", 3)
     released = threading.Event()
@@ -192,7 +193,7 @@ async def test_a_cluster_that_ignores_delays_does_not_make_the_worker_spin(app: 
         await sleep(0.01)
 
     monkeypatch.setattr(TaskCalls, "fail", fail_without_delay)
-    monkeypatch.setattr("kvstore.tasks.reporter.asyncio", SimpleNamespace(sleep=noted_sleep))
+    monkeypatch.setattr("kvstore.tasks.worker.reporter.asyncio", SimpleNamespace(sleep=noted_sleep))
     async with working(app):
         await app.client.tasks.submit([Task(name="new")])
         await until(lambda: len(steps) >= 5)
@@ -399,7 +400,7 @@ async def test_short_heartbeat_timeout_makes_heartbeats_more_frequent(
     monkeypatch.setattr("kvstore.tasks.worker.HEARTBEAT_SECONDS", 3600)
     # Disable pulses to the keeper process. After a single pulse, it would consider the worker blocked and take over the
     # worker's stream.
-    monkeypatch.setattr("kvstore.tasks.keeper.Keeper.pulse", lambda *_: None)
+    monkeypatch.setattr("kvstore.tasks.processes.keeper.Keeper.pulse", lambda *_: None)
 
     @app.task(heartbeat_timeout=2)
     async def patient() -> None:

@@ -17,7 +17,7 @@ from kvstore.client.tasks import Completed, TaskCalls
 from kvstore.errors import TIMEOUT
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task, TaskWorkResponse
-from kvstore.state.cluster import Member
+from kvstore.state.cluster.members import Member
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
 from tests.kvstore.services.member import RunningMember
 from tests.support.cluster import clean_environment
@@ -180,7 +180,7 @@ async def test_transaction_writes_keys_and_submits_tasks_atomically(member: Runn
 async def test_the_last_task_of_a_group_gets_the_results_in_order(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.tasks.group_results.RESULTS_MAX", 4)
+    monkeypatch.setattr("kvstore.tasks.attempt.group_results.RESULTS_MAX", 4)
     monkeypatch.setattr("kvstore.tasks.app.GROUP_TASKS", 3)
     handle = await app.submit_group([add.task(number, 1) for number in range(10)], total, "in all")
     assert (await handle.info()).state == "blocked"

@@ -14,9 +14,9 @@ from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.state_machine import read_configuration
 from kvstore.state.applier import Applier
-from kvstore.state.queues.assignment import Ledger
-from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.totals import count_totals
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.totals import count_totals
 from raft.types import Entry
 from tests.kvstore.state.recount import assert_exact
 from tests.kvstore.state.support import Sinks, state_hash

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, final
 
-from kvstore.backup.archive import list_backups
-from kvstore.backup.bucket import Bucket
-from kvstore.backup.catalog import read_catalog
-from kvstore.backup.codec import BackupError, read_keys
-from kvstore.backup.verify import Verifier
+from kvstore.backup.complete.archive import list_backups
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.catalog import read_catalog
+from kvstore.backup.complete.codec import BackupError, read_keys
+from kvstore.backup.complete.verify import Verifier
 from kvstore.cli.restore import _from_store
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, final
 
-from kvstore.backup.lineage import Lineage
+from kvstore.backup.complete.lineage import Lineage
 from kvstore.errors import KvError
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.kv_pb2 import KeyValue
@@ -16,7 +16,7 @@ from kvstore.server.data.directory import BootstrapError, OpenMember, open_membe
 from kvstore.server.recovery.bootstrap import check_backups
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import ClusterTable
+from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import Op
 from raft.runtime import Runtime
 from raft.transport.grpc import PeerIdentity

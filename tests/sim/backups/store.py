@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, final
 
-from kvstore.backup.drivers import Forbidden, Missing, Stored, TimedOut, Transient
+from kvstore.backup.complete.drivers import Forbidden, Missing, Stored, TimedOut, Transient
 from tests.sim.backups.threads import Threads
 from tests.sim.member.environment import Environment
 from tests.sim.member.loop import SECOND

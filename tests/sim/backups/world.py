@@ -17,8 +17,8 @@ from unittest.mock import patch
 
 import structlog
 
-from kvstore.backup import bucket, timeline, verify
-from kvstore.backup.codec import BackupError
+from kvstore.backup.complete import bucket, timeline, verify
+from kvstore.backup.complete.codec import BackupError
 from kvstore.errors import KvError
 from kvstore.mvcc.engine import Engine
 from kvstore.pb.peer_pb2 import MemberView
@@ -26,10 +26,10 @@ from kvstore.server.data.restore import RestoreError
 from kvstore.server.maintenance.expiry import KeyExpiry
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import MEMBERS
-from kvstore.server.queues.timers import TaskClock
 from kvstore.server.recovery import bootstrap, coverage, point_in_time, shipper, writer
 from kvstore.server.recovery.point_in_time import Target
-from kvstore.services.queues import backup_job
+from kvstore.server.tasks.timers import TaskClock
+from kvstore.services.tasks import backup_job
 from tests.sim.backups.checks import AUDIT, KEEP, LATEST, PROMISE, Checker
 from tests.sim.backups.cluster import URL, Cluster, Member
 from tests.sim.backups.store import CALLS, LATE_SECONDS

@@ -17,7 +17,7 @@ from unittest.mock import patch
 import structlog
 from structlog.typing import EventDict
 
-from kvstore.backup.ttls import has_ttls
+from kvstore.backup.etcd.ttls import has_ttls
 from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
 from kvstore.mvcc import deletes
 from kvstore.mvcc.hash import corrupt_key, hash_kv

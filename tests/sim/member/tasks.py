@@ -21,13 +21,13 @@ from kvstore.pb import history_pb2, quota_pb2, rpc_pb2
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.server.requests.proposal import Proposal
-from kvstore.services.queues.dispatch import fed
+from kvstore.services.topics.dispatch import fed
 from kvstore.state.command import Op
-from kvstore.state.queues.attempts import STALE_ATTEMPT
-from kvstore.state.queues.options import KEEP_MS
-from kvstore.state.queues.reads import read_status
-from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.schedules import NO_SCHEDULE, read_schedule
+from kvstore.state.tasks.attempts import STALE_ATTEMPT
+from kvstore.state.tasks.options import KEEP_MS
+from kvstore.state.tasks.reads import read_status
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import NO_SCHEDULE, read_schedule
 from tests.sim.member.clients import BACKOFF_SECONDS, Client
 from tests.sim.member.clocks import WALL
 from tests.sim.member.leases import keep_alive

@@ -12,14 +12,19 @@ from pathlib import Path
 from cryptography.cobblestone import Cobblestone256Encryptor
 from zstandard import ZstdCompressor
 
-from kvstore.backup import archive, codec, timeline
-from kvstore.backup.bucket import Bucket
+from kvstore.backup.complete import archive, codec, timeline
+from kvstore.backup.complete.bucket import Bucket
 from kvstore.common.times import shown_ns
 from kvstore.server.recovery import parts
 from raft.types import Entry, EntryKind
 from tests.fuzz.guided.support import CUT, chunks, scratch
 
-MODULES = ("kvstore.backup.codec", "kvstore.backup.archive", "kvstore.backup.timeline", "kvstore.server.recovery.parts")
+MODULES = (
+    "kvstore.backup.complete.codec",
+    "kvstore.backup.complete.archive",
+    "kvstore.backup.complete.timeline",
+    "kvstore.server.recovery.parts",
+)
 WORDS = (b"9" * 20, b"[" * 64, b"\\ud800", b"\\n", b"../", b"null", b"1e9", b"-", b"\x02\x00\x10\x00" * 16)
 
 IS_PART, COMPRESS, ENCRYPT = 1, 2, 4

@@ -13,8 +13,8 @@ from kvstore.common.memory_budget import ResponseBudget
 from kvstore.gateway import ui
 from kvstore.gateway.access import Access
 from kvstore.gateway.app import make_app
-from kvstore.gateway.routes import ROUTES
-from kvstore.gateway.rpc import Gateway
+from kvstore.gateway.json.routes import ROUTES
+from kvstore.gateway.json.rpc import Gateway
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.http1 import Http1Handover

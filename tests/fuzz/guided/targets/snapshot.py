@@ -7,11 +7,11 @@ restore.
 
 from pathlib import Path
 
-from kvstore.backup import file, schema
-from kvstore.backup.bbolt.reader import BboltError
-from kvstore.backup.load import load
+from kvstore.backup.etcd import file, schema
+from kvstore.backup.etcd.bbolt.reader import BboltError
+from kvstore.backup.etcd.load import load
 from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.mvcc.range import range_
+from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.schema import LEVEL_NEWEST
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
@@ -20,8 +20,8 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
 from kvstore.pb.quota_pb2 import ListQuotasResponse, PrefixQuota, UserQuota
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSubmitRequest, TaskWorkRequest
-from kvstore.state.queues.rows import TaskRows
-from kvstore.state.queues.totals import count_totals
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.totals import count_totals
 from tests.fuzz.guided.support import CUT, run, scratch
 from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import save

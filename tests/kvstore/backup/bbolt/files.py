@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from kvstore.backup.bbolt.reader import BboltReader
-from kvstore.backup.bbolt.writer import HEAD_BYTES, BboltWriter
+from kvstore.backup.etcd.bbolt.reader import BboltReader
+from kvstore.backup.etcd.bbolt.writer import HEAD_BYTES, BboltWriter
 
 Buckets = dict[bytes, dict[bytes, bytes]]
 

@@ -11,8 +11,8 @@ from urllib.request import urlopen
 
 from typer.testing import CliRunner
 
-from kvstore.backup.bucket import Bucket
-from kvstore.backup.timeline import Timeline, spans, timeline_names
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.timeline import Timeline, spans, timeline_names
 from kvstore.cli.commands import app
 from kvstore.client import SyncClient
 from kvstore.debug.state import keys, open_state

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.bucket import Bucket
-from kvstore.backup.timeline import Base, Part, Timeline
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.timeline import Base, Part, Timeline
 from kvstore.server.recovery.coverage import Coverage
 
 

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.backup import pruning
-from kvstore.backup.bucket import Bucket, BucketError
-from kvstore.backup.timeline import Base, Part, Timeline, spans
+from kvstore.backup.complete import pruning
+from kvstore.backup.complete.bucket import Bucket, BucketError
+from kvstore.backup.complete.timeline import Base, Part, Timeline, spans
 from kvstore.client import Client, SyncClient
 from kvstore.embedded import Member
 from kvstore.mvcc.engine import Engine
@@ -247,7 +247,7 @@ def test_pruning_keeps_base_backups_according_to_retention_and_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, since: int, free: int, kept: list[int]
 ) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**6, free=free))
-    monkeypatch.setattr("kvstore.backup.disk.check_room", lambda *_: None)
+    monkeypatch.setattr("kvstore.backup.complete.disk.check_room", lambda *_: None)
     timeline = Timeline(Bucket(tmp_path))
     for index in (10, 20, 30, 40):
         timeline.bucket.put(Base(index, index, index).name, bytes(150_000))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.backup import bucket
+from kvstore.backup.complete import bucket
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.server.recovery import coverage, shipper, writer

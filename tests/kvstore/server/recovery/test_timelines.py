@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.backup.lineage import Lineage, Position
+from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.server.data import directory

@@ -20,7 +20,7 @@ from kvstore.contrib.django.api import task_backends
 from kvstore.contrib.django.backend import KvstoreBackend
 from kvstore.contrib.django.running import worker_app
 from kvstore.tasks import App, Worker
-from kvstore.tasks.signals import STOP_SIGNALS, on_stop_signals
+from kvstore.tasks.attempt.signals import STOP_SIGNALS, on_stop_signals
 from kvstore.tasks.worker import CONCURRENCY, GRACE_SECONDS
 
 POLL_SECONDS: Final = 0.05

@@ -1,0 +1,1 @@
+"""Complete backups and shipped logs in kvstore's own format, and the folders and buckets that hold them."""

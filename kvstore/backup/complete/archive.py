@@ -1,0 +1,194 @@
+"""A complete backup: the files of a RocksDB checkpoint, one after another, in the format of codec.py.
+
+No row is read or written on its own. So a backup is as fast as a copy, and has every kind of row without knowing it.
+"""
+
+import re
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import MISSING, asdict, dataclass, fields
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple, Self, final
+
+from kvstore.backup.complete import disk
+from kvstore.backup.complete.bucket import Bucket, open_file
+from kvstore.backup.complete.codec import BackupError, Decoder, PieceFile, is_encoded
+from kvstore.backup.complete.drivers import Stored, is_fault_of_file
+
+KIND: Final = "backup"
+FILE_NAME: Final = "kvstore-{}-{}.db"  # time, revision
+UNCOPIED: Final = "uncopied-"  # precedes the name of a job's backup whose copy has failed
+_STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON can express them, but they cannot be printed
+
+OnProgress = Callable[[int], None]  # called with the number of the store's bytes processed since the last call
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Header:
+    """Describes the state in a backup."""
+
+    cluster_id: int
+    member: str  # the name of the member that it was taken from
+    index: int  # of the last applied log entry
+    term: int
+    revision: int
+    compact_revision: int
+    time_ns: int  # when it was taken
+    version: str  # of kvstore
+    is_current: bool  # whether a majority confirmed that the member had every acknowledged write
+    files: dict[str, int]  # the sizes of the store's files, in the order of the body
+    # Earlier releases do not write these.
+    timeline: str = ""  # of the cluster, if it has one (timeline.py)
+    lineage: str = ""  # of that timeline (lineage.py)
+    keys: int | None = None  # about how many there were, in a base backup
+    job: str = ""  # the id of the task that took it
+    attempt: int = 0  # of that task
+
+    @property
+    def store_bytes(self) -> int:
+        return sum(self.files.values())
+
+    @property
+    def file_name(self) -> str:
+        return FILE_NAME.format(time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self.time_ns / 1e9)), self.revision)
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, found: dict[str, Any]) -> Self:
+        """Raises ValueError. Unknown fields, which a newer version may have added, are ignored."""
+        given = [field for field in fields(cls) if field.default is MISSING or found.get(field.name) is not None]
+        for field in given:
+            kind = {"files": dict, "keys": int}.get(field.name, field.type)
+            if type(found.get(field.name)) is not kind:
+                raise ValueError(f"its header has no valid {field.name}")
+            if kind is int and not 0 <= found[field.name] < 2**64:
+                raise ValueError(f"the {field.name} in its header is out of range")
+            if kind is str and _SURROGATE.search(found[field.name]):
+                raise ValueError(f"the {field.name} in its header is not text")
+        for name, size in found["files"].items():
+            if not _STORE_FILE.fullmatch(name) or type(size) is not int or not 0 <= size < 2**64:
+                raise ValueError(f"its header lists the invalid file {name[:200]!r}")
+        return cls(**{field.name: found[field.name] for field in given})
+
+
+@final
+class Archive:
+    """Reads a backup once, from its start. All methods block, and raise BackupError or OSError."""
+
+    def __init__(self, file: IO[bytes], name: str, keys: Sequence[bytes] = ()) -> None:
+        """Read the header. `name` is the file's name in error messages."""
+        self.decoder = Decoder(file, name, KIND, keys)
+        self.is_encrypted = self.decoder.is_encrypted
+        try:
+            self.header = Header.from_json(self.decoder.header)
+        except ValueError as error:
+            raise self.decoder.corrupt(str(error)) from error
+
+    def verify(self, on_progress: OnProgress = lambda _: None) -> None:
+        for _, pieces in self._files(on_progress):
+            for _ in pieces:
+                pass
+
+    def verify_rows(self, on_progress: OnProgress = lambda _: None) -> None:
+        """Unpack into a temporary directory and read every row, which makes RocksDB check its own checksums."""
+        from kvstore.mvcc.engine import StoreError, open_read_only
+
+        with tempfile.TemporaryDirectory(prefix="kvstore-verify-") as folder:
+            self.unpack(Path(folder), on_progress)
+            try:
+                with closing(open_read_only(Path(folder))) as engine:
+                    scan = engine.scan(b"", b"\xff")
+                    while scan.rows(4096):
+                        pass
+            except StoreError as error:
+                name, cause = self.decoder.name, error.__cause__ or error
+                raise BackupError(f"the store in {name} was corrupt when it was backed up: {cause}") from error
+
+    def unpack(self, folder: Path, on_progress: OnProgress = lambda _: None) -> None:
+        """Create the store's directory durably. After an error it is incomplete, and the caller must remove it."""
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        disk.check_room(folder, self.header.store_bytes, "unpack a backup")
+        for name, pieces in self._files(on_progress):
+            with disk.create_private(folder / name) as file:
+                for piece in pieces:
+                    disk.write_behind(file, piece)
+                disk.sync(file)
+        disk.sync_folder(folder)
+
+    def _files(self, on_progress: OnProgress) -> Iterator[tuple[str, Iterator[memoryview]]]:
+        body = PieceFile(self.decoder.pieces())
+
+        def pieces(left: int) -> Iterator[memoryview]:
+            while left:
+                if not (piece := body.take(left)):
+                    raise self.decoder.corrupt("it holds less than its header says")
+                left -= len(piece)
+                on_progress(len(piece))
+                yield piece
+
+        for name, size in self.header.files.items():
+            yield name, pieces(size)
+        if body.take(1):  # this also reads and checks the end of the file
+            raise self.decoder.corrupt("it holds more than its header says")
+
+
+def is_backup(location: str) -> bool:
+    """Whether the file at a path or URL is a complete backup rather than an etcd snapshot. Raises BackupError."""
+    with open_file(location) as file:
+        return is_encoded(file.read(16))
+
+
+class Listed(NamedTuple):
+    name: str
+    size: int
+    header: Header | None = None  # None for an etcd snapshot, or if there is a problem
+    is_encrypted: bool = False
+    problem: str = ""
+
+
+def list_backups(bucket: Bucket) -> list[Listed]:
+    """Read the headers of the backups in a folder, and return them oldest first. Raises BackupError.
+
+    Other files are left out, unless they end in .db. Those without a header come first.
+    """
+    found = [one for name, size in bucket.list() if (one := _listed(bucket, name, size))]
+    return sorted(found, key=lambda one: (one.header.time_ns if one.header else 0, one.name))
+
+
+def job_files(bucket: Bucket) -> list[Stored]:
+    """Return the files that are named like the backups of a job, oldest first. Raises BackupError."""
+    found = [one for one in bucket.list() if fnmatchcase(one.name.removeprefix(UNCOPIED), FILE_NAME.format("*", "*"))]
+    return sorted(found, key=lambda one: one.name.removeprefix(UNCOPIED))
+
+
+def describe(bucket: Bucket, name: str) -> Listed:
+    """Read the header of a backup. A file that is corrupt, missing or archived has none. Raises BucketError."""
+    try:
+        with bucket.open(name) as file:
+            archive = Archive(file, bucket.url(name))
+            return Listed(name, 0, archive.header, archive.is_encrypted)
+    except BackupError as error:
+        if not is_fault_of_file(error):
+            raise
+        return Listed(name, 0, problem=str(error))
+
+
+def _listed(bucket: Bucket, name: str, size: int) -> Listed | None:
+    try:
+        with bucket.open(name) as file:
+            start: bytes = file.peek(32)  # type: ignore[attr-defined]
+            if start.startswith(f"kvstore {KIND} ".encode()):
+                archive = Archive(file, bucket.url(name))
+                return Listed(name, size, archive.header, archive.is_encrypted)
+    except (BackupError, OSError) as error:
+        return Listed(name, size, problem=str(error))
+    if not name.endswith(".db"):
+        return None
+    is_bbolt = start[16:20] == b"\xed\xda\x0c\xed"  # the magic number of its first page
+    return Listed(name, size, problem="" if is_bbolt else f"{bucket.url(name)} is not a backup, or is corrupt")

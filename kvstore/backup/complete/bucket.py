@@ -1,0 +1,220 @@
+"""Files in a folder, or in S3 or another object store. Everything here blocks, and raises BucketError.
+
+Every request has a deadline that follows from its size and from how fast the link has been, and is repeated a few
+times if its failure may pass. So a request that hangs costs seconds, and one on a slow link gets the time it needs.
+"""
+
+import io
+import os
+import shutil
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from copy import copy
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import IO, Any, Final, Self, TypeVar, final
+
+from kvstore.backup.complete.codec import PIECE_BYTES, PieceFile
+from kvstore.backup.complete.drivers import (
+    CHUNKS_AT_ONCE,
+    BucketError,
+    Driver,
+    FolderDriver,
+    Missing,
+    ObjectDriver,
+    Stored,
+    TimedOut,
+    Transient,
+)
+from kvstore.common.locations import parse_location
+
+T = TypeVar("T")
+
+ATTEMPTS: Final = 4
+RETRY_SECONDS: Final = 0.1  # before the second attempt; it triples with each one
+TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the least and the most for a small request
+WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # the upper limit bounds the memory that shipping takes
+WINDOW_SECONDS: Final = 2.0
+DOWNLOADS: Final = 8  # small files that a reader of many fetches at the same time
+CHUNK_BYTES_MIN: Final = 5 << 20  # of a multipart upload; S3 takes no smaller ones
+CHUNKS_MAX: Final = 5_000  # S3 takes twice as many
+
+
+@final
+class Link:
+    """What the requests so far say about the speed of a store. Threads may lose each other's updates without harm."""
+
+    def __init__(self) -> None:
+        self.window = 1 << 20  # the bytes that can be uploaded in about WINDOW_SECONDS
+        self._timeout = TIMEOUT_SECONDS[0]
+
+    def deadline(self, size: int) -> float:
+        """Return the seconds that a request may take to send `size` bytes."""
+        return self._timeout * max(1.0, 2 * size / self.window)
+
+    def succeeded(self, size: int, seconds: float) -> None:
+        if 2 * size >= self.window:
+            self.window = int(_within(WINDOW_BYTES, size * WINDOW_SECONDS / max(seconds, WINDOW_SECONDS / 4)))
+        else:
+            self._timeout = _within(TIMEOUT_SECONDS, 4 * seconds)
+
+    def timed_out(self, size: int) -> None:
+        if 2 * size >= self.window > WINDOW_BYTES[0]:
+            self.window = int(_within(WINDOW_BYTES, self.window / 4))
+        else:
+            self._timeout = _within(TIMEOUT_SECONDS, 2 * self._timeout)
+
+
+def _within(limits: tuple[float, float], value: float) -> float:
+    return min(max(value, limits[0]), limits[1])
+
+
+@final
+class Bucket:
+    """A folder, given as a path or a URL. The name of a file may contain slashes."""
+
+    def __init__(self, location: str | Path) -> None:
+        try:
+            place = parse_location(location)
+        except ValueError as error:
+            raise BucketError(f"{location} {error}") from None
+        self.location = str(place)
+        self.folder = place if isinstance(place, Path) else None
+        self.link = Link()
+        self._driver: Driver = FolderDriver(place) if isinstance(place, Path) else ObjectDriver(place)
+        self._prefix = ""
+
+    def sub(self, name: str) -> Self:
+        """Return a subfolder, which shares the connections and what is known about the link."""
+        sub = copy(self)
+        sub.location, sub._prefix = self.url(name), self._path(name)
+        sub.folder = self.folder and self.folder / name
+        return sub
+
+    def url(self, name: str) -> str:
+        return f"{self.location}/{name}" if self.folder is None else str(self.folder / name)
+
+    def put(self, name: str, data: bytes | Iterable[bytes], size: int = 0) -> None:
+        """Store a file durably. It becomes visible only when it is complete.
+
+        size: about how many bytes the pieces of `data` have, if that may be gigabytes.
+        """
+        chunk_bytes = max(CHUNK_BYTES_MIN, size // CHUNKS_MAX)
+        data = data if isinstance(data, bytes) else _whole_if_below(chunk_bytes, iter(data))
+        put = partial(self._driver.put, self._path(name), data, chunk_bytes)
+        if isinstance(data, bytes):
+            self._request(put, len(data))
+            return
+        try:
+            put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
+        except TimedOut:
+            self.link.timed_out(max(chunk_bytes, self.link.window))  # small requests would reset a longer timeout
+            raise
+
+    def upload(self, name: str, source: Path) -> None:
+        """Copy a local file. Also raises OSError."""
+
+        def put() -> None:
+            with source.open("rb") as file:
+                self.put(name, iter(partial(file.read, PIECE_BYTES), b""), source.stat().st_size)
+
+        try:
+            put()
+        except Transient:  # by now the deadline and the headers suit the store
+            put()
+
+    @contextmanager
+    def open(self, name: str) -> Iterator[IO[bytes]]:
+        """Open a file for reading from start to end. A download that is interrupted resumes where it was."""
+        with closing(self._downloaded(name)) as pieces:
+            yield io.BufferedReader(PieceFile(pieces))
+
+    def subfolders(self, folder: str = "") -> list[str]:
+        """Return the sorted names of the folders directly in a subfolder."""
+        return sorted(self._request(partial(self._driver.folders, self._path(folder))))
+
+    def list(self, folder: str = "", after: str = "") -> list[Stored]:
+        """Return the complete files directly in a subfolder, sorted by name. A missing folder has none.
+
+        after: leave out the files whose own names sort before it, without the cost of listing them.
+        """
+        found = self._request(partial(self._driver.files, self._path(folder), after))
+        return sorted(Stored(f"{folder}/{name}" if folder else name, size) for name, size in found)
+
+    def delete(self, name: str) -> None:
+        """Delete a file if it exists."""
+        with suppress(Missing):
+            self._request(partial(self._driver.delete, self._path(name)))
+
+    def _path(self, name: str) -> str:
+        return "/".join(filter(None, (self._prefix, name)))
+
+    def _request(self, request: Callable[[float], T], size: int = 0) -> T:
+        failures = 0
+        while True:
+            began = time.monotonic()
+            try:
+                result = request(self.link.deadline(size))
+            except Transient as error:
+                failures += 1
+                self._failed(error, failures, size)
+            else:
+                self.link.succeeded(size, time.monotonic() - began)
+                return result
+
+    def _downloaded(self, name: str) -> Generator[Any, None, None]:
+        offset = failures = 0
+        while True:
+            try:
+                for piece in self._driver.get(self._path(name), offset, self.link.deadline(0)):
+                    offset, failures = offset + len(piece), 0
+                    yield piece
+                return
+            except Transient as error:
+                failures += 1
+                self._failed(error, failures, 0)
+
+    def _failed(self, error: Transient, failures: int, size: int) -> None:
+        """Wait for the next attempt, or raise the error if there is to be none."""
+        if isinstance(error, TimedOut):
+            self.link.timed_out(size)
+        if failures >= ATTEMPTS:
+            raise error
+        time.sleep(RETRY_SECONDS * 3 ** (failures - 1))
+
+
+def _whole_if_below(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[bytes]:
+    """Join the pieces of a small file, which then takes a single request that can be repeated."""
+    start: list[bytes] = []
+    for piece in pieces:
+        start.append(piece)
+        limit -= len(piece)
+        if limit < 0:
+            return chain(start, pieces)
+    return b"".join(start)
+
+
+def split_location(location: str) -> tuple[Bucket, str]:
+    """Return the folder that a path or URL is in, and its last name."""
+    place = Bucket(location)
+    if place.folder is None and place.location.count("/") == 2:
+        raise BucketError(f"{location} is a bucket, not a file")
+    folder, name = os.path.split(place.location)
+    return Bucket(folder), name
+
+
+def open_file(location: str) -> AbstractContextManager[IO[bytes]]:
+    """Open the file at a path or URL for reading from start to end."""
+    folder, name = split_location(location)
+    return folder.open(name)
+
+
+def download(url: str, file: Path) -> None:
+    with open_file(url) as source:
+        try:
+            with file.open("wb") as out:
+                shutil.copyfileobj(source, out, PIECE_BYTES)
+        except OSError as error:
+            raise BucketError(f"{file}: {error.strerror}") from error

@@ -1,0 +1,202 @@
+"""The timelines in a destination, and the choice of the one to restore. Reading blocks, and raises BackupError.
+
+A timeline is chosen without asking only if no other one has entries that its lineage does not settle, and no backup
+file has. Being the newest counts for nothing, since members that restart on empty disks ship a timeline too.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from kvstore.backup.complete.archive import Header, describe, job_files
+from kvstore.backup.complete.bucket import Bucket, split_location
+from kvstore.backup.complete.codec import BackupError
+from kvstore.backup.complete.drivers import Forbidden, Transient
+from kvstore.backup.complete.lineage import Lineage, Position
+from kvstore.backup.complete.timeline import (
+    FOLDER,
+    Base,
+    Part,
+    Timeline,
+    cluster_of,
+    is_name,
+    started_at,
+    timeline_names,
+)
+from kvstore.common.sizes import shown_bytes
+from kvstore.common.times import shown_ns
+
+TITLES: Final = ("TIMELINE", "CLUSTER", "PARENT", "FIRST", "LAST", "KEYS", "SIZE")
+_ADVICE: Final = (
+    "Choose a timeline with --timeline NAME. One without a parent began as a new cluster, as it does when members "
+    "restart on empty disks."
+)
+_FILES_MAX: Final = 100  # how many of the newest backup files are compared with the timelines
+_HEADERS_MAX: Final = 3  # how many of the newest files are tried for one that can be read
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """A timeline that has at least one file."""
+
+    timeline: Timeline
+    bases: list[Base]
+    parts: list[Part]
+    lineage: Lineage
+    term: int  # of its last entry; 0 if that is unknown
+    keys: int | None  # about how many there were at its end
+
+    @property
+    def name(self) -> str:
+        return self.timeline.name or self.timeline.bucket.location
+
+    @property
+    def newest(self) -> Base | Part:
+        files: list[Base | Part] = [*self.bases[-1:], *self.parts[-1:]]
+        return max(files, key=lambda file: file.last)
+
+    @property
+    def end(self) -> Position:
+        return Position(self.newest.last, self.term)
+
+    @property
+    def size(self) -> int:
+        return sum([base.size for base in self.bases]) + sum([part.size for part in self.parts])
+
+    def columns(self) -> list[str]:
+        cluster = cluster_of(self.name)
+        return [
+            self.name,
+            f"{cluster:x}" if cluster else "unknown",
+            self.lineage.parent or "none",
+            shown_ns(self.bases[0].time) if self.bases else "no base backup",
+            shown_ns(self.newest.time),
+            "unknown" if self.keys is None else str(self.keys),
+            shown_bytes(self.size),
+        ]
+
+
+class File(NamedTuple):
+    """A backup file beside the timelines. It may be newer than they are, if shipping has stopped."""
+
+    name: str  # its path or URL
+    header: Header
+
+    @property
+    def source(self) -> str:
+        """The name under which a lineage settles it."""
+        return self.header.timeline or self.header.file_name
+
+    @property
+    def end(self) -> Position:
+        return Position(self.header.index, self.header.term)
+
+    def is_covered_by(self, one: Summary) -> bool:
+        header = self.header
+        if not header.timeline and header.time_ns < started_at(one.name):
+            # An earlier release wrote it before the timeline began. A cluster that began empty has lower numbers.
+            if any(base.last >= header.index and base.revision >= header.revision for base in one.bases[:1]):
+                return True
+            return one.lineage.settles(self.source, self.end)
+        is_own = header.timeline == one.name if header.timeline else header.cluster_id == cluster_of(one.name)
+        return (is_own and header.index <= one.end.entry) or one.lineage.settles(self.source, self.end)
+
+
+@dataclass(frozen=True, slots=True)
+class Catalog:
+    location: str  # of the destination
+    timelines: list[Summary]  # the oldest first
+    files: list[File]  # likewise
+    named: str = ""  # the timeline whose own folder was given
+
+    def choose(self, name: str = "", time: int | None = None) -> Summary:
+        """Return the timeline whose name is or ends with `name`, or else the one that leaves nothing behind.
+
+        time: the moment to restore, if it is not the latest. Timelines that began after it do not count.
+        """
+        if name := name.rstrip("/") or self.named:
+            found = [one for one in self.timelines if one.name.endswith(name)]
+            if len(found) != 1:
+                raise BackupError(f"{self.location} has {len(found)} timelines named {name}:\n{table(self.timelines)}")
+            return found[0]
+        if not self.timelines:
+            raise BackupError(f"{self.location} has no shipped log")
+        if problem := self.choice_needed(time):
+            raise BackupError(f"{problem}:\n{table(self.timelines)}\n{_ADVICE}")
+        complete = self._complete(time)
+        assert complete is not None
+        return complete
+
+    def choice_needed(self, time: int | None = None) -> str:
+        """Return why no timeline can be restored without asking, or ""."""
+        if (complete := self._complete(time)) is None:
+            return f"each timeline in {self.location} lacks writes that another one has" if self.timelines else ""
+        files = [one.name for one in self.files_beyond(complete) if time is None or one.header.time_ns <= time]
+        return f"the backup {files[-1]} has writes that the shipped log lacks, and --from takes it too" if files else ""
+
+    def files_beyond(self, chosen: Summary) -> list[File]:
+        return [one for one in self.files if not one.is_covered_by(chosen)]
+
+    def _complete(self, time: int | None) -> Summary | None:
+        """Return the timeline whose lineage settles all others, if there is one."""
+        begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
+        for one in reversed(begun):
+            if all(other is one or one.lineage.settles(other.name, other.end) for other in begun):
+                return one
+        return None
+
+    def ends(self) -> dict[str, Position]:
+        """Return how far each timeline and the backup files of each cluster go."""
+        ends = [(one.name, one.end) for one in self.timelines] + [(one.source, one.end) for one in self.files]
+        return dict(sorted(ends))
+
+
+def read_catalog(location: str) -> Catalog:
+    """List the timelines in a destination, which may also be given as the folder of one of them."""
+    root = Bucket(location)
+    parent, _, name = root.location.rpartition("/")
+    if is_name(name) and parent.rpartition("/")[2] == FOLDER:
+        with suppress(Forbidden):  # credentials may be limited to one timeline
+            return replace(_catalog(split_location(parent)[0]), named=name)
+    return _catalog(root)
+
+
+def _catalog(root: Bucket) -> Catalog:
+    timelines = [Timeline(root), *[Timeline.of(root, name) for name in timeline_names(root)]]
+    files = []
+    for name, _ in job_files(root)[-_FILES_MAX:]:
+        with _unless_transient():
+            files += [File(root.url(name), header)] if (header := describe(root, name).header) else []
+    return Catalog(root.location, [summary for one in timelines if (summary := _summary(one))], files)
+
+
+def _summary(timeline: Timeline) -> Summary | None:
+    bases, parts = timeline.bases(), timeline.parts()
+    lineage, term, keys = Lineage(), 0, None
+    for base in reversed(bases[-_HEADERS_MAX:]):
+        with _unless_transient(), timeline.open_base(base) as archive:
+            lineage, term, keys = Lineage.decode(archive.header.lineage), archive.header.term, archive.header.keys
+            break
+    if parts and (not bases or parts[-1].last > bases[-1].last):
+        keys = None
+        with _unless_transient(), timeline.open_part(parts[-1]) as (header, _):
+            term, keys = int(header.last.partition("/")[0]), header.keys
+    return Summary(timeline, bases, parts, lineage, term, keys) if bases or parts else None
+
+
+@contextmanager
+def _unless_transient() -> Iterator[None]:
+    """Skip a header that cannot be read. A restore or a verification that needs the file will name it."""
+    try:
+        yield
+    except Transient:
+        raise
+    except (BackupError, ValueError):
+        pass
+
+
+def table(timelines: Sequence[Summary]) -> str:
+    rows = [TITLES, *[[ascii(cell)[1:-1] for cell in one.columns()] for one in timelines]]
+    widths = [max(len(row[column]) for row in rows) for column in range(len(TITLES))]
+    return "\n".join("  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)

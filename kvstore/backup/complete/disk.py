@@ -1,0 +1,85 @@
+"""Writes large files without filling the disk, and without replacing a good file by an incomplete one."""
+
+import errno
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Final
+
+from kvstore.backup.complete.codec import BackupError
+from kvstore.common.room import require_disk
+from kvstore.errors import KvError
+
+PART: Final = ".part"
+
+
+def check_room(folder: Path, needed: int, what: str = "write a backup") -> None:
+    """Raise BackupError unless `needed` bytes fit into the folder, with a reserve for a member on the same disk."""
+    try:
+        require_disk(what, folder, needed)
+    except KvError as error:
+        raise BackupError(error.message.removeprefix("etcdserver: ")) from None
+
+
+def create_private(path: Path) -> IO[bytes]:
+    """Create a file that only its owner can read, because it will contain values and password hashes."""
+    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb")
+
+
+def make_folder(path: Path) -> None:
+    """Create a directory and its parents durably."""
+    if not path.is_dir():
+        make_folder(path.parent)
+        path.mkdir(exist_ok=True)
+        sync_folder(path.parent)
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Yield PATH.part, which durably replaces PATH when the block exits, or is deleted if the block fails."""
+    if path.is_dir():
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
+    part = path.with_name(path.name + PART)
+    part.unlink(missing_ok=True)
+    with create_private(part) as file:
+        try:
+            yield file
+            sync(file)
+            if not _is_named(file, part):
+                raise BackupError(f"another process has begun to write {path}")
+            part.replace(path)
+        except BaseException:
+            if _is_named(file, part):
+                part.unlink()
+            raise
+    sync_folder(path.parent)
+
+
+def _is_named(file: IO[bytes], path: Path) -> bool:
+    with suppress(FileNotFoundError):
+        return os.path.samestat(os.fstat(file.fileno()), path.stat())
+    return False
+
+
+def write_behind(file: IO[bytes], data: bytes | memoryview) -> None:
+    """Append `data` and ask the kernel to write it out, so that little is left for the final fsync to wait for."""
+    start = file.tell()
+    file.write(data)
+    if sys.platform == "linux" and data:
+        os.posix_fadvise(file.fileno(), start, len(data), os.POSIX_FADV_DONTNEED)
+
+
+def sync(file: IO[bytes]) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def sync_folder(path: Path) -> None:
+    """Fsync a directory, which makes its entries durable."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,112 @@
+"""Deletes a cluster's old backups, and keeps a backup folder from filling its disk. Everything here blocks.
+
+A cluster deletes only what it has written itself: the files of its timeline, and the backup files that name it.
+
+Of a timeline, the oldest base backups are deleted first, and then the parts that no later one needs. So whatever is
+left can be restored, also if the process exits in between or another member prunes at the same time.
+"""
+
+import shutil
+import time
+from collections import Counter
+from collections.abc import Container
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from kvstore.backup.complete import disk
+from kvstore.backup.complete.archive import UNCOPIED, Header, describe, job_files
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.timeline import Base, Part, Timeline, started_at
+
+BASES_MIN: Final = 2  # so that one corrupt base backup loses nothing; a lack of disk space or an erasure leaves fewer
+DISK_SHARE: Final = 4  # a timeline takes at most a quarter of the space that would be free without it
+RESERVE_BYTES_MAX: Final = 2 << 30
+ABANDONED_SECONDS: Final = 600.0
+_BLOCK_BYTES: Final = 4096  # what even the smallest file takes
+
+
+def reserve_bytes(folder: Path, store_bytes: int) -> int:
+    """Return how much must stay free in a folder: room for a scheduled backup, and a tenth of the disk up to 2 GiB."""
+    folder = folder.absolute()
+    total = shutil.disk_usage(next(one for one in (folder, *folder.parents) if one.exists())).total
+    return store_bytes + min(total // 10, RESERVE_BYTES_MAX)
+
+
+def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool = False) -> None:
+    """Delete this cluster's backup files, except for those of the last `keep` jobs. Raises BackupError.
+
+    The uncopied files of failed jobs are counted apart, and a job that has failed deletes only those. Files that are
+    dated after `newest` are kept and do not count, so that a wrong clock cannot push the real ones out.
+    """
+    later, kept = newest, Counter([has_failed])  # by whether the job has failed
+    for name, _ in reversed(job_files(bucket)):
+        is_uncopied = name.startswith(UNCOPIED)
+        if name.removeprefix(UNCOPIED) >= newest.file_name or (has_failed and not is_uncopied):
+            continue
+        header = describe(bucket, name).header
+        if header is None or not _is_same_cluster(header, newest):
+            continue
+        is_repeated = bool(header.job) and header.job == later.job and header.attempt < later.attempt
+        if is_repeated or max(kept[is_uncopied], kept[False]) >= keep:
+            bucket.delete(name)
+        else:
+            kept[is_uncopied] += 1
+            later = later if is_uncopied and not has_failed else header
+
+
+def _is_same_cluster(header: Header, own: Header) -> bool:
+    """The cluster id is not enough, since members that restart on empty disks get the same one again."""
+    if not own.timeline or header.timeline:
+        return bool(own.timeline) and header.timeline == own.timeline
+    return header.cluster_id == own.cluster_id and header.time_ns >= started_at(own.timeline)  # of an earlier release
+
+
+def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Container[str] = ()) -> Base | None:
+    """Delete what no restore to cluster time `since` or later needs, and more if disk space is short.
+
+    Returns the oldest base backup that is left if a lack of space has cost others. Raises BackupError, OSError.
+    """
+    bases, parts = timeline.bases(), timeline.parts()
+    usable = [base for base in bases if base.size and base.name not in unusable]
+    if not usable:
+        return None
+    wanted = oldest = max([base for base in usable[: 1 - BASES_MIN] if base.time <= since], default=bases[0])
+    if (folder := timeline.bucket.folder) is not None:
+        _remove_abandoned(folder, ABANDONED_SECONDS)
+        room = shutil.disk_usage(folder).free + _size_from(0, bases, parts)
+        limit = min(room // DISK_SHARE, room - reserve_bytes(folder, store_bytes) - store_bytes)
+        for base in usable:
+            if base > oldest and _size_from(oldest.last, bases, parts) > limit:
+                oldest = base
+    _delete_before(timeline, oldest.last, bases, parts)
+    return oldest if oldest > wanted else None
+
+
+def drop_before(timeline: Timeline, index: int) -> None:
+    """Delete what a restore from the base backup of entry `index` does not need. Raises BackupError, OSError."""
+    _delete_before(timeline, index, timeline.bases(), timeline.parts())
+    if timeline.bucket.folder is not None:
+        _remove_abandoned(timeline.bucket.folder, 0)
+
+
+def _delete_before(timeline: Timeline, index: int, bases: list[Base], parts: list[Part]) -> None:
+    for base in bases:
+        if base.last < index:
+            timeline.bucket.delete(base.name)
+    for part in parts:
+        if part.last <= index:
+            timeline.bucket.delete(part.name)
+
+
+def _size_from(index: int, bases: list[Base], parts: list[Part]) -> int:
+    kept = [max(part.size, _BLOCK_BYTES) for part in parts if part.last > index]
+    return sum(kept) + sum([base.size for base in bases if base.last >= index])
+
+
+def _remove_abandoned(folder: Path, seconds: float) -> None:
+    """Remove the temporary files of members that were killed while they wrote them."""
+    for path in folder.glob(f"*/*{disk.PART}"):
+        with suppress(FileNotFoundError):
+            if path.stat().st_mtime <= time.time() - seconds:
+                path.unlink()

@@ -1,0 +1,191 @@
+"""The files of a shipped log. Everything that uses a bucket blocks, and raises BackupError.
+
+    log/TIMELINE/base/INDEX-REVISION-TIME.db       a complete backup of the state after entry INDEX
+    log/TIMELINE/parts/LAST-FIRST-BYTES-TIME.log   the committed entries FIRST to LAST
+
+A timeline is one unbroken history of one cluster. Its name is in the replicated state, and a restore removes it. So
+clusters never share a folder, not even if they have the same id.
+
+Committed entries are the same on every member, and no file is changed once it is there. So members need no lock to
+write to one timeline: parts may overlap, and files of the same name have the same entries. The names alone say what
+can be restored. TIME is the cluster time of the file's last entry, in nanoseconds.
+"""
+
+import re
+import secrets
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from struct import Struct
+from typing import Final, NamedTuple, Self, final
+
+from kvstore.backup.complete import codec
+from kvstore.backup.complete.archive import Archive
+from kvstore.backup.complete.bucket import Bucket
+
+FOLDER: Final = "log"
+BASES: Final = "base"
+PARTS: Final = "parts"
+KIND: Final = "log"
+ENTRY_HEAD: Final = Struct(">QBI")  # precedes each entry in a part: term, kind, bytes of data
+
+_STARTED: Final = "%Y-%m-%dT%H-%M-%S.%fZ"
+_TIMELINE: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-([0-9a-f]{16})-[0-9a-f]+", re.ASCII)
+_BASE: Final = re.compile(BASES + r"/(\d{20})-(\d+)-(\d+)\.db", re.ASCII)
+_PART: Final = re.compile(PARTS + r"/(\d{20})-(\d+)-(\d+)-(\d+)\.log", re.ASCII)
+
+
+class Base(NamedTuple):
+    last: int  # the index of its last entry
+    revision: int
+    time: int
+    size: int = 0  # of the file
+
+    @property
+    def name(self) -> str:
+        return f"{BASES}/{self.last:020}-{self.revision}-{self.time}.db"
+
+
+class Part(NamedTuple):
+    last: int
+    first: int
+    data_bytes: int  # of its entries before compression
+    time: int
+    size: int = 0  # of the file
+
+    @property
+    def name(self) -> str:
+        return f"{PARTS}/{self.last:020}-{self.first}-{self.data_bytes}-{self.time}.log"
+
+
+class PartHeader(NamedTuple):
+    """A fingerprint is TERM/TIME of an entry. It tells apart histories that have diverged, as a copy's has."""
+
+    timeline: str
+    previous: str  # the fingerprint of the entry before the first one, or "" if the member did not know it
+    last: str  # the fingerprint of the last entry
+    keys: int | None = None  # about how many keys the cluster had; earlier releases do not write it
+
+
+class Span(NamedTuple):
+    """Every moment from a base backup to the last entry of `end` can be restored."""
+
+    base: Base
+    end: Base | Part
+
+
+def new_name(cluster_id: int, time_ns: int) -> str:
+    return f"{datetime.fromtimestamp(time_ns / 1e9, UTC):{_STARTED}}-{cluster_id:016x}-{secrets.token_hex(2)}"
+
+
+def is_name(name: str) -> bool:
+    return bool(_TIMELINE.fullmatch(name))
+
+
+def started_at(name: str) -> int:
+    """Return when the timeline of this name began, in nanoseconds, or 0 if it is not the name of a timeline."""
+    found = _TIMELINE.fullmatch(name)
+    try:
+        return int(datetime.strptime(found[1] + "+0000", _STARTED + "%z").timestamp() * 1e9) if found else 0
+    except ValueError:
+        return 0
+
+
+def cluster_of(name: str) -> int:
+    found = _TIMELINE.fullmatch(name)
+    return int(found[2], 16) if found else 0
+
+
+def timeline_names(root: Bucket) -> list[str]:
+    """Return the timelines in a destination, the oldest first."""
+    return list(filter(is_name, root.subfolders(FOLDER)))
+
+
+def has_log(root: Bucket) -> bool:
+    """Whether a folder is a destination with a shipped log, or one timeline of it."""
+    return bool(timeline_names(root) or Timeline(root).bases())
+
+
+def chain_after(index: int, parts: Iterable[Part]) -> list[Part]:
+    """Select the parts that continue after entry `index`, up to the first missing entry."""
+    chain: list[Part] = []
+    for part in sorted(parts, key=lambda part: (part.first, -part.last)):
+        if part.first <= index + 1 <= part.last:
+            chain.append(part)
+            index = part.last
+    return chain
+
+
+def spans(bases: Sequence[Base], parts: Sequence[Part]) -> list[Span]:
+    """Return what these files can restore, the oldest first. Entries are missing between two spans."""
+    found: list[Span] = []
+    for base in sorted(bases):
+        if not found or found[-1].end.last < base.last:
+            chain = chain_after(base.last, parts)
+            found.append(Span(base, chain[-1] if chain else base))
+    return found
+
+
+@final
+class Timeline:
+    """The files of one timeline."""
+
+    def __init__(self, bucket: Bucket, name: str = "") -> None:
+        """name: "" for files that are not in a folder of the usual name."""
+        self.bucket = bucket
+        self.name = name
+
+    @classmethod
+    def of(cls, root: Bucket, name: str) -> Self:
+        """Return the timeline of this name in a destination."""
+        return cls(root.sub(f"{FOLDER}/{name}"), name)
+
+    def bases(self) -> list[Base]:
+        """Return the base backups, the oldest first."""
+        return sorted(Base(*numbers) for numbers in self._list(_BASE, BASES))
+
+    def parts(self, after: int = 0) -> list[Part]:
+        """Return the parts that have entries after the given one, ordered by their last entries."""
+        return sorted(Part(*numbers) for numbers in self._list(_PART, PARTS, f"{after + 1:020}"))
+
+    def _list(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
+        """Return the numbers in each matching file's name, followed by its size."""
+        files = [(pattern.fullmatch(name), size) for name, size in self.bucket.list(folder, after)]
+        return [[*map(int, found.groups()), size] for found, size in files if found]
+
+    @contextmanager
+    def open_base(self, base: Base, keys: Sequence[bytes] = ()) -> Iterator[Archive]:
+        with self.bucket.open(base.name) as file:
+            archive = Archive(file, self.bucket.url(base.name), keys)
+            if (archive.header.index, archive.header.revision) != (base.last, base.revision):
+                raise archive.decoder.corrupt(f"it holds the state after entry {archive.header.index}")
+            yield archive
+
+    @contextmanager
+    def open_part(self, part: Part, keys: Sequence[bytes] = ()) -> Iterator[tuple[PartHeader, codec.Decoder]]:
+        with self.bucket.open(part.name) as file:
+            decoder = codec.Decoder(file, self.bucket.url(part.name), KIND, keys)
+            found = decoder.header
+            if found.get("name") != part.name:
+                raise decoder.corrupt(f"it was written as {found.get('name')}")
+            texts = [str(found.get(field)) for field in ("timeline", "previous", "last")]
+            count = found.get("keys")
+            yield PartHeader(texts[0], texts[1], texts[2], count if type(count) is int else None), decoder
+
+    def write_part(self, part: Part, header: PartHeader, body: bytes, key: bytes | None) -> Part:
+        """Return the part with the size of its file."""
+        data = b"".join(codec.encode(KIND, {**header._asdict(), "name": part.name}, [body], key))
+        self.bucket.put(part.name, data)
+        return part._replace(size=len(data))
+
+
+def body_of(part: Part, decoder: codec.Decoder) -> bytes:
+    """Read a part's entries. A few compressed bytes can stand for gigabytes, so its name limits what is read."""
+    left = part.data_bytes + ENTRY_HEAD.size * (part.last - part.first + 1)
+    pieces = []
+    for piece in decoder.pieces():
+        left -= len(piece)
+        if left < 0:
+            raise decoder.corrupt("it holds more than its name says")
+        pieces.append(piece)
+    return b"".join(pieces)

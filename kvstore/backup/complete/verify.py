@@ -1,0 +1,126 @@
+"""Reads every file of a destination, and says what can be restored. Everything here blocks."""
+
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import pairwise
+from typing import Final, TypeVar, final
+
+from kvstore.backup.complete.archive import Archive, Listed, OnProgress
+from kvstore.backup.complete.bucket import DOWNLOADS, Bucket
+from kvstore.backup.complete.catalog import Summary
+from kvstore.backup.complete.codec import BackupError, Decoder
+from kvstore.backup.complete.drivers import Missing, is_fault_of_file
+from kvstore.backup.complete.timeline import Base, Part, PartHeader, Span, body_of, spans
+from kvstore.common.times import shown_ns
+
+T = TypeVar("T")
+
+_BATCH: Final = 256  # parts; it bounds how long an error or Ctrl-C waits
+
+
+@dataclass(slots=True)
+class Findings:
+    problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    files: int = 0  # that were read and are intact
+
+
+@final
+class Verifier:
+    """A fault of one file becomes a finding. A fault of the store raises BucketError."""
+
+    def __init__(self, keys: Sequence[bytes], *, is_deep: bool, on_progress: OnProgress) -> None:
+        """is_deep: whether to unpack each backup and read its rows. on_progress gets the size of each file."""
+        self.findings = Findings()
+        self._keys = keys
+        self._is_deep = is_deep
+        self._on_progress = on_progress
+
+    def backup_file(self, bucket: Bucket, listed: Listed) -> None:
+        def read() -> bool:
+            with bucket.open(listed.name) as file:
+                return self._read_archive(Archive(file, bucket.url(listed.name), self._keys))
+
+        if listed.header is None and not listed.problem:
+            self._warn(
+                f"{bucket.url(listed.name)} is a snapshot in etcd's format, which `kvctl snapshot status` checks"
+            )
+        else:
+            self._checked(read, listed.size)
+
+    def timeline(self, summary: Summary) -> list[Span]:
+        """Return what the intact files of a timeline can restore."""
+        bases = [base for base in summary.bases if self._checked(partial(self._read_base, summary, base), base.size)]
+        parts = list(self._intact_parts(summary))
+        found, where = spans(bases, parts), summary.timeline.bucket.location
+        for before, after in pairwise(found):
+            self._warn(f"{where} cannot restore {shown_ns(before.end.time)} to {shown_ns(after.base.time)}")
+        if not found:
+            self.findings.problems.append(f"{where} has no intact base backup, so nothing can be restored from it")
+        elif found[-1].end.last < summary.newest.last:
+            until, entry = shown_ns(found[-1].end.time), found[-1].end.last + 1
+            self.findings.problems.append(f"{where} cannot restore entry {entry}, nor the writes after {until}")
+        return found
+
+    def _intact_parts(self, summary: Summary) -> Iterator[Part]:
+        fingerprints: dict[int, str] = {}
+        with ThreadPoolExecutor(DOWNLOADS) as pool:
+            for start in range(0, len(summary.parts), _BATCH):
+                batch = summary.parts[start : start + _BATCH]
+                for part, read in [(part, pool.submit(self._read_part, summary, part)) for part in batch]:
+                    if (header := self._checked(read.result, part.size)) is None:
+                        continue
+                    if header.previous and fingerprints.get(part.first - 1, header.previous) != header.previous:
+                        url = summary.timeline.bucket.url(part.name)
+                        self.findings.problems.append(f"{url} does not continue the part before it")
+                        continue
+                    fingerprints[part.last] = header.last
+                    yield part
+
+    def _checked(self, read: Callable[[], T], size: int) -> T | None:
+        self._on_progress(size)
+        try:
+            result = read()
+        except Missing:  # it was pruned meanwhile; if it was needed, the gap shows
+            return None
+        except BackupError as error:
+            if not is_fault_of_file(error):
+                raise
+            self.findings.problems.append(str(error))
+            return None
+        self.findings.files += 1
+        return result
+
+    def _read_base(self, summary: Summary, base: Base) -> bool:
+        with summary.timeline.open_base(base, self._keys) as archive:
+            return self._read_archive(archive)
+
+    def _read_archive(self, archive: Archive) -> bool:
+        if self._can_decode(archive.decoder):
+            archive.verify_rows() if self._is_deep else archive.verify()
+        return True
+
+    def _read_part(self, summary: Summary, part: Part) -> PartHeader:
+        with summary.timeline.open_part(part, self._keys) as (header, decoder):
+            if summary.timeline.name not in ("", header.timeline):
+                raise BackupError(f"{decoder.name} belongs to timeline {header.timeline}")
+            if self._can_decode(decoder):
+                body_of(part, decoder)
+            return header
+
+    def _can_decode(self, decoder: Decoder) -> bool:
+        """Check only the checksums of an encrypted file if there is no key."""
+        if self._keys and not decoder.is_encrypted:
+            self._warn("some files are not encrypted, so the key does not prove who wrote them")
+        if self._keys or not decoder.is_encrypted:
+            return True
+        self._warn("without --key-file, only the checksums of encrypted files were verified")
+        for _ in decoder.blocks():
+            pass
+        return False
+
+    def _warn(self, text: str) -> None:
+        if text not in self.findings.warnings:
+            self.findings.warnings.append(text)

@@ -1,0 +1,1 @@
+"""Snapshot files in etcd's format, which both etcd and kvstore can restore."""

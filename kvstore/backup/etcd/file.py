@@ -1,0 +1,100 @@
+"""Verifies a snapshot file and summarises its contents.
+
+A snapshot file is a database followed by its SHA-256. A copy of etcd's own database (DATA/member/snap/db) has no
+SHA-256, which the size of the file reveals.
+"""
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvstore.backup.etcd import schema
+from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
+from kvstore.common.crc32c import crc32c
+
+HASH_BYTES: Final = 32
+SECTOR_BYTES: Final = 512  # the size of a database is a multiple of this
+_PIECE_BYTES: Final = 1 << 20
+
+OnProgress = Callable[[int], None]  # called with the number of bytes processed since the last call
+
+
+class SnapshotFileError(Exception):
+    """The file cannot be used. The message says why and what to do, in one line."""
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotStatus:
+    """What `etcdutl snapshot status` prints."""
+
+    hash: int  # of all rows of all buckets
+    revision: int  # the newest one in the bucket `key`
+    total_keys: int  # rows in all buckets
+    total_size: int  # bytes, without the SHA-256
+
+
+def has_hash(size: int) -> bool:
+    return size % SECTOR_BYTES == HASH_BYTES
+
+
+def database_bytes(path: Path) -> int:
+    """The size of the database in the file, without the SHA-256. Raises OSError."""
+    size = path.stat().st_size
+    return size - HASH_BYTES if has_hash(size) else size
+
+
+def verify(path: Path, on_progress: OnProgress) -> None:
+    """Check the SHA-256. Raises SnapshotFileError if it is missing or wrong, and OSError."""
+    size = path.stat().st_size
+    if not has_hash(size):
+        raise SnapshotFileError(
+            f"{path} ends without a SHA-256: it is truncated, or is a copy of etcd's database file; "
+            "for such a copy, give --skip-hash-check"
+        )
+    digest = hashlib.sha256()
+    left = size - HASH_BYTES
+    with path.open("rb") as file:
+        while left:
+            piece = file.read(min(_PIECE_BYTES, left))
+            if not piece:
+                raise SnapshotFileError(f"{path} was truncated while it was being read; copy it again")
+            digest.update(piece)
+            left -= len(piece)
+            on_progress(len(piece))
+        if file.read(HASH_BYTES) != digest.digest():
+            raise SnapshotFileError(
+                f"{path} is corrupt: its SHA-256 does not match; copy it again, or use another file"
+            )
+
+
+def open_database(path: Path) -> BboltReader:
+    """Open the database in a snapshot file. Raises SnapshotFileError or OSError."""
+    try:
+        return BboltReader(path, database_bytes(path))
+    except BboltError as error:
+        raise unusable(path, error) from error
+
+
+def unusable(path: Path, error: BboltError) -> SnapshotFileError:
+    return SnapshotFileError(f"{path} cannot be used: {error}; copy it again, or use another file")
+
+
+def status(path: Path, on_progress: OnProgress) -> SnapshotStatus:
+    """Reads the whole file. Raises SnapshotFileError, OSError."""
+    value = revision = total = 0
+    with open_database(path) as reader:
+        try:
+            for bucket in reader.buckets:
+                value = crc32c(bucket, value)
+                for rows in reader.rows(bucket):
+                    page = b"".join([part for row in rows for part in row])
+                    value = crc32c(page, value)
+                    total += len(rows)
+                    on_progress(len(page))
+                    if bucket == schema.KEY:
+                        revision = schema.split_revision(rows[-1][0])[0]
+        except BboltError as error:
+            raise unusable(path, error) from error
+        return SnapshotStatus(value, revision, total, reader.size_bytes)

@@ -1,0 +1,327 @@
+"""Builds the initial state of a new cluster from a snapshot file of etcd or kvstore.
+
+Every member of the new cluster loads the same file and gets the same rows. They did not come through a log, so the
+state is given an applied index and term, INDEX and TERM, after which all logs of the new cluster begin.
+
+The file is read once, in the order of revisions, so that later rows of a key replace earlier ones. Everything in it is
+checked like a client's request and encoded again, because later the store is trusted.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from struct import error as StructError
+from typing import Final, TypeVar, final
+
+from google.protobuf.message import DecodeError, Message
+
+from kvstore.auth.table import ROOT, STATE_ROW, AuthTable, role_row, user_row
+from kvstore.backup.etcd import schema, ttls
+from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
+from kvstore.backup.etcd.file import OnProgress
+from kvstore.backup.etcd.quotas import quota_rows
+from kvstore.mvcc import schema as rows
+from kvstore.mvcc.encoding import ERASED_TAIL, delete_event, key_value, put_event
+from kvstore.mvcc.leases import LeaseRow, lease_of
+from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, LiveBytes
+from kvstore.mvcc.store import MvccStore, StateRow
+from kvstore.mvcc.ttls import ttl_bytes
+from kvstore.pb.auth_pb2 import Role, User
+from kvstore.pb.command_pb2 import EntryRecord, HistoryState
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.lease_pb2 import Lease
+from kvstore.pb.quota_pb2 import ListQuotasResponse
+from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
+from kvstore.state.cluster.alarms import alarm_row
+from kvstore.state.tasks.ledger.assignment import TOTALS, Ledger
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.totals import count_totals
+from raft.varint import varint
+
+INDEX: Final = 1
+TERM: Final = 1
+TTL_MAX: Final = 9_000_000_000  # etcd's
+_BATCH_BYTES: Final = 1 << 20
+_CHUNK: Final = 1024
+_ROW_BYTES: Final = 40  # roughly what the rows of a change take, beside its key and value
+
+M = TypeVar("M", bound=Message)
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    revision: int
+    compact_revision: int
+    keys: int
+    leases: int
+    has_more_keys: bool = False  # than were counted
+
+
+def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgress) -> Loaded:
+    """Fill an empty store. Blocks. The caller must flush it.
+
+    bump: by how much to raise the revision. If not 0, everything up to the new revision is marked as compacted.
+    Raises BboltError, StoreError, OSError: then the store is useless.
+    """
+    return _Loading(reader, store, on_progress).run(bump)
+
+
+def _compact_revision(meta: dict[bytes, bytes]) -> int:
+    """Return the revision of etcd's last requested compaction, whether or not it had finished."""
+    names = (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION)
+    nothing = schema.revision_row(0, 0)  # etcd accepts a compaction to revision 0, and records it
+    return max(
+        [schema.split_revision(meta[name])[0] for name in names if meta.get(name, nothing) != nothing], default=0
+    )
+
+
+@final
+class _Loading:
+    def __init__(self, reader: BboltReader, store: MvccStore, on_progress: OnProgress) -> None:
+        self._reader = reader
+        self._store = store
+        self._on_progress = on_progress
+        self._batch = store.engine.batch()
+        self._batch_bytes = 0
+        self._leases: set[int] = set()
+        self._format = rows.FORMAT_INITIAL
+        self._revision = 1
+        self._base_bytes = self._written = 0  # the size of keys up to the compact revision, and of rows after it
+
+    def run(self, bump: int) -> Loaded:
+        self._load_auth()
+        self._load_alarms()
+        meta = dict(self._rows(schema.META))
+        compact = _compact_revision(meta)
+        self._load_leases()
+        self._load_tasks()
+        self._load_feature_level(meta)
+        for row, value in quota_rows(_parsed(ListQuotasResponse, schema.QUOTAS, meta.get(schema.QUOTAS, b""))):
+            self._put(row, value)
+        self._load_history(meta, compact)
+        self._load_keys(compact)
+        self._load_messages(meta, compact)
+        ttls_bytes = self._load_ttls()
+        self._write()
+        keys, keys_bytes = self._bind_leases()
+        revision = max(self._revision, compact)
+        if bump:
+            revision = compact = revision + bump
+        if revision > rows.RESTORED_REVISION_MAX:
+            raise BboltError(f"revision {revision} is too large")
+        self._put_live(keys_bytes + ttls_bytes, revision, is_compacted=bump > 0)
+        # This record tells the history that the authors and times of these revisions are unknown.
+        record = EntryRecord(index=INDEX, term=TERM)
+        self._batch.put(rows.record_row(revision), record.SerializeToString(deterministic=True))
+        if self._format >= rows.FORMAT_TRANSACTIONS:  # otherwise the entry that raises the level writes this row
+            self._batch.put(rows.TTLS_UNRECORDED, rows.pack_u64(revision))
+        self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact))
+        return Loaded(revision, compact, keys, len(self._leases))
+
+    def _rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for page in self._reader.rows(bucket):
+            yield from page
+            self._on_progress(sum([len(key) + len(value) for key, value in page]))
+
+    def _load_auth(self) -> None:
+        users = {_name(row): _parsed(User, row, value) for row, value in self._rows(schema.AUTH_USERS)}
+        roles = {_name(row): _parsed(Role, row, value) for row, value in self._rows(schema.AUTH_ROLES)}
+        inside = [(name, user.name) for name, user in users.items()] + [
+            (name, role.name) for name, role in roles.items()
+        ]
+        for name, found in inside:
+            if found != name.encode():
+                raise BboltError(f"the user or role in row {name!r} has the name {found[:64]!r}")
+        state = dict(self._rows(schema.AUTH))
+        enabled = state.get(schema.AUTH_ENABLED, b"\0")
+        revision = schema.split_u64(schema.AUTH_REVISION, state.get(schema.AUTH_REVISION, schema.pack_u64(1)))
+        if enabled not in (b"\0", b"\1") or not 0 < revision <= schema.NUMBER_MAX:
+            raise BboltError(f"invalid auth state: enabled is {enabled[:64]!r}, revision is {revision}")
+        table = AuthTable(enabled == b"\1", revision, users, roles)
+        if table.enabled and not table.is_root(ROOT):
+            raise BboltError("authentication is on, but there is no user `root` with the role `root`")
+        for name, user in users.items():
+            self._put(rows.AUTH + user_row(name), user.SerializeToString(deterministic=True))
+        for name, role in roles.items():
+            self._put(rows.AUTH + role_row(name), role.SerializeToString(deterministic=True))
+        self._put(rows.AUTH + STATE_ROW, table.state_row())
+
+    def _load_alarms(self) -> None:
+        """As at etcd, alarms survive a restore."""
+        for row, _ in self._rows(schema.ALARM):
+            alarm = _parsed(AlarmMember, row, row)
+            if alarm.alarm not in (AlarmType.NOSPACE, AlarmType.CORRUPT):
+                raise BboltError(f"there is an alarm of the unknown type {alarm.alarm}")
+            self._put(alarm_row(alarm), b"")
+
+    def _put_live(self, keys_bytes: int, revision: int, *, is_compacted: bool) -> None:
+        """The size that the quota counts (mvcc/live.py). The file has the keys as of the compact revision."""
+        keys = keys_bytes + len(self._leases) * LEASE_BYTES
+        if is_compacted:
+            live = LiveBytes(keys=keys, base_keys=keys)
+        else:
+            base = self._base_bytes + len(self._leases) * LEASE_BYTES
+            live = LiveBytes(keys=keys, written=self._written, base_keys=base)
+        live.put(self._batch, LiveBytes(), revision)
+
+    def _load_leases(self) -> None:
+        for row, value in self._rows(schema.LEASE):
+            lease = _parsed(Lease, row, value)
+            if row != schema.lease_row(lease.ID) or not lease.ID:
+                raise BboltError(f"the lease in row {row.hex()} has the id {lease.ID:x}")
+            if not 0 < lease.TTL <= TTL_MAX or not 0 <= lease.RemainingTTL <= lease.TTL:
+                raise BboltError(f"lease {lease.ID:x} has a TTL of {lease.TTL} s, with {lease.RemainingTTL} s left")
+            self._leases.add(lease.ID)
+            self._put(rows.lease_row(lease.ID), LeaseRow(lease.TTL, lease.RemainingTTL).encode())
+
+    def _load_tasks(self) -> None:
+        has_tasks = False
+        for row, value in self._rows(schema.TASKS):
+            has_tasks = True
+            self._put(rows.TASK + row, value)
+        if has_tasks:
+            self._raise_format(rows.FORMAT_TASKS)
+            self._write()
+            tasks = TaskRows(self._store)
+            try:
+                ledger = Ledger(tasks)  # a member would not start with rows that it cannot read
+                totals = count_totals(tasks, ledger.totals.number)
+            except (AssertionError, DecodeError, KeyError, StructError, UnicodeDecodeError) as error:
+                raise BboltError(f"the rows of tasks are invalid: {error}") from error
+            self._put(rows.TASK + TOTALS, totals.SerializeToString())
+
+    def _load_ttls(self) -> int:
+        """Returns their size for the quota."""
+        size = 0
+        for key, found in ttls.store_rows(value for _, value in self._rows(schema.TTLS)):
+            size += ttl_bytes(key)
+            for row, value in found:
+                self._put(row, value)
+        if size and self._format < rows.FORMAT_WRITES:
+            raise BboltError("it has TTLs, but not the feature level that they need")
+        self._base_bytes += size
+        return size
+
+    def _load_feature_level(self, meta: dict[bytes, bytes]) -> None:
+        if schema.FEATURE_LEVEL in meta:
+            level = schema.split_u64(schema.FEATURE_LEVEL, meta[schema.FEATURE_LEVEL])
+            if level > rows.LEVEL_NEWEST:
+                raise BboltError(f"it has feature level {level}: restore it with the version that wrote it")
+            self._raise_format(rows.LEVEL_FORMATS[level])
+            self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
+
+    def _load_history(self, meta: dict[bytes, bytes], compact: int) -> None:
+        """Load the retention policy, and what it has pruned, from which subscriptions know that they have a gap."""
+        if schema.HISTORY not in meta:
+            return
+        state = _parsed(HistoryState, schema.HISTORY, meta[schema.HISTORY])
+        for horizon in (state.horizon, state.pruned):
+            is_in_range = all(0 <= revision <= compact for revision in (state.first_revision, *horizon.revisions))
+            if not is_in_range or len(horizon.keys) != len(horizon.revisions):
+                raise BboltError("the record of pruned history is invalid")
+        if state.budget.prefixes or state.HasField("horizon"):
+            self._raise_format(rows.FORMAT_PREFIX_RETENTION)
+        elif state.first_revision or state.budget.ByteSize():
+            self._raise_format(rows.FORMAT_RETENTION)
+        self._put(rows.HISTORY, state.SerializeToString(deterministic=True))
+
+    def _raise_format(self, needed: int) -> None:
+        if needed > self._format:
+            self._format = needed
+            self._put(rows.META_FORMAT, rows.pack_u64(needed))
+
+    def _load_messages(self, meta: dict[bytes, bytes], compact: int) -> None:
+        """Add the compacted messages to the history."""
+        if meta.get(schema.MESSAGES_COMPACTION) != schema.pack_u64(compact):
+            return  # etcd has compacted since, and may have dropped deletions that follow these messages
+        for row, value in self._rows(schema.MESSAGES):
+            revision, sub, is_tombstone = schema.split_revision(row)
+            if revision > compact:
+                raise BboltError(f"the message of revision {revision}.{sub} is after the compact revision")
+            self._load_event(row, value, revision, sub, is_tombstone, is_latest=False)
+
+    def _load_keys(self, compact: int) -> None:
+        last = (0, 0)
+        for row, value in self._rows(schema.KEY):
+            revision, sub, is_tombstone = schema.split_revision(row)
+            if (revision, sub) <= last:
+                raise BboltError(f"there are two rows for revision {revision}.{sub}")
+            last = (revision, sub)
+            self._revision = revision
+            if revision > compact:
+                self._written += 2 * len(row) + len(value) + _ROW_BYTES
+            elif not is_tombstone:
+                self._base_bytes += len(value) + KEY_BYTES
+            if value or revision > compact:  # etcdutl writes an empty one for --bump-revision, and compacts it
+                self._load_event(row, value, revision, sub, is_tombstone, is_latest=True)
+
+    def _load_event(
+        self, row: bytes, value: bytes, revision: int, sub: int, is_tombstone: bool, *, is_latest: bool
+    ) -> None:
+        """is_latest: whether the event is the key's newest one so far, or only part of its history."""
+        kv = _parsed(KeyValue, row, value)
+        if not kv.key:
+            raise BboltError(f"revision {revision}.{sub} has no key")
+        event_row = rows.event_row(revision, sub)
+        if is_tombstone:
+            self._put(event_row, delete_event(kv.key, varint(revision)))
+            self._put(rows.version_key(kv.key, revision, sub), rows.TOMBSTONE)
+            if is_latest:
+                self._batch.delete(rows.LATEST + kv.key)
+            return
+        encoded = _encoded_put(kv, revision, sub)
+        self._put(event_row, put_event(encoded + ERASED_TAIL * (kv.erased and not kv.value)))
+        self._put(rows.version_key(kv.key, revision, sub), b"")
+        if is_latest and len(encoded) < rows.LARGE_BYTES:
+            self._put(rows.LATEST + kv.key, encoded)
+        elif is_latest:
+            self._put(rows.LATEST + kv.key, event_row)
+            self._raise_format(rows.FORMAT_LARGE_VALUES)
+
+    def _bind_leases(self) -> tuple[int, int]:
+        """Write the rows that lead from leases to live keys. Returns the number of live keys and their size."""
+        count = size = 0
+        scan = self._store.scan(*rows.latest_rows(b"", None))
+        while found := scan.rows(_CHUNK):
+            count += len(found)
+            for row, kv in found:
+                size += len(kv) + KEY_BYTES
+                lease = lease_of(kv)
+                if lease in self._leases:
+                    self._put(rows.leased_row(lease, row[1:]), b"")
+        return count, size
+
+    def _put(self, row: bytes, value: bytes) -> None:
+        self._batch.put(row, value)
+        self._batch_bytes += len(row) + len(value)  # the batch knows it too, but takes longer the larger it is
+        if self._batch_bytes >= _BATCH_BYTES:
+            self._write()
+
+    def _write(self) -> None:
+        # Blocks while RocksDB flushes, which limits the memory. There is no event loop here that this could hold up.
+        self._store.write(self._batch)
+        self._batch = self._store.engine.batch()
+        self._batch_bytes = 0
+
+
+def _encoded_put(kv: KeyValue, revision: int, sub: int) -> bytes:
+    is_in_range = 0 < kv.create_revision <= revision and 0 < kv.version <= rows.RESTORED_REVISION_MAX
+    if kv.mod_revision != revision or not is_in_range:
+        raise BboltError(
+            f"the key in the row of revision {revision}.{sub} has mod revision {kv.mod_revision}, "
+            f"create revision {kv.create_revision} and version {kv.version}"
+        )
+    return key_value(kv.key, varint(kv.create_revision), varint(revision), kv.version, kv.value, kv.lease)
+
+
+def _name(row: bytes) -> str:
+    try:
+        return row.decode()
+    except UnicodeDecodeError as error:
+        raise BboltError(f"{row[:64]!r} is not a name of a user or role") from error
+
+
+def _parsed(kind: type[M], row: bytes, value: bytes) -> M:
+    try:
+        return kind.FromString(value)
+    except DecodeError as error:
+        raise BboltError(f"the value of row {row.hex()} is not a {kind.__name__}") from error

@@ -1,0 +1,93 @@
+"""Selects the events that belong in a snapshot file: those that survive compaction.
+
+Of each key these are the newest change at or before the compact revision C, if it is a put, and all changes after C. A
+deletion at C itself belongs to them too, because a watch from C on has to see it (etcd #19179).
+
+The rows of `versions` are in the order of keys, but the file needs the order of revisions, and there may be too many
+rows to sort. So a set of revisions is built first, with one bit for each.
+"""
+
+from collections.abc import Iterator
+from typing import Final, final
+
+from kvstore.mvcc.events import version_at
+from kvstore.mvcc.reads.versions import Versions
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.store import Reader
+
+_BLOCK: Final = 4096  # revisions
+_GAP: Final = 64  # so many revisions are cheaper to read than to seek across
+
+
+@final
+class RevisionSet:
+    """A set of revisions: bitmaps of _BLOCK each, only where there are members."""
+
+    def __init__(self) -> None:
+        self._blocks: dict[int, bytearray] = {}
+
+    def add(self, revision: int) -> None:
+        block = self._blocks.get(revision // _BLOCK)
+        if block is None:
+            block = self._blocks[revision // _BLOCK] = bytearray(_BLOCK // 8)
+        block[revision % _BLOCK >> 3] |= 1 << (revision & 7)
+
+    def __contains__(self, revision: int) -> bool:
+        block = self._blocks.get(revision // _BLOCK)
+        return block is not None and bool(block[revision % _BLOCK >> 3] & 1 << (revision & 7))
+
+    def __iter__(self) -> Iterator[int]:
+        """In ascending order."""
+        for number in sorted(self._blocks):
+            for at, byte in enumerate(self._blocks[number]):
+                if byte:
+                    first = number * _BLOCK + at * 8
+                    yield from [first + bit for bit in range(8) if byte & 1 << bit]
+
+    def intervals(self) -> Iterator[tuple[int, int]]:
+        """Intervals [low, high) that together have all members and few other revisions. None is long."""
+        low = high = -1
+        for revision in self:
+            if low < 0:
+                low = revision
+            elif revision > high + _GAP or revision >= low + _BLOCK:
+                yield low, high
+                low = revision
+            high = revision + 1
+        if low >= 0:
+            yield low, high
+
+
+@final
+class Survivors:
+    """The events at or before the compact revision that a compaction leaves."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._compact = reader.compact_revision
+        self._first = RevisionSet()  # revisions whose first change is left
+        self._later = RevisionSet()  # revisions of which some later change is left
+        self.revisions = RevisionSet()  # revisions of which some change is left, or may be
+
+    async def find(self, budget: Budget) -> None:
+        """Fill the sets, by a walk over all keys."""
+        if not self._compact:
+            return
+        versions = Versions(self._reader, b"", None, self._compact, self._compact)
+        while not versions.done:
+            for version in versions.next():
+                if not version.gone:
+                    (self._later if version.sub else self._first).add(version.revision)
+                    self.revisions.add(version.revision)
+            await budget.pause_if_spent()
+        self.revisions.add(self._compact)
+
+    def holds(self, key: bytes, revision: int, sub: int, is_delete: bool) -> bool:
+        """Whether this event survives the compaction."""
+        if revision > self._compact:
+            return True
+        if is_delete:
+            return revision == self._compact
+        if not sub:
+            return revision in self._first
+        return revision in self._later and version_at(self._reader, key, self._compact) == (revision, sub, False)

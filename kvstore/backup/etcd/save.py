@@ -1,0 +1,317 @@
+"""Makes a snapshot file of a member's state and sends it to a client (Maintenance.Snapshot).
+
+The first message already says how much will follow, and the beginning of a bbolt file depends on its end. So the whole
+file is made first, in the data directory. It has no name, so nothing is left of it however this process ends.
+
+    pin      take a view and the numbers that belong to it, in one step of the event loop
+    spool    read rows in slices, and write pages to the disk in a thread
+    send     32 KiB at a time, then the SHA-256 of everything
+
+In memory there are only a page of each level, the piece that is being written, and a bit for each compacted revision
+(revisions.py). Files are made one at a time, and if too many are being made or sent, a request is refused.
+"""
+
+import asyncio
+import hashlib
+import os
+import tempfile
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from contextlib import aclosing, asynccontextmanager
+from itertools import chain, count
+from pathlib import Path
+from typing import IO, Final, final
+
+import structlog
+
+from kvstore.backup.etcd import schema, ttls
+from kvstore.backup.etcd.bbolt.writer import HEAD_BYTES, BboltWriter
+from kvstore.backup.etcd.messages import Messages
+from kvstore.backup.etcd.quotas import encode_quotas
+from kvstore.backup.etcd.revisions import Survivors
+from kvstore.common.histogram import SNAPSHOT_FILES
+from kvstore.common.room import DISK_RESERVE_BYTES, require_disk
+from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.mvcc import schema as rows
+from kvstore.mvcc.encoding import event_key, event_kv, field, is_delete
+from kvstore.mvcc.leases import read_leases
+from kvstore.mvcc.slices import in_thread
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.lease_pb2 import Lease
+from kvstore.state.cluster.alarms import read_alarms
+from kvstore.state.cluster.members import ClusterTable
+from kvstore.state.cluster.versions import long, read_versions
+
+log = structlog.get_logger(__name__)
+
+BLOB_BYTES: Final = 32 << 10  # as at etcd
+FILES_MAX: Final = 4  # files that are being made or sent
+FILE_PREFIX: Final = "snapshot-file-"  # some file systems need a name, which is removed at once
+ROOM_BYTES: Final = DISK_RESERVE_BYTES
+_PIECE_BYTES: Final = 1 << 20  # read or written at once
+_CHUNK: Final = 256  # rows
+
+
+@final
+class SpooledFile:
+    """A file without a name, on the disk of a folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder, prefix=FILE_PREFIX, buffering=0)  # noqa: SIM115
+        self.size = 0
+        self.storage_version = ""  # reported to clients
+
+    def check_room(self, needed: int) -> None:
+        require_disk("create a snapshot", self._folder, needed, reserve=ROOM_BYTES)
+
+    def write(self, data: bytes, at: int) -> None:
+        """Blocks. Raises KvError, OSError."""
+        self.check_room(len(data))
+        descriptor, left = self._file.fileno(), memoryview(data)
+        while left:
+            written = os.pwrite(descriptor, left, at)
+            left, at = left[written:], at + written
+        self.size = max(self.size, at)
+
+    def read(self, at: int) -> bytes:
+        """The piece that begins at `at`. Blocks."""
+        data = os.pread(self._file.fileno(), _PIECE_BYTES, at)
+        if not data:
+            raise OSError("the temporary file of a snapshot has become shorter")
+        return data
+
+    def close(self) -> None:
+        self._file.close()
+
+
+@final
+class Pinned:
+    """A view of the state at the moment of construction, with its rows in etcd's format. Close it after use."""
+
+    def __init__(self, store: MvccStore, cluster: ClusterTable) -> None:
+        self.view = store.view()
+        self.budget = self.view.backup_budget()
+        self.state = store.state
+        self.auth = store.auth
+        self.quotas = encode_quotas(store.quotas)
+        self.feature_level = store.feature_level
+        self.has_topic_limits = bool(store.history.topics or store.horizon.topics)
+        self.history = store.history.SerializeToString(deterministic=True)
+        self._survivors = Survivors(self.view)
+        self._messages = Messages(self.view, self.budget)
+        self.has_messages = False
+        self.members = cluster.members()
+        self.removed = cluster.removed()
+        self.alarms = read_alarms(store)
+        self.has_tasks = bool(store.scan(rows.TASK, rows.after(rows.TASK)).keys(1))
+        self.has_ttls = ttls.has_ttls(self.view)
+        version = read_versions(store.get).cluster or (0, 0)
+        # etcd 3.7 has the file format of 3.6, but 3.6 would refuse a file that is marked as 3.7.
+        self.storage_version = long(schema.FIRST_WITH_VERSION) if version >= schema.FIRST_WITH_VERSION else ""
+
+    def close(self) -> None:
+        self.view.close()
+
+    async def select_events(self) -> None:
+        """Find the compacted events that belong in the file. Call it before the other methods."""
+        await self._survivors.find(self.budget)
+        await self._messages.find()
+        async with aclosing(self.message_rows()) as chunks:
+            async for chunk in chunks:
+                if chunk:
+                    self.has_messages = True
+                    break
+                await self.budget.pause_if_spent()
+
+    def meta(self) -> dict[bytes, bytes]:
+        state = self.state
+        found = {
+            schema.CONSISTENT_INDEX: schema.pack_u64(state.applied_index),
+            schema.TERM: schema.pack_u64(state.applied_term),
+            schema.CONF_STATE: schema.conf_state(
+                [one.id for one in self.members if not one.is_learner],
+                [one.id for one in self.members if one.is_learner],
+            ),
+        }
+        if self.storage_version:
+            found[schema.STORAGE_VERSION] = self.storage_version.encode()
+        if (self.has_tasks or self.has_ttls or self.has_topic_limits) and self.feature_level:
+            found[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
+        if self.quotas:
+            found |= {schema.QUOTAS: self.quotas, schema.FEATURE_LEVEL: schema.pack_u64(self.feature_level)}
+        if self.history:
+            found[schema.HISTORY] = self.history
+        if self.has_messages:
+            found[schema.MESSAGES_COMPACTION] = schema.pack_u64(state.compact_revision)
+        if state.compact_revision:
+            # Finished too, because the file has nothing that this compaction would still remove.
+            compacted = schema.revision_row(state.compact_revision, 0)
+            found |= {schema.SCHEDULED_COMPACTION: compacted, schema.FINISHED_COMPACTION: compacted}
+        return found
+
+    def members_rows(self) -> dict[bytes, bytes]:
+        return {
+            schema.member_row(one.id): schema.member(one.id, one.name, one.peer_urls, one.client_urls, one.is_learner)
+            for one in self.members
+        }
+
+    def auth_rows(self) -> dict[bytes, bytes]:
+        return {
+            schema.AUTH_ENABLED: b"\1" if self.auth.enabled else b"\0",
+            schema.AUTH_REVISION: schema.pack_u64(self.auth.revision),
+        }
+
+    def user_rows(self) -> dict[bytes, bytes]:
+        return {name.encode(): user.SerializeToString(deterministic=True) for name, user in self.auth.users.items()}
+
+    def role_rows(self) -> dict[bytes, bytes]:
+        return {name.encode(): role.SerializeToString(deterministic=True) for name, role in self.auth.roles.items()}
+
+    async def lease_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
+        # Rows must be in the order of their bytes. Those of the store are, and have ids in the same encoding.
+        async for leases in read_leases(self.view):
+            yield [
+                (
+                    schema.lease_row(lease),
+                    Lease(ID=lease, TTL=row.ttl, RemainingTTL=row.remaining).SerializeToString(),
+                )
+                for lease, row in leases
+            ]
+
+    async def task_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
+        scan = self.view.scan(rows.TASK, rows.after(rows.TASK))
+        while found := scan.rows(_CHUNK):
+            yield [(row[len(rows.TASK) :], value) for row, value in found]
+
+    def key_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
+        """All changes that the last compaction leaves, in the order of revisions."""
+        newer = (self.view.compact_revision + 1, self.view.current_revision + 1)
+        return self._event_rows(chain(self._survivors.revisions.intervals(), [newer]), self._survivors.holds)
+
+    def message_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
+        """The messages that `key_rows` lacks, in the order of revisions."""
+
+        def holds(key: bytes, revision: int, sub: int, is_gone: bool) -> bool:
+            return self._messages.holds(key, revision) and not self._survivors.holds(key, revision, sub, is_gone)
+
+        return self._event_rows(self._messages.intervals(), holds)
+
+    async def _event_rows(
+        self, intervals: Iterable[tuple[int, int]], holds: Callable[[bytes, int, int, bool], bool]
+    ) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
+        """The events of the intervals [low, high). `holds` selects among those up to the compact revision."""
+        compact = self.view.compact_revision
+        for low, high in intervals:
+            scan = self.view.scan(rows.event_from(low), rows.event_from(high))
+            while events := scan.rows(_CHUNK):
+                found: list[tuple[bytes, bytes]] = []
+                for row, event in events:
+                    revision, sub = rows.split_event(row)
+                    is_gone = is_delete(event)
+                    if revision <= compact and not holds(event_key(event), revision, sub, is_gone):
+                        continue
+                    if is_gone:
+                        found.append((schema.tombstone_row(revision, sub), field(b"\x0a", event_key(event))))
+                    else:
+                        found.append((schema.revision_row(revision, sub), event_kv(event)))
+                yield found
+
+
+@final
+class SnapshotFiles:
+    """Makes the snapshot files of a member. Only for the thread of its event loop."""
+
+    def __init__(self, store: MvccStore, cluster: ClusterTable, folder: Path) -> None:
+        """folder: where to make the files."""
+        self._store = store
+        self._cluster = cluster
+        self._folder = folder
+        self.open: set[str] = set()  # labels of the files that are being made or sent, which have no names on the disk
+        self._numbers = count(1)
+        self._making = asyncio.Lock()
+
+    @asynccontextmanager
+    async def file(self) -> AsyncIterator[SpooledFile]:
+        """A complete file of the state at some moment since the call. Raises KvError, StoreError, OSError."""
+        if len(self.open) >= FILES_MAX:
+            raise TOO_MANY_REQUESTS.fresh()
+        self.open.add(label := f"{FILE_PREFIX}{next(self._numbers)}")
+        try:
+            spooled = SpooledFile(self._folder)
+            try:
+                async with self._making:
+                    with SNAPSHOT_FILES.time():
+                        await self._make(spooled)
+                yield spooled
+            finally:
+                await in_thread(spooled.close)  # deletes the file, which takes a while
+        finally:
+            self.open.remove(label)
+
+    async def _make(self, spooled: SpooledFile) -> None:
+        spooled.check_room(self._store.size_bytes())
+        pinned = Pinned(self._store, self._cluster)
+        try:
+            await self._write(pinned, spooled)
+        finally:
+            pinned.close()
+        spooled.storage_version = pinned.storage_version
+        log.info("made a snapshot file", revision=pinned.view.current_revision, bytes=spooled.size)
+
+    async def _write(self, pinned: Pinned, spooled: SpooledFile) -> None:
+        await pinned.select_events()
+        writer = BboltWriter()
+        at = HEAD_BYTES
+        for bucket, found in (
+            (schema.META, pinned.meta()),
+            (schema.MEMBERS, pinned.members_rows()),
+            (schema.MEMBERS_REMOVED, {schema.member_row(id_): schema.REMOVED for id_ in pinned.removed}),
+            (schema.AUTH, pinned.auth_rows()),
+            (schema.AUTH_USERS, pinned.user_rows()),
+            (schema.AUTH_ROLES, pinned.role_rows()),
+            (schema.ALARM, {alarm.SerializeToString(): b"" for alarm in pinned.alarms}),
+            (schema.CLUSTER, {}),
+        ):
+            writer.begin(bucket)
+            for key, value in sorted(found.items()):
+                writer.add(key, value)
+        large = [(schema.LEASE, pinned.lease_rows()), (schema.KEY, pinned.key_rows())]
+        if pinned.has_tasks:
+            large.append((schema.TASKS, pinned.task_rows()))
+        if pinned.has_ttls:
+            large.append((schema.TTLS, ttls.file_rows(pinned.view)))
+        if pinned.has_messages:
+            large.append((schema.MESSAGES, pinned.message_rows()))
+        for bucket, chunks in large:
+            writer.begin(bucket)
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    for key, value in chunk:
+                        writer.add(key, value)
+                    if writer.ready_bytes >= _PIECE_BYTES:
+                        at = await _append(writer, spooled, at)
+                    await pinned.budget.pause_if_spent()
+        head = writer.finish()
+        await _append(writer, spooled, at)
+        await in_thread(lambda: spooled.write(head, 0))
+
+
+async def _append(writer: BboltWriter, spooled: SpooledFile, at: int) -> int:
+    """Write the pages that are ready. Returns where the file then ends."""
+    data = writer.take()
+    await in_thread(lambda: spooled.write(data, at))
+    return at + len(data)
+
+
+async def blobs(spooled: SpooledFile) -> AsyncGenerator[tuple[bytes, int], None]:
+    """The file as pairs of a blob and the number of bytes still to come. The last blob is the SHA-256 of the others."""
+    digest = hashlib.sha256()
+    sent = 0
+    while sent < spooled.size:
+        piece = await in_thread(lambda at=sent: spooled.read(at))  # type: ignore[misc]
+        for start in range(0, len(piece), BLOB_BYTES):
+            blob = piece[start : start + BLOB_BYTES]
+            digest.update(blob)
+            sent += len(blob)
+            yield blob, spooled.size - sent
+    yield digest.digest(), 0

@@ -1,0 +1,308 @@
+"""Blocking wrappers for asynchronous objects, which run on one background event loop per process.
+
+`blocking` and `iterating` turn an asynchronous method into a blocking one with the same signature and docstring. Each
+call therefore has one implementation, and the blocking classes only list their methods.
+
+A forked child inherits its parent's sockets but not the loop's thread. It starts its own thread, and objects that have
+a factory are recreated. The inherited objects are kept alive, because closing them would disturb the parent.
+"""
+
+import asyncio
+import concurrent.futures
+import os
+import sys
+import threading
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from functools import wraps
+from inspect import signature
+from types import TracebackType
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, final
+
+from kvstore.client.blocking.background_loop import new_loop
+from kvstore.client.blocking.parking import Parking
+
+A = TypeVar("A")
+A_co = TypeVar("A_co", covariant=True)
+C_co = TypeVar("C_co", bound=AbstractAsyncContextManager[Any], covariant=True)
+P = ParamSpec("P")
+R = TypeVar("R")
+S = TypeVar("S")
+F = TypeVar("F", bound=Callable[..., Any])
+
+INTERRUPTED_SECONDS: Final = 1.0  # for a call to clean up, after Ctrl-C
+READ_AHEAD_MAX: Final = 100
+
+
+@final
+class _Handover(Generic[R]):
+    """A coroutine that runs on the loop while another thread waits for it.
+
+    This is `asyncio.run_coroutine_threadsafe` with one lock in place of its two chained futures and their condition,
+    which cost as much as the call itself.
+    """
+
+    __slots__ = ("_call", "_task", "ended", "error", "has_ended", "result")
+
+    result: R
+
+    def __init__(self, call: Coroutine[Any, Any, R]) -> None:
+        self._call = call
+        self._task: asyncio.Task[None] | None = None
+        self.error: BaseException | None = None
+        self.has_ended = False
+        self.ended = threading.Lock()  # held until the coroutine has ended
+        self.ended.acquire()
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._task = loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        try:
+            self.result = await self._call
+        except asyncio.CancelledError:
+            self.error = concurrent.futures.CancelledError()
+        except BaseException as error:  # raised in the waiting thread
+            self.error = error
+        self._task, self.has_ended = None, True
+        self.ended.release()
+
+    def cancel(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._task is not None:
+            loop.call_soon(self._task.cancel)  # after the task's first step, or else `_run` would never begin
+
+
+@final
+class LoopThread:
+    def __init__(self) -> None:
+        self.loop = new_loop()
+        self._parking = Parking(self.loop)
+        self._thread = threading.Thread(target=self.loop.run_forever, name="kvstore client", daemon=True)
+        self._thread.start()
+
+    def run(self, call: Coroutine[Any, Any, R]) -> R:
+        """Run a coroutine on the loop and return its result. Cancels it if the calling thread is interrupted."""
+        if sys.is_finalizing():  # the loop's thread no longer runs
+            call.close()
+            raise RuntimeError("cannot use a kvstore client while Python is shutting down")
+        if self._parking.parked_by == threading.get_ident():
+            with self._parking.lifted():
+                return self.run(call)
+        loop, handover = self.loop, _Handover(call)
+        try:
+            loop.call_soon_threadsafe(handover.start, loop)
+            handover.ended.acquire()
+        except BaseException:
+            if not handover.has_ended:  # or else this thread may hold the lock already
+                loop.call_soon_threadsafe(handover.cancel, loop)
+                handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
+            raise
+        if handover.error is None:
+            return handover.result
+        try:
+            raise handover.error
+        finally:
+            handover.error = None  # the traceback refers to this frame, and a cycle would keep the client alive
+
+    def clean_up(self, call: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine that releases something, and wait for it if that is possible.
+
+        The garbage collector ends the `with` blocks of abandoned generators, in any thread and even at exit.
+        """
+        if sys.is_finalizing():
+            call.close()
+        elif threading.current_thread() is self._thread:
+            asyncio.run_coroutine_threadsafe(call, self.loop)
+        else:
+            self.run(call)
+
+    def call(self, function: Callable[[], R]) -> R:
+        """Call an ordinary function on the loop."""
+
+        async def calling() -> R:
+            return function()
+
+        return self.run(calling())
+
+
+class _Process:
+    """Per-process state, which is reset after a fork."""
+
+    lock = threading.RLock()
+    thread: LoopThread | None = None
+    inherited: Final[list[object]] = []
+
+    @classmethod
+    def forked(cls) -> None:
+        cls.inherited.append(cls.thread)
+        cls.lock, cls.thread = threading.RLock(), None
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_Process.forked)
+
+
+def loop_thread() -> LoopThread:
+    with _Process.lock:
+        if _Process.thread is None:
+            _Process.thread = LoopThread()
+        return _Process.thread
+
+
+class Blocking(Generic[A_co]):
+    """Base class of blocking wrappers around an object that lives on the background loop."""
+
+    # make: recreates the target in a forked child. Without it, only the parent can use the object.
+    def __init__(self, target: A_co, make: Callable[[], A_co] | None = None) -> None:
+        self._thread = loop_thread()
+        self._target = target
+        self._make = make
+
+    @property
+    def _is_inherited(self) -> bool:
+        return self._thread is not _Process.thread
+
+    def _reach(self) -> tuple[LoopThread, A_co]:
+        if self._is_inherited:
+            if self._make is None:
+                raise RuntimeError(
+                    f"cannot use the parent's {type(self).__name__} in a forked process; create a new one"
+                )
+            thread = loop_thread()
+            with _Process.lock:
+                if self._thread is not thread:
+                    _Process.inherited.append(self._target)
+                    self._target, self._thread = self._make(), thread
+        return self._thread, self._target
+
+
+class BlockingContext(Blocking[C_co]):
+    """A blocking wrapper around an async context manager."""
+
+    def __enter__(self) -> Self:
+        thread, target = self._reach()
+        thread.run(target.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if not self._is_inherited:  # otherwise the parent exits the block
+            self._thread.clean_up(self._target.__aexit__(kind, error, traceback))
+
+
+# Decorators that wrap an asynchronous method
+
+
+def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Blocking[A], P], R]:
+    """Wrap a coroutine method so that it blocks until the result is available."""
+
+    @_wraps(method)
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        thread, target = self._reach()
+        return thread.run(method(target, *args, **kwargs))
+
+    return call
+
+
+def with_shortcut(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], run: Callable[..., R]
+) -> Callable[Concatenate[Blocking[A], P], R]:
+    """Like `blocking`, but `run` makes the call. It gets the loop's thread, the target and the method's arguments."""
+
+    @_wraps(method)
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return run(*self._reach(), *args, **kwargs)
+
+    return call
+
+
+def iterating(
+    method: Callable[Concatenate[A, P], AsyncIterator[R]],
+) -> Callable[Concatenate[Blocking[A], P], Iterator[R]]:
+    """Wrap a method that returns an async iterator so that it returns a blocking iterator."""
+
+    @_wraps(method)
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
+        thread, target = self._reach()
+        return iterate(thread, method(target, *args, **kwargs))
+
+    return call
+
+
+def making(method: Callable[Concatenate[A, P], R], kind: Callable[[R], S]) -> Callable[Concatenate[Blocking[A], P], S]:
+    """Wrap a plain method so that its result is passed to the blocking wrapper `kind`."""
+
+    @_wraps(method, kind)
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
+        return kind(method(self._reach()[1], *args, **kwargs))
+
+    return call
+
+
+def finding(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], kind: Callable[[R], S]
+) -> Callable[Concatenate[Blocking[A], P], S]:
+    """Wrap a coroutine method so that it blocks, and its result is passed to the blocking wrapper `kind`."""
+
+    @_wraps(method, kind)
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
+        thread, target = self._reach()
+        return kind(thread.run(method(target, *args, **kwargs)))
+
+    return call
+
+
+def _wraps(method: Callable[..., Any], returned: Any = None) -> Callable[[F], F]:
+    """Copy the name, signature and docstring of `method` to the decorated function."""
+
+    def named(function: F) -> F:
+        wraps(method)(function)
+        if returned is not None:
+            function.__signature__ = signature(method).replace(return_annotation=returned)  # type: ignore[attr-defined]
+        function.__doc__ = (method.__doc__ or "").replace("async with", "with").replace("async for", "for")
+        return function
+
+    return named
+
+
+def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
+    """Iterate over `items` from another thread. Reads ahead, because waking that thread for each item is slow."""
+    queue: asyncio.Queue[object] = asyncio.Queue(READ_AHEAD_MAX)
+
+    async def taken() -> list[object]:
+        found = [await queue.get()]
+        while not queue.empty():
+            found.append(queue.get_nowait())
+        return found
+
+    reading = asyncio.run_coroutine_threadsafe(_read(items, queue), thread.loop)
+    try:
+        while True:
+            for item in thread.run(taken()):
+                if isinstance(item, _End):
+                    if item.error is not None:
+                        raise item.error
+                    return
+                yield cast(R, item)
+    finally:
+        reading.cancel()  # do not wait, because the program may be exiting
+
+
+@dataclass(frozen=True, slots=True)
+class _End:
+    error: Exception | None
+
+
+async def _read(items: AsyncIterator[Any], queue: "asyncio.Queue[object]") -> None:
+    error = None
+    try:
+        async for item in items:
+            await queue.put(item)
+    except Exception as failure:  # re-raised in the iterating thread
+        error = failure
+    finally:
+        if isinstance(items, AsyncGenerator):
+            await items.aclose()
+    await queue.put(_End(error))

@@ -1,0 +1,87 @@
+"""The blocking client's shortcut for frequent gets of one key: the calling thread sends the request and waits for it.
+
+Handing a call to the background loop and back costs about as much as the call itself. The shortcut has one connection
+of its own (rpc/client/direct.py). A get that finds it busy, or that fails or is slow on it, takes the usual way with
+all of its retries, which is safe for a read.
+"""
+
+import threading
+import time
+from typing import Any, Final, final
+
+from kvstore.client.blocking import LoopThread
+from kvstore.client.blocking.background_loop import has_greenlets
+from kvstore.client.calls.attempts import trace_headers
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.hedge import slow_seconds
+from kvstore.client.types import Bytes, GetResult, to_bytes
+from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
+
+GETS_MIN: Final = 100  # in a row, before another connection is worth its cost
+IDLE_SECONDS: Final = 30.0  # end such a row; nothing would notice if an idle connection broke
+# After a failure. It also keeps new connections, each of which has its own rate, from evading a rate limit.
+PAUSE_SECONDS: Final = 60.0
+WAIT_SHARE: Final = 0.25  # of the time after which an attempt counts as slow
+
+_RANGE: Final = "/etcdserverpb.KV/Range"
+
+
+@final
+class DirectGets:
+    def __init__(self, pool: EndpointPool) -> None:
+        self._pool = pool
+        self._lock = threading.Lock()
+        self._endpoint: Endpoint | None = None
+        self._connection: Any = None  # a DirectConnection to that endpoint
+        self._gets = 0
+        self._last = 0.0  # the time of the last get
+        self._paused_until = 0.0
+
+    def get(self, thread: LoopThread, key: Bytes, timeout: float) -> GetResult | None:
+        """Return the result, or None if the get must take the usual way."""
+        request = RangeRequest(key=to_bytes(key)).SerializeToString()
+        began, wait_seconds = time.perf_counter(), WAIT_SHARE * slow_seconds(timeout)
+        if not self._lock.acquire(blocking=False):
+            return None
+        try:
+            response = self._call(thread, request, timeout, wait_seconds)
+        except BaseException as error:
+            self._drop()
+            self._paused_until = time.monotonic() + PAUSE_SECONDS
+            # A TimeoutError that comes too early for the socket is the program's own, from a signal handler.
+            is_early = time.perf_counter() < began + wait_seconds / 2
+            if isinstance(error, OSError) and not (is_early and isinstance(error, TimeoutError) and not error.errno):
+                return None
+            raise
+        finally:
+            self._lock.release()
+        return None if response is None else GetResult.of(RangeResponse.FromString(response))
+
+    def _call(self, thread: LoopThread, request: bytes, timeout: float, wait_seconds: float) -> bytes | None:
+        now, endpoint = time.monotonic(), self._pool.preferred
+        if now > self._last + IDLE_SECONDS or endpoint is not self._endpoint:
+            self._drop()
+        self._last, self._endpoint = now, endpoint
+        if self._connection is None:
+            self._gets += 1
+            if self._gets < GETS_MIN or now < self._paused_until:
+                return None
+            self._gets, self._connection = 0, thread.call(lambda: _open(endpoint))
+            if self._connection is None:
+                return None
+        headers, credentials = trace_headers(), self._pool.credentials
+        if credentials is not None and credentials.token:
+            headers = [("token", credentials.token), *(headers or ())]
+        response: bytes = self._connection.call(request, headers, timeout, wait_seconds)
+        return response
+
+    def _drop(self) -> None:
+        if self._connection is not None:
+            self._connection.shut_down()
+        self._gets, self._connection = 0, None
+
+
+def _open(endpoint: Endpoint) -> Any:
+    if has_greenlets() or not (endpoint.is_ready and hasattr(endpoint.channel, "open_direct")):  # grpcio's lacks it
+        return None
+    return endpoint.channel.open_direct(_RANGE)

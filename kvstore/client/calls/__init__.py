@@ -1,0 +1,205 @@
+"""Sends reads, writes and streamed reads to the cluster. attempts.py and keyed_write.py decide when to retry them.
+
+On a ready native channel, a call's first attempt is only a stream and a future. Everything that retries need is set up
+when that attempt has failed or turned out to be slow.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from typing import Any, Final
+
+import grpc.aio
+
+from kvstore.client.calls.attempts import Begun, Call, Headers, Method, Q, R, SmallRead, Write, trace_headers
+from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
+from kvstore.client.calls.hedge import slow_seconds
+from kvstore.client.calls.idempotency import KeySource, Limits, check_key, takes_key
+from kvstore.client.calls.keyed_write import KeyedWrite
+from kvstore.client.errors import (
+    CLIENT_CLOSED,
+    DeadlineExceeded,
+    Unavailable,
+    Unimplemented,
+    UpgradeRequired,
+)
+from kvstore.pb.peer_pb2 import FeaturesRequest
+
+_OK: Final = grpc.StatusCode.OK
+
+
+def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
+    def call(request: Q, /, *, timeout: float, metadata: Headers) -> Awaitable[R]:
+        return method(request, timeout=timeout, metadata=[header, *(metadata or ())])
+
+    return call
+
+
+class Calls:
+    """Sends requests to a cluster. `method` selects the RPC, as in `lambda endpoint: endpoint.kv.Put`."""
+
+    def __init__(self, pool: EndpointPool, timeout: float, dial_timeout: float, retry_writes: bool = True) -> None:
+        self.timeout = timeout  # the default for calls without their own timeout
+        self._pool = pool
+        self._dial_timeout = dial_timeout
+        self._retry_writes = retry_writes
+        self._keys = KeySource()
+
+    @property
+    def is_closed(self) -> bool:
+        return self._pool.is_closed
+
+    @property
+    def limits(self) -> Limits:
+        """They are known from the client's first write on."""
+        return self._keys.limits
+
+    async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
+        """Call it before sending a field that an older member would ignore. Raises `UpgradeRequired` if one might."""
+        if self._keys.level >= level:
+            return
+        reason = "see `kvctl feature-level`"
+        try:
+            request = FeaturesRequest(needed_level=level)
+            self._keys.level = (await self.read_small(lambda e: e.peers.Features, request, timeout)).level
+        except (UpgradeRequired, Unimplemented) as error:
+            reason = error.message
+        if self._keys.level < level:
+            raise UpgradeRequired(
+                f"cannot use {feature}: all members must run kvstore at feature level {level} ({reason})"
+            )
+
+    def read(
+        self,
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float | None,
+        endpoint: str | None = None,
+    ) -> Coroutine[Any, Any, R]:
+        """Send a read to `endpoint`, or to any member if it is None."""
+        if endpoint is None:
+            return self._call(Call, method, request, timeout, True)
+        return Call(self._pool.only(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
+
+    def read_small(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> Coroutine[Any, Any, R]:
+        """Send a read that is cheap for a member. If the member is slow, the next one gets it as well."""
+        return self._call(SmallRead, method, request, timeout, True)
+
+    def mutate(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None = None
+    ) -> Coroutine[Any, Any, R]:
+        """Send a write that is applied at most once. `key` is the program's own idempotency key, if it has one."""
+        if key is None:
+            return self._call(self._write_kind(request), method, request, timeout, False)
+        check_key(key)
+        timeout = timeout or self.timeout
+        return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._keys, key).run()
+
+    def repeat(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> Coroutine[Any, Any, R]:
+        """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
+        return self._call(self._write_kind(request), method, request, timeout, True)
+
+    def repeat_without_key(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> Coroutine[Any, Any, R]:
+        """Like `repeat`, for frequent writes that the cluster recognises by their own ids."""
+        return self._call(Write, method, request, timeout, True)
+
+    def _write_kind(self, request: Any) -> type[Write[Any, Any]]:
+        return KeyedWrite if self._retry_writes and takes_key(request.__class__) else Write
+
+    async def _call(
+        self,
+        kind: type[Call[Q, R]],
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float | None,
+        is_idempotent: bool,
+    ) -> R:
+        """Make a call. Nearly all succeed at once, so the `kind` of call is created only when it has work to do."""
+        pool, keys, timeout = self._pool, self._keys, timeout or self.timeout
+        endpoint, begun = pool.pick(), None
+        rpc: Any = method(endpoint) if endpoint.is_ready and timeout > 0 else None
+        if hasattr(rpc, "begin") and (kind is not KeyedWrite or keys.is_fresh()):  # grpcio's methods lack it
+            key = keys.new_key() if kind is KeyedWrite and keys.is_supported else ""
+            cluster_id, has_user = keys.cluster_id, pool.credentials is not None and pool.credentials.token != ""
+            seconds = wake_seconds = timeout
+            is_hedged = key != "" or kind is SmallRead
+            if len(pool.endpoints) > 1:
+                if is_hedged:
+                    wake_seconds = slow_seconds(timeout)
+                elif is_idempotent:
+                    seconds = wake_seconds = timeout / 2
+            stream = rpc.begin(request, seconds, wake_seconds, trace_headers(), key)
+            since = stream.deadline - seconds
+            if stream.code is None:
+                try:
+                    await stream.waiter()
+                except asyncio.CancelledError:
+                    stream.cancel()
+                    raise
+            if stream.code is _OK:
+                pool.succeeded(endpoint)
+                response: R = stream.response
+                return response
+            begun = Begun(endpoint, rpc.call_of(stream), since, is_hedged, key, cluster_id, has_user)
+        arguments = (pool, method, request, timeout, self._dial_timeout)
+        call = KeyedWrite(*arguments, keys) if kind is KeyedWrite else kind(*arguments)
+        call.is_idempotent = is_idempotent
+        return await call.run(begun)
+
+    async def open(
+        self, method: Callable[[Endpoint], Any], request: Any, timeout: float, endpoint: str | None = None
+    ) -> "Stream":
+        """Open a server-streaming read on the first member that sends a message."""
+        pool = self._pool if endpoint is None else self._pool.only(endpoint)
+
+        def opener(endpoint: Endpoint) -> Method[Any, Stream]:
+            async def first(request: Any, /, *, timeout: float, metadata: Headers) -> Stream:
+                stream = Stream(method(endpoint)(request, metadata=metadata), endpoint, pool)
+                await stream.fetch(timeout)
+                return stream
+
+            return first
+
+        call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
+        call.waits_for_login = False  # `timeout` is meant for a message that may take minutes to build
+        return await call.run()
+
+
+class Stream:
+    """A streamed response. One message is read ahead, so that opening the stream proves that it works."""
+
+    def __init__(self, call: Any, endpoint: Endpoint, pool: EndpointPool) -> None:
+        self._call = call
+        self._endpoint = endpoint
+        self._pool = pool
+        self.message: Any = None  # the message read ahead, or EOF at the end
+
+    async def fetch(self, timeout: float) -> None:
+        try:
+            async with asyncio.timeout(timeout):
+                self.message = await self._call.read()
+        except asyncio.CancelledError:
+            if not self._pool.has_cancelled_call():
+                raise
+            raise Unavailable(CLIENT_CLOSED) from None
+        except TimeoutError:
+            self._call.cancel()
+            self._pool.failed(self._endpoint)
+            raise DeadlineExceeded(f"{self._endpoint.url} did not respond for {timeout:.1f} s") from None
+
+    async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:
+        """Yield the messages, waiting up to `timeout` seconds for each."""
+        try:
+            while self.message is not EOF:
+                yield self.message
+                await self.fetch(timeout)
+        except grpc.aio.AioRpcError as failure:
+            self._pool.failed(self._endpoint)
+            raise to_client_error(failure, self._endpoint, mutation=False) from None
+        finally:
+            self._call.cancel()

@@ -1,0 +1,280 @@
+"""The attempts of one call: which member gets the next one, when, and which error ends the call.
+
+- A call has one deadline for all its attempts.
+- Any call moves to another member while no connection has accepted it, and waits as long as a rate limit demands.
+- A `Call` is also retried if a member returns Unavailable or does not respond. That is safe for reads.
+- A `SmallRead` does not wait for a slow member, but asks the next one as well (hedge.py).
+- A `Write` is sent at most once, unless it is idempotent by itself. keyed_write.py makes any write idempotent.
+"""
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from math import ceil
+from typing import Final, Generic, Protocol, TypeAlias, TypeVar, cast, final
+
+import grpc.aio
+
+from kvstore import errors as table
+from kvstore.client.calls.context import on_rate_limit
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
+from kvstore.client.calls.hedge import HEDGES_MAX, Hedge, slow_seconds
+from kvstore.client.errors import (
+    CLIENT_CLOSED,
+    ClientError,
+    DeadlineExceeded,
+    NotConnected,
+    RateLimited,
+    ResponseDropped,
+    Unavailable,
+)
+from kvstore.common.idempotency import KEY_OUT_OF_TIME
+from kvstore.errors import Code, KvError
+
+Q = TypeVar("Q", contravariant=True)  # noqa: PLC0105
+R = TypeVar("R", covariant=True)  # noqa: PLC0105
+
+Headers: TypeAlias = list[tuple[str, str]] | None
+
+# A timeout may be infinite, but grpcio treats a deadline after the year 2262 as expired. This is about 30 years.
+_TIMEOUT_SECONDS_MAX: Final = 1e9
+_NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
+# A member refuses a request with other errors before it looks up the key, so they say nothing about earlier attempts.
+_OUTCOME_CODES: Final = frozenset(
+    {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
+)
+_NOT_OUTCOMES: Final = frozenset(
+    {table.AUTH_FAILED, table.AUTH_OLD_REVISION, table.USER_EMPTY, table.NOT_SUPPORTED_FOR_LEARNER, KEY_OUT_OF_TIME}
+)
+
+
+class Method(Protocol[Q, R]):
+    """An RPC of one member's stub."""
+
+    def __call__(self, request: Q, /, *, timeout: float, metadata: Headers) -> Awaitable[R]: ...
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Begun(Generic[R]):
+    """A first attempt that was sent without a `Call`, and has failed or is slow."""
+
+    endpoint: Endpoint
+    response: Awaitable[R]
+    since: float  # the loop's time when it was sent
+    is_hedged: bool
+    key: str  # its idempotency key, or ""
+    cluster_id: int
+    has_user: bool
+
+
+def trace_headers() -> Headers:
+    """Return the headers that propagate the caller's trace, if the program uses OpenTelemetry."""
+    if "opentelemetry.trace" not in sys.modules:
+        return None
+    from opentelemetry import propagate
+
+    headers: dict[str, str] = {}
+    propagate.inject(headers)
+    return list(headers.items())
+
+
+class Call(Generic[Q, R]):
+    """A read, and the base class of writes."""
+
+    is_idempotent = True  # applying it twice has the same effect as applying it once
+    waits_for_login = True  # until the deadline, since a login fails during an election; else for `dial_timeout`
+
+    def __init__(
+        self,
+        pool: EndpointPool,
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float,
+        dial_timeout: float,
+    ) -> None:
+        self._pool = pool
+        self._method = method
+        self._request = request
+        self._timeout = timeout = min(timeout, _TIMEOUT_SECONDS_MAX)
+        self._dial_timeout = dial_timeout
+        self._loop = loop = asyncio.get_running_loop()
+        self._connected_at = now = loop.time()  # `dial_timeout` counts from this time
+        self._deadline = now + timeout
+        self._busy = _NO_MEMBERS  # members that an earlier attempt is still waiting for
+        self._hedges = 0
+
+    async def run(self, begun: Begun[R] | None = None) -> R:
+        while True:
+            endpoint = self._pool.pick(self._busy) if begun is None else begun.endpoint
+            try:
+                if begun is not None:
+                    first, begun = begun, None
+                    return await self._resume(first)
+                if not endpoint.is_ready:
+                    await self._connect(endpoint)
+                return await self._attempt(endpoint)
+            except asyncio.CancelledError:
+                if not self._pool.has_cancelled_call():
+                    raise
+                raise Unavailable(CLIENT_CLOSED, outcome_unknown=isinstance(self, Write)) from None
+            except ClientError as error:
+                if isinstance(error, Unavailable):
+                    self._pool.failed(endpoint)
+                if endpoint.is_connected and (self.waits_for_login or not isinstance(error, NotConnected)):
+                    self._connected_at = self._loop.time()
+                wait = self._wait_after(error, endpoint)
+                if wait is None:
+                    raise self._final(error) from None
+                left = self._left
+                await asyncio.sleep(min(wait, left))
+                if wait >= left or not self._left:  # uvloop's timers may fire a little early
+                    raise self._final(error) from None
+
+    @property
+    def _left(self) -> float:
+        left = self._deadline - self._loop.time()
+        return left if left > 0 else 0.0
+
+    def _share(self, seconds: float) -> float:
+        """Return one member's share of a time. It may never respond, so time must be left to try another member."""
+        return seconds / 2 if len(self._pool.endpoints) > 1 else seconds
+
+    async def _connect(self, endpoint: Endpoint) -> None:
+        left = self._left
+        await endpoint.connect(self._share(min(self._dial_timeout, left)), self._share(left))
+
+    def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
+        return self._send(endpoint, self._share(self._left) if self.is_idempotent else self._left)
+
+    def _resume(self, begun: Begun[R]) -> Awaitable[R]:
+        self._connected_at, self._deadline = begun.since, begun.since + self._timeout
+        if begun.is_hedged:
+            return self._send_hedged(begun.endpoint, begun)
+        return self._send(begun.endpoint, self._left, begun)
+
+    async def _send(self, endpoint: Endpoint, seconds: float, begun: Begun[R] | None = None) -> R:
+        try:
+            response = await self._start(endpoint, seconds, begun)
+        except grpc.aio.AioRpcError as failure:
+            raise self._convert(failure, endpoint) from None
+        self._pool.succeeded(endpoint)
+        return response
+
+    async def _send_hedged(self, endpoint: Endpoint, begun: Begun[R] | None = None) -> R:
+        """Like `_send`, but if the member is slow, continue with the other members in a second task."""
+        if len(self._pool.endpoints) == 1 or self._hedges >= HEDGES_MAX:
+            return await self._send(endpoint, self._left, begun)
+        since = self._loop.time() if begun is None else begun.since
+        hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + slow_seconds(self._timeout))
+        try:
+            try:
+                response = await self._start(endpoint, self._left, begun)
+            except grpc.aio.AioRpcError as failure:
+                raise self._convert(failure, endpoint) from None
+        except BaseException as error:
+            is_interrupted = hedge.stop_waiting()
+            is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
+            if hedge.task is None or not (is_interrupted or is_unsettled):
+                raise
+            self._busy -= {endpoint}
+            return cast(R, await hedge.task)
+        else:
+            hedge.stop_waiting()
+            self._pool.succeeded(endpoint)
+            return response
+        finally:
+            if hedge.task is not None:
+                hedge.task.cancel()
+
+    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
+        if len(self._busy) + 1 >= len(self._pool.endpoints):
+            return None
+        self._hedges += 1
+        self._busy |= {slow}
+        self._pool.failed(slow)
+        return asyncio.create_task(self.run())
+
+    def is_outcome(self, error: BaseException) -> bool:
+        """Return whether the error is the result of the call, rather than that of one attempt."""
+        if not isinstance(error, ClientError):
+            return True
+        if error.message.startswith(table.APPLIED):
+            return True
+        if error.message.startswith(table.DELETE_TOO_LARGE):  # an earlier attempt may have found fewer keys
+            return False
+        is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
+        return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
+
+    def _start(self, endpoint: Endpoint, seconds: float, begun: Begun[R] | None) -> Awaitable[R]:
+        response = None if begun is None else begun.response
+        if seconds <= 0 and response is None:
+            raise DeadlineExceeded("the deadline expired before the request could be sent")
+        # Round up so that calls have identical headers, which are much cheaper for both sides.
+        seconds = ceil(1000 * seconds) / 1000
+        if self._pool.credentials is None:
+            return self._send_once(endpoint, seconds) if response is None else response
+        return endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds, response)
+
+    def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
+        return self._method(endpoint)(self._request, timeout=seconds, metadata=trace_headers())
+
+    def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
+        return to_client_error(failure, endpoint, mutation=False)
+
+    def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
+        """Return the seconds until the next attempt, or None if the error ends the call."""
+        left = self._left
+        if isinstance(error, RateLimited):
+            on_rate_limit.get()()
+            # The jitter takes at most half of the time that would be left for the next attempt.
+            wait = error.retry_after
+            return min(with_jitter(wait), (wait + left) / 2) if wait < left else None
+        if left and not self._pool.is_closed and self._may_retry(error):
+            return self._pool.wait_seconds(self._busy)
+        return None
+
+    def _may_retry(self, error: ClientError) -> bool:
+        if isinstance(error, NotConnected):
+            return self._loop.time() < self._connected_at + self._dial_timeout
+        return isinstance(error, Unavailable)
+
+    def _final(self, error: ClientError) -> ClientError:
+        """Return what the caller gets if `error` is that of the last attempt."""
+        return error
+
+
+@final
+class SmallRead(Call[Q, R]):
+    """A read that is cheap for a member, so a slow response points to a fault, and a second attempt is harmless."""
+
+    def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
+        return self._send_hedged(endpoint)
+
+
+class Write(Call[Q, R]):
+    """A write. The `outcome_unknown` of its error covers all attempts."""
+
+    is_idempotent = False
+    _doubt: ClientError | None = None  # the error of the last attempt that may have been applied
+
+    def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
+        error = to_client_error(failure, endpoint, mutation=True)
+        if self.is_idempotent and not isinstance(error, Unavailable | ResponseDropped):
+            error.outcome_unknown = False
+        if error.outcome_unknown:
+            self._doubt = error
+        return error
+
+    def _may_retry(self, error: ClientError) -> bool:
+        return (self.is_idempotent or not error.outcome_unknown) and super()._may_retry(error)
+
+    def _final(self, error: ClientError) -> ClientError:
+        if self._doubt is None or error.outcome_unknown:
+            return error
+        if isinstance(error, Unavailable):  # it would say that nothing was sent
+            return self._doubt
+        error.outcome_unknown = True
+        return error

@@ -1,0 +1,300 @@
+"""Endpoint selection: prefer the member that last responded, then try the others in turn, with backoff after failures.
+
+A request is passed to a channel only after the channel has connected. This makes write failover safe: if the channel
+never became READY, the request was never sent. After that, only a response reveals the outcome.
+"""
+
+import asyncio
+import logging
+import os
+import random
+import weakref
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import cached_property
+from typing import Any, Final, TypeVar, cast
+
+import grpc
+import grpc.aio
+
+from kvstore.client.calls.credentials import Credentials, TokenChannel, error_of
+from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
+from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
+from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
+from kvstore.rpc.wire.deadlines import Deadlines
+
+T = TypeVar("T")
+
+EOF: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # missing from the stubs
+
+_READY: Final = grpc.ChannelConnectivity.READY
+
+LOGIN_SECONDS: Final = 5.0  # checking a password is slow on purpose, and the token goes through the log
+BACKOFF_SECONDS_MIN: Final = 0.05
+BACKOFF_SECONDS_MAX: Final = 2.0
+QUOTA_RETRY_SECONDS: Final = 2.0
+
+# How grpc-core's pick-first policy says that a call found no connection.
+_NEVER_LEFT: Final = "failed to connect to all addresses"
+
+
+class Endpoint:
+    """One member: its channel, which is made on first use, and its recent failures."""
+
+    def __init__(self, url: str, make_channel: Callable[[str], Any], credentials: Credentials | None = None) -> None:
+        self.url = url
+        self._credentials = credentials
+        self.failures = 0  # in a row
+        self.retry_at = 0.0  # others are preferred until this time of the loop
+        self._make_channel = make_channel
+
+    @cached_property
+    def channel(self) -> grpc.aio.Channel:
+        channel = self._make_channel(self.url)
+        return cast(grpc.aio.Channel, TokenChannel(channel, self._credentials) if self._credentials else channel)
+
+    @cached_property
+    def kv(self) -> "rpc_pb2_grpc.KVAsyncStub":
+        return rpc_pb2_grpc.KVStub(self.channel)
+
+    @cached_property
+    def keys(self) -> "keys_pb2_grpc.KeysAsyncStub":
+        return keys_pb2_grpc.KeysStub(self.channel)
+
+    @cached_property
+    def watch(self) -> "rpc_pb2_grpc.WatchAsyncStub":
+        return rpc_pb2_grpc.WatchStub(self.channel)
+
+    @cached_property
+    def lease(self) -> "rpc_pb2_grpc.LeaseAsyncStub":
+        return rpc_pb2_grpc.LeaseStub(self.channel)
+
+    @cached_property
+    def cluster(self) -> "rpc_pb2_grpc.ClusterAsyncStub":
+        return rpc_pb2_grpc.ClusterStub(self.channel)
+
+    @cached_property
+    def maintenance(self) -> "rpc_pb2_grpc.MaintenanceAsyncStub":
+        return rpc_pb2_grpc.MaintenanceStub(self.channel)
+
+    @cached_property
+    def auth(self) -> "rpc_pb2_grpc.AuthAsyncStub":
+        return rpc_pb2_grpc.AuthStub(self.channel)
+
+    @cached_property
+    def history(self) -> "history_pb2_grpc.HistoryAsyncStub":
+        return history_pb2_grpc.HistoryStub(self.channel)
+
+    @cached_property
+    def tasks(self) -> "tasks_pb2_grpc.TasksAsyncStub":
+        return tasks_pb2_grpc.TasksStub(self.channel)
+
+    @cached_property
+    def quotas(self) -> "quota_pb2_grpc.QuotasAsyncStub":
+        return quota_pb2_grpc.QuotasStub(self.channel)
+
+    @cached_property
+    def peers(self) -> "peer_pb2_grpc.PeersAsyncStub":
+        return peer_pb2_grpc.PeersStub(self.channel)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `connect` certainly has nothing to do."""
+        return (self._credentials is None or self._credentials.is_done) and self.channel.get_state() is _READY
+
+    @property
+    def is_connected(self) -> bool:
+        return self.channel.get_state() is _READY
+
+    async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
+        """Connect, and log in if there are credentials.
+
+        Raises NotConnected if that fails or takes too long, and another ClientError if the login is refused.
+        """
+        await self._connect(timeout)
+        if self._credentials is not None:
+            try:
+                await self._credentials.log_in(self.channel, login_timeout)
+            except TimeoutError:
+                raise NotConnected(f"cannot log in at {self.url} within {login_timeout:.1f} s") from None
+            except grpc.aio.AioRpcError as failure:
+                error = to_client_error(failure, self, mutation=False)
+                if isinstance(error, Unavailable):  # only the login was sent, so another member may be tried
+                    raise NotConnected(f"cannot log in at {self.url}: {error.message}") from None
+                raise error from None
+
+    def wants_login(self, error: ClientError | grpc.aio.AioRpcError) -> bool:
+        """Return whether the token was rejected. If so, the next `connect` fetches a new one."""
+        if self._credentials is None:
+            return False
+        if isinstance(error, grpc.aio.AioRpcError):
+            return self._credentials.refused(error_of(error))
+        return self._credentials.refused(KvError(error.code, error.message))
+
+    async def call_with_login(
+        self, call: Callable[[], Awaitable[T]], timeout: float, begun: Awaitable[T] | None = None
+    ) -> T:
+        """Make a call, or await the one that has `begun`. If its token is rejected, log in again and retry.
+
+        Any change to a user or role invalidates all JWTs, so that error is retried until the timeout.
+        """
+        loop = asyncio.get_running_loop()
+        end, is_repeated = loop.time() + timeout, False
+        while True:
+            try:
+                return await (call() if begun is None or is_repeated else begun)
+            except grpc.aio.AioRpcError as failure:
+                may_repeat = not is_repeated or (error_of(failure) == AUTH_OLD_REVISION and loop.time() < end)
+                if not (self.wants_login(failure) and may_repeat):
+                    raise
+            is_repeated = True
+            await self.connect(timeout, timeout)
+
+    async def _connect(self, timeout: float) -> None:
+        state = self.channel.get_state(try_to_connect=True)
+        if state is grpc.ChannelConnectivity.READY:
+            return
+        try:
+            async with asyncio.timeout(timeout):
+                while state not in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
+                    await self.channel.wait_for_state_change(state)
+                    state = self.channel.get_state(try_to_connect=True)
+                    if state is grpc.ChannelConnectivity.READY:
+                        return
+        except TimeoutError:
+            raise NotConnected(f"no connection to {self.url} within {timeout:.1f} s") from None
+        raise NotConnected(f"cannot connect to {self.url}")
+
+    async def close(self) -> None:
+        if "channel" in self.__dict__:
+            await self.channel.close(None)
+
+
+class EndpointPool:
+    def __init__(
+        self, urls: str | Sequence[str], make_channel: Callable[[str], Any], credentials: Credentials | None = None
+    ) -> None:
+        if isinstance(urls, str):  # also a sequence of str: without this, each letter would be an endpoint
+            urls = [part.strip() for part in urls.split(",") if part.strip()]
+        if not urls:
+            raise ValueError("a client needs at least one endpoint")
+        self._make_channel = make_channel
+        self.credentials = credentials
+        self._by_url = {url: Endpoint(url, make_channel, credentials) for url in urls}
+        self.endpoints = list(self._by_url.values())
+        self._given = list(self._by_url)
+        self._preferred = 0
+        self.is_closed = False  # the client was closed, so waiting for a connection is futile
+
+    @cached_property
+    def timers(self) -> Deadlines:
+        """The timers after which slow attempts are hedged."""
+        return Deadlines(asyncio.get_running_loop())
+
+    def has_cancelled_call(self) -> bool:
+        """Return whether a `CancelledError` comes from closing the channels, rather than from cancelling this task."""
+        task = asyncio.current_task()
+        return self.is_closed and task is not None and not task.cancelling()
+
+    def learn(self, urls: Sequence[str]) -> None:
+        """Add discovered endpoints to the configured ones, replacing those that were discovered earlier.
+
+        If a configured endpoint uses https, only https endpoints are added.
+        """
+        known = {url.removeprefix("http://") for url in self._given}
+        is_secure = any(url.startswith("https://") for url in self._given)
+        new = [
+            url
+            for url in dict.fromkeys(urls)
+            if url.removeprefix("http://") not in known and (url.startswith("https://") or not is_secure)
+        ]
+        preferred = self.endpoints[self._preferred]
+        for url in new:
+            self._by_url.setdefault(url, Endpoint(url, self._make_channel, self.credentials))
+        self.endpoints = [self._by_url[url] for url in (*self._given, *new)]
+        self._preferred = self._index(preferred)
+
+    def _index(self, endpoint: Endpoint) -> int:
+        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0  # removed during its call
+
+    def only(self, url: str) -> "EndpointPool":
+        """Return a pool with only this endpoint, sharing its connection. The endpoint need not be in this pool."""
+        pool = EndpointPool([url], self._make_channel, self.credentials)
+        pool.endpoints = [self._by_url.setdefault(url, pool.endpoints[0])]
+        return pool
+
+    @property
+    def preferred(self) -> Endpoint:
+        return self.endpoints[self._preferred]
+
+    def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
+        """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
+        preferred = self.endpoints[self._preferred]
+        return self._pick_in_turn(avoid) if preferred.retry_at or avoid else preferred
+
+    def _pick_in_turn(self, avoid: Collection[Endpoint]) -> Endpoint:
+        now, turn = _now(), self._in_turn(avoid)
+        return next((e for e in turn if e.retry_at <= now), min(turn, key=lambda e: e.retry_at))
+
+    def _in_turn(self, avoid: Collection[Endpoint]) -> list[Endpoint]:
+        turn = self.endpoints[self._preferred :] + self.endpoints[: self._preferred]
+        return [e for e in turn if e not in avoid] or turn
+
+    def succeeded(self, endpoint: Endpoint) -> None:
+        endpoint.failures = 0
+        endpoint.retry_at = 0.0
+        if endpoint is not self.endpoints[self._preferred]:
+            self._preferred = self._index(endpoint)
+
+    def failed(self, endpoint: Endpoint) -> None:
+        backoff = min(BACKOFF_SECONDS_MIN * 2.0**endpoint.failures, BACKOFF_SECONDS_MAX)
+        endpoint.failures = min(endpoint.failures + 1, 16)
+        endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
+        self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
+
+    def wait_seconds(self, avoid: Collection[Endpoint] = ()) -> float:
+        """Return the seconds until any endpoint may be tried again."""
+        return max(0.0, min(e.retry_at for e in self._in_turn(avoid)) - _now())
+
+    async def close(self) -> None:
+        await _close(self._by_url)
+
+    def close_when_dropped(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Close the connections on their loop when this pool is garbage-collected, but not in a forked child."""
+        endpoints, pid = self._by_url, os.getpid()
+
+        def close() -> None:
+            if pid == os.getpid():
+                asyncio.run_coroutine_threadsafe(_close(endpoints), loop)
+
+        weakref.finalize(self, close).atexit = False
+
+
+async def _close(endpoints: dict[str, Endpoint]) -> None:
+    for endpoint in endpoints.values():
+        await endpoint.close()
+
+
+def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation: bool) -> ClientError:
+    """Convert the failure of a call that was passed to the endpoint's channel."""
+    details = error.details() or ""
+    code = Code(error.code().value[0])
+    if code is Code.UNAVAILABLE and details.startswith(_NEVER_LEFT):
+        return NotConnected(f"cannot connect to {endpoint.url}: {details}")
+    return from_status(code, details, mutation=mutation)
+
+
+def with_jitter(seconds: float) -> float:
+    """Lengthen a wait at random, so that calls that were refused together do not all return together."""
+    return seconds * random.uniform(1.0, 1.5)
+
+
+async def wait_for_quota(refusal: ClientError) -> None:
+    """Pause before a refused stream is opened again. Another one may close, and a lost one soon stops counting."""
+    # Not structlog, which by default writes to standard output, where the program may be printing the stream.
+    log = logging.getLogger("kvstore.client.endpoints")
+    log.warning("a stream was refused and will be retried: %s", refusal.message)
+    await asyncio.sleep(with_jitter(QUOTA_RETRY_SECONDS))
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

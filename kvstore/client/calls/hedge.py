@@ -1,0 +1,73 @@
+"""A second line of attempts that starts beside a slow attempt.
+
+A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
+counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
+Each member has at most one attempt of a call at a time.
+
+The slow attempt stays in its caller's task, and all hedges of a client share one timer. A task and a timer for each
+attempt would cost more than the attempt itself, and hardly any attempt is slow.
+"""
+
+import asyncio
+from typing import Any, Final, Protocol, final
+
+from kvstore.client.calls.endpoints import Endpoint
+from kvstore.rpc.wire.deadlines import Deadlines
+
+ATTEMPT_SECONDS: Final = 1.0  # without a response, before the next member is tried; the shortest election takes as long
+ATTEMPTS_MIN: Final = 4  # a short deadline is divided among this many attempts
+HEDGES_MAX: Final = 100  # each waits for the next in a task of its own, and cancelling them is recursive
+POLL_SECONDS: Final = 0.1  # while no other member is free
+
+
+def slow_seconds(timeout: float) -> float:
+    """Return after how many seconds an attempt of a call with this timeout counts as slow."""
+    share = timeout / ATTEMPTS_MIN
+    return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
+
+
+class Hedged(Protocol):
+    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[Any] | None":
+        """Continue with the other members in a new task, or return None if none of them is free."""
+
+    def is_outcome(self, error: BaseException) -> bool:
+        """Return whether the error settles the call, so that no other attempt is worth waiting for."""
+
+
+@final
+class Hedge:
+    """Starts the hedge after a delay, and interrupts the current task once the hedge has settled the call."""
+
+    def __init__(
+        self, call: Hedged, endpoint: Endpoint, loop: asyncio.AbstractEventLoop, timers: Deadlines, start_at: float
+    ) -> None:
+        self.task: asyncio.Task[Any] | None = None
+        self._is_waiting = True  # the caller still awaits the slow attempt
+        self._has_interrupted = False
+        caller = asyncio.current_task(loop)
+        assert caller is not None
+        self._caller = caller
+        self._cancelling = caller.cancelling()
+        self._call = call
+        self._endpoint = endpoint
+        self._timers = timers
+        self._grain = timers.add(self, start_at)
+
+    def expire(self) -> None:
+        self.task = self._call.start_hedge(self._endpoint)
+        if self.task is None:
+            self._grain = self._timers.add(self, self._caller.get_loop().time() + POLL_SECONDS)
+        else:
+            self.task.add_done_callback(self._done)
+
+    def _done(self, task: "asyncio.Task[Any]") -> None:
+        error = None if task.cancelled() else task.exception()
+        if self._is_waiting and (error is None or self._call.is_outcome(error)):
+            self._has_interrupted = True
+            self._caller.cancel()
+
+    def stop_waiting(self) -> bool:
+        """Call this when the slow attempt has ended. Returns whether it was cancelled by this hedge alone."""
+        self._is_waiting = False
+        self._timers.remove(self, self._grain)
+        return self._has_interrupted and self._caller.uncancel() <= self._cancelling

@@ -1,0 +1,120 @@
+"""Finds out whether the cluster remembers idempotency keys, and makes the keys (kvstore/common/idempotency.py).
+
+etcd and older members ignore a key, and would apply a repeated write again. So a write is repeated only if a member
+said before its first attempt that the whole cluster honours keys. Asking never raises the feature level.
+"""
+
+import functools
+import os
+import sys
+import time
+from typing import Any, Final, NamedTuple, final
+
+import grpc.aio
+
+from kvstore.client.calls.endpoints import Endpoint, to_client_error
+from kvstore.client.errors import Overloaded, Unavailable
+from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
+from kvstore.pb.peer_pb2 import FeaturesRequest
+
+REFRESH_SECONDS: Final = 60.0  # an upgraded cluster is noticed within this time, and clocks cannot drift far apart
+RANDOM_DIGITS: Final = 20  # of four bits each; they must differ only among one user's writes in one millisecond
+# HTTP/2 leaves a text of these characters as it is, because their Huffman codes are long. Decoding a shorter code would
+# cost a member a tenth of a put.
+_DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
+_SUFFIXES: Final = _DIGITS[:16].decode()
+
+
+class Limits(NamedTuple):
+    """A member's limits on a transaction. A limit is 0 if it is unknown."""
+
+    txn_ops: int
+    request_bytes: int
+
+
+NO_LIMITS: Final = Limits(0, 0)
+
+
+class _Forks:
+    """A forked process must not continue its parent's keys."""
+
+    count = 0
+
+    @classmethod
+    def add(cls) -> None:
+        cls.count += 1
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_Forks.add)
+
+
+@final
+class KeySource:
+    """What a client knows about its cluster's support for idempotency keys."""
+
+    def __init__(self) -> None:
+        self.is_supported = False
+        self.cluster_id = 0
+        self.level = 0  # the feature level, as far as it is known
+        self.limits = NO_LIMITS
+        self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
+        self._fresh_until = float("-inf")
+        self._prefix = ""  # of the latest keys
+        self._prefix_ms = 0
+        self._prefix_forks = 0
+        self._used = len(_SUFFIXES)
+
+    def is_fresh(self) -> bool:
+        return time.monotonic() < self._fresh_until
+
+    def forget(self) -> None:
+        self._fresh_until, self.level = float("-inf"), 0
+
+    async def refresh(self, endpoint: Endpoint, timeout: float) -> None:
+        """Query a connected member. Raises Unavailable or Overloaded if it cannot respond now."""
+        try:
+            features = await endpoint.peers.Features(FeaturesRequest(), timeout=timeout)
+        except grpc.aio.AioRpcError as failure:
+            error = to_client_error(failure, endpoint, mutation=False)
+            if isinstance(error, Unavailable | Overloaded):
+                raise error from None
+            self.is_supported = False  # etcd, an older member, or a proxy that passes only etcd's API
+        else:
+            self.is_supported = features.retention_ms > 0
+            self.cluster_id, self.level = features.header.cluster_id, features.level
+            self.limits = Limits(features.max_txn_ops, features.max_request_bytes)
+            self._log_time_offset = features.log_time_ms / 1000 - time.monotonic()
+        self._fresh_until = time.monotonic() + REFRESH_SECONDS
+
+    def new_key(self) -> str:
+        """The keys of one millisecond share their random digits, because a system call for each key is expensive."""
+        log_time_ms = int((time.monotonic() + self._log_time_offset) * 1000)
+        if log_time_ms != self._prefix_ms or self._prefix_forks != _Forks.count or self._used == len(_SUFFIXES):
+            self._prefix = timed_key(max(0, log_time_ms), os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode())
+            self._prefix_ms, self._prefix_forks, self._used = log_time_ms, _Forks.count, 0
+        self._used += 1
+        return self._prefix + _SUFFIXES[self._used - 1]
+
+
+@functools.cache
+def takes_key(request_type: Any) -> bool:
+    """Return whether members honour an idempotency key in the call that takes this type of request."""
+    message = request_type.DESCRIPTOR
+    paths = {
+        f"/{service.full_name}/{method.name}"
+        for service in message.file.services_by_name.values()
+        for method in service.methods
+        if method.input_type is message
+    }
+    return not paths.isdisjoint(KEYED_METHODS)
+
+
+def check_key(key: str) -> None:
+    """Raise ValueError unless a program's own key is valid. HTTP/2 would drop spaces at its ends."""
+    is_text = isinstance(key, str) and key.isascii() and key.isprintable()
+    if not (is_text and 0 < len(key) <= KEY_LENGTH_MAX and key == key.strip()):
+        raise ValueError(
+            f"an idempotency key must be a text of 1 to {KEY_LENGTH_MAX} printable ASCII characters "
+            f"without spaces at its ends, not {key!r:.200}"
+        )

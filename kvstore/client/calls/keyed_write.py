@@ -1,0 +1,147 @@
+"""A write with an idempotency key, which is repeated until the deadline and still applied at most once.
+
+Every attempt carries the same key and the same request, so the cluster answers a repeat with the first response. If the
+cluster turns out not to support keys before the first attempt, this is a plain `Write`. Otherwise a slow attempt
+is hedged (hedge.py).
+"""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from typing import Final, final
+
+from kvstore import errors as table
+from kvstore.client.calls.attempts import Begun, Call, Method, Q, R, Write, trace_headers
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.hedge import slow_seconds
+from kvstore.client.calls.idempotency import KeySource
+from kvstore.client.errors import (
+    ClientError,
+    DeadlineExceeded,
+    NoSpace,
+    Overloaded,
+    PreconditionFailed,
+    RateLimited,
+    Unavailable,
+    Unimplemented,
+)
+from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
+from kvstore.errors import Code, KvError
+
+RETRY_SECONDS_MAX: Final = 0.25  # between attempts, so that a write completes soon after an election
+# A program's own key does not prove its age, so it must not be repeated when the cluster may have forgotten it.
+OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
+
+NOT_SUPPORTED: Final = (
+    "the write was not sent, because the cluster would ignore its idempotency key: "
+    "keys need kvstore at feature level 3 (see `kvctl feature-level`)"
+)
+
+
+@final
+class KeyedWrite(Write[Q, R]):
+    _query_timeouts = 0
+
+    def __init__(
+        self,
+        pool: EndpointPool,
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float,
+        dial_timeout: float,
+        keys: KeySource,
+        own_key: str | None = None,
+    ) -> None:
+        timeout = timeout if own_key is None else min(timeout, OWN_KEY_SECONDS_MAX)
+        Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
+        self._keys = keys
+        self._own_key = own_key
+        self._key: str | None = None  # None if the cluster does not support keys
+        self._doubt = None
+        self._cluster_id = 0  # the key is known only in this cluster,
+        self._has_user = False  # and only to requests that have a user if the first one had
+
+    def _resume(self, begun: Begun[R]) -> Awaitable[R]:
+        self._key, self._cluster_id, self._has_user = begun.key or None, begun.cluster_id, begun.has_user
+        return super()._resume(begun)
+
+    async def _connect(self, endpoint: Endpoint) -> None:
+        if not endpoint.is_connected:
+            self._keys.forget()  # the cluster may have been restored or upgraded meanwhile
+        await super()._connect(endpoint)
+
+    def _attempt(self, endpoint: Endpoint, has_queried: bool = False) -> Awaitable[R]:
+        keys = self._keys
+        if self._doubt is None:  # no attempt has been applied, so the key can still be chosen
+            if not has_queried and (not keys.is_fresh() or (self._own_key and not keys.is_supported)):
+                return self._query_and_attempt(endpoint)
+            if self._own_key and not keys.is_supported:
+                raise Unimplemented(NOT_SUPPORTED)
+            self._key = (self._own_key or keys.new_key()) if keys.is_supported else None
+        elif not self.is_idempotent:
+            if not has_queried:  # the cluster may have been replaced by one of an older release
+                return self._query_and_attempt(endpoint)
+            if not keys.is_supported:  # or this member lags, so the others are tried
+                raise Unavailable(f"{endpoint.url} does not support idempotency keys")
+        if self._key is None:
+            return super()._attempt(endpoint)
+        return self._send_hedged(endpoint)
+
+    async def _query_and_attempt(self, endpoint: Endpoint) -> R:
+        """First ask the member about its support for keys. The timeout grows, in case all members are slow."""
+        seconds = self._share(self._left)
+        if len(self._pool.endpoints) > 1:
+            seconds = min(seconds, slow_seconds(self._timeout) * 2**self._query_timeouts)
+        try:
+            await self._keys.refresh(endpoint, seconds)
+        except DeadlineExceeded:
+            self._query_timeouts += 1
+            raise
+        return await self._attempt(endpoint, has_queried=True)
+
+    def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
+        if self._key is None:
+            return super()._send_once(endpoint, seconds)
+        credentials = self._pool.credentials
+        cluster_id, has_user = self._keys.cluster_id, credentials is not None and credentials.token != ""
+        if self._doubt is None:
+            self._cluster_id, self._has_user = cluster_id, has_user
+        elif (cluster_id, has_user) != (self._cluster_id, self._has_user) and not self.is_idempotent:
+            reason = "authentication was switched" if cluster_id == self._cluster_id else "the cluster was replaced"
+            raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
+        headers = trace_headers() or []
+        headers.append((IDEMPOTENCY_KEY, self._key))  # members parse a request faster if the key is last
+        return self._method(endpoint)(self._request, timeout=seconds, metadata=headers)
+
+    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
+        task = super().start_hedge(slow)
+        if task is not None:
+            self._doubt = DeadlineExceeded(f"{slow.url} did not respond", outcome_unknown=True)
+        return task
+
+    def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
+        if self._key is None or isinstance(error, RateLimited):
+            return super()._wait_after(error, endpoint)
+        status = KvError(error.code, error.message)
+        if self._doubt is not None:
+            if not self._is_temporary(error, status):
+                return None
+        elif status == KEY_OUT_OF_TIME and not self._own_key:
+            self._keys.forget()  # the machine was suspended, or the log time has jumped; the next attempt has a new key
+        elif status != table.NOT_SUPPORTED_FOR_LEARNER or len(self._pool.endpoints) == 1:
+            return super()._wait_after(error, endpoint)
+        if not self._left or self._pool.is_closed:
+            return None
+        if not isinstance(error, Unavailable):
+            self._pool.failed(endpoint)
+        return min(self._pool.wait_seconds(self._busy), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
+
+    @staticmethod
+    def _is_temporary(error: ClientError, status: KvError) -> bool:
+        """Return whether another attempt may still find out what became of the write."""
+        if isinstance(error, Unavailable | Overloaded):
+            return not isinstance(error, NoSpace)
+        return error.code is Code.CANCELLED or status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
+
+    def _final(self, error: ClientError) -> ClientError:
+        return error if self._key is not None and self.is_outcome(error) else super()._final(error)

@@ -1,0 +1,41 @@
+"""Lets programs import the modules of `kvstore.client` and `kvstore.tasks` by their names in version 0.2."""
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Final
+
+# The modules that each folder took from its top-level package, as "name" or "former name=name".
+_MOVED: Final = {
+    "client.blocking": "background_loop direct_gets parking",
+    "client.calls": "attempts call_context=context credentials endpoints hedge idempotency keyed_write",
+    "client.recipes": "claims=lock_queue election lock lock_queue session",
+    "client.tasks": "completions task_groups=groups work",
+    "client.topics": "failures gaps inbox subscription_options=options subscription_session=session throttling",
+    "client.topics.ordered": "subscriber subscription_attempts=attempts subscription_loops=loops "
+    "subscription_reader=reader subscription_redelivery=redelivery subscription_turn=turn",
+    "tasks.attempt": "call group_results log_context outcome signals",
+    "tasks.codec": "models signature",
+    "tasks.processes": "child child_main child_output guard keeper keeper_main stand_in",
+    "tasks.worker": "job linger reporter runner task_log threads",
+}
+CURRENT_NAMES: Final = {
+    f"kvstore.{folder.partition('.')[0]}.{name.partition('=')[0]}": f"kvstore.{folder}.{name.rpartition('=')[2]}"
+    for folder, names in _MOVED.items()
+    for name in names.split()
+}
+
+
+class FormerNames:
+    """An import hook that gives the same module object for both names, so that classes and patches are shared."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        loader: Any = self
+        return ModuleSpec(name, loader) if name in CURRENT_NAMES else None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(CURRENT_NAMES[module.__name__])

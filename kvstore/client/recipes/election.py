@@ -1,0 +1,79 @@
+"""Leader elections, compatible with `etcdctl elect`, Go's concurrency.Election and the Election service.
+
+    async with client.election("jobs/leader") as election:
+        await election.campaign("10.0.0.1")          # returns when this candidate is elected
+        ...
+        await election.proclaim("10.0.0.2")          # updates the value that observers see
+
+    async for kv in client.election("jobs/leader").observe():
+        print(kv.value, "leads")
+
+As with locks, a partitioned leader may not know yet that it has been replaced.
+"""
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from types import TracebackType
+from typing import Self
+
+from kvstore.client.errors import ClientError, NotLeader
+from kvstore.client.kv import KvClient
+from kvstore.client.recipes import lock_queue
+from kvstore.client.recipes.lock_queue import Claim, Claimant
+from kvstore.client.recipes.session import SESSION_TTL, Session
+from kvstore.client.types import Bytes, KeyValue
+
+
+class Election(Claimant):
+    """A leader election, returned by `Client.election`. Enter it to campaign; observing does not require that."""
+
+    def __init__(self, client: KvClient, name: Bytes, ttl: int = SESSION_TTL, session: Session | None = None) -> None:
+        super().__init__(client, name, ttl, session)
+        self._client = client
+
+    async def __aenter__(self) -> Self:
+        if self._own_session:
+            await self._session.__aenter__()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        with suppress(ClientError):  # the key is then deleted with the session
+            await self.resign()
+        if self._own_session:
+            await self._session.__aexit__(kind, error, traceback)
+
+    async def campaign(self, value: Bytes) -> None:
+        """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""
+        claim = self._claim = Claim(self._session, self._name)
+        try:
+            await claim.win(value)
+        except BaseException:
+            with suppress(ClientError):
+                await self.resign()
+            raise
+
+    async def proclaim(self, value: Bytes) -> None:
+        """Update the leader's value. Raises `NotLeader` if this candidate is not the leader."""
+        if self._claim is None or not await self._claim.put(value):
+            raise self._not_held()
+
+    async def resign(self) -> None:
+        """Give up leadership to the next candidate. Does nothing if this candidate is not the leader."""
+        if self._claim is not None:
+            claim, self._claim = self._claim, None
+            await claim.delete()
+
+    async def leader(self) -> KeyValue | None:
+        """Return the leader's key and proclaimed value, or None if there is no leader."""
+        found = await lock_queue.first(self._client, self._name)
+        return found.kvs[0] if found.kvs else None
+
+    async def observe(self) -> AsyncIterator[KeyValue]:
+        """Yield the current leader, and then every new value and every new leader, indefinitely."""
+        async for found in lock_queue.observe(self._client, self._name):
+            yield found.kvs[0]
+
+    def _not_held(self) -> NotLeader:
+        return NotLeader("election: not leader")

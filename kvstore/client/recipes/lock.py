@@ -1,0 +1,68 @@
+"""Distributed locks, compatible with `etcdctl lock`, Go's concurrency.Mutex and the Lock service.
+
+    async with client.lock("jobs/nightly") as lock:
+        await storage.write(report, fence=lock.revision)
+
+A lock is released when its session expires. A holder that was partitioned or paused for longer than the TTL has lost
+the lock and may not know it yet. `lost()` notifies the holder, and `revision` is a fencing token with which the
+protected resource can reject a stale holder.
+"""
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+from types import TracebackType
+from typing import Final, Self
+
+from kvstore.client.errors import ClientError
+from kvstore.client.kv import KvClient
+from kvstore.client.recipes.lock_queue import Claim, Claimant
+from kvstore.client.recipes.session import Session
+from kvstore.client.types import Bytes, Header
+
+LOCK_TTL: Final = 10  # seconds, as in etcdctl
+
+
+class Lock(Claimant):
+    """A distributed lock, returned by `Client.lock`. Entering acquires it, without a timeout, and leaving releases it.
+
+    Entering raises `SessionExpired` if the session is lost while waiting. The session owns the lock, so two locks with
+    the same name and session do not exclude each other.
+    """
+
+    def __init__(self, client: KvClient, name: Bytes, ttl: int = LOCK_TTL, session: Session | None = None) -> None:
+        super().__init__(client, name, ttl, session)
+        self._stack = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as stack:
+            if self._own_session:
+                await stack.enter_async_context(self._session)
+            claim = self._claim = Claim(self._session, self._name)
+            stack.push_async_callback(_release, claim)
+            await claim.win()
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._stack.aclose()
+
+    @property
+    def header(self) -> Header:
+        """The header of the response that confirmed the acquisition."""
+        assert self._held.header is not None
+        return self._held.header
+
+    def _not_held(self) -> Exception:
+        return RuntimeError("the lock has not been entered")
+
+
+async def _release(claim: Claim) -> None:
+    """Release the lock even if the caller is cancelled. Errors are ignored, since no caller may be left."""
+
+    async def delete() -> None:
+        with suppress(ClientError):  # the key is then deleted with the session
+            await claim.delete()
+
+    await asyncio.shield(delete())

@@ -1,0 +1,172 @@
+"""The queue behind locks and elections, built on plain keys as in etcd's client/v3/concurrency.
+
+    name/<lease in hexadecimal>     created once, attached to the claimant's lease; the oldest key holds the lock
+
+A claimant waits until no key is older than its own. It watches only its predecessor, so a deletion wakes one claimant.
+
+The server's Lock and Election services use the same queue (services/lock_queue.py). There, a failed call abandons the
+claim. Here, each step is retried until the session is lost, which is safe because a key's name identifies its owner.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Any
+
+from kvstore.client import txn
+from kvstore.client.errors import CLIENT_CLOSED, Compacted, SessionExpired
+from kvstore.client.kv import KvClient
+from kvstore.client.recipes.session import Session
+from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
+
+_FIRST: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
+
+
+class Claim:
+    """One claimant's key. Its create revision is its position in the queue."""
+
+    def __init__(self, session: Session, name: Bytes) -> None:
+        self._session = session
+        self._client = session.client
+        self._prefix = _prefix_of(name)
+        self.key = b"%b%x" % (self._prefix, session.lease)
+        self.revision = 0
+        self.header: Header | None = None  # from the response that showed the claim to be first
+
+    async def win(self, value: Bytes = b"") -> None:
+        """Return when the claim is first. Raises SessionExpired. Call `delete` when giving up."""
+        await self._session.run(self._win(to_bytes(value)))
+
+    async def _win(self, value: bytes) -> None:
+        joined, holder = await self._join(value)
+        if holder.key == self.key:
+            self.header = joined
+            return
+        await self._wait_first()
+        found = await self._session.retry(partial(self._client.get, self.key))
+        if not found.kvs or found.kvs[0].create_revision != self.revision:
+            raise SessionExpired("the session expired while waiting")
+        self.header = found.header
+
+    async def _join(self, value: bytes) -> tuple[Header, KeyValue]:
+        """Create the key unless the session already has it. Returns the response header and the queue's first key."""
+        own, first = txn.get(self.key), txn.get(self._prefix, **_FIRST)
+        absent = [txn.create_revision(self.key).equals(0)]
+        put = txn.put(self.key, value, lease=self._session.lease)
+        joined = await self._session.retry(partial(self._client.txn, absent, [put, own, first], [own, first]))
+        found, holder = (_only(result) for result in joined.responses[-2:])
+        self.revision = found.create_revision
+        if found.value != value:
+            await self.put(value)
+        return joined.header, holder
+
+    async def _wait_first(self) -> None:
+        """Return when no key is older."""
+        youngest_older = _FIRST | {"order": "descend", "max_create_revision": self.revision - 1}
+        while True:
+            found = await self._session.retry(partial(self._client.get, self._prefix, **youngest_older))
+            if not found.kvs:
+                return
+            await self._session.retry(partial(wait_deleted, self._client, found.kvs[0].key, found.header.revision))
+
+    async def put(self, value: Bytes) -> bool:
+        """Change the value. Returns False if the key is no longer the one that was created."""
+        same = [txn.create_revision(self.key).equals(self.revision)]
+        put = txn.put(self.key, value, lease=self._session.lease)
+        return (await self._session.retry(partial(self._client.txn, same, [put]))).succeeded
+
+    async def delete(self) -> None:
+        """Leave the queue. If this raises ClientError, the key is deleted with the session."""
+        await self._session.retry(partial(self._client.delete, self.key))
+
+
+class Claimant(ABC):
+    """The base of Lock and Election: a claim, and a session that is either private or shared."""
+
+    def __init__(self, client: KvClient, name: Bytes, ttl: int, session: Session | None) -> None:
+        """Use `session`, which must outlive this object, or create a session with `ttl` if it is None."""
+        self._own_session = session is None
+        self._session = Session(client, ttl) if session is None else session
+        self._name = name
+        self._claim: Claim | None = None
+
+    @property
+    def key(self) -> bytes:
+        """The holder's key. It exists while the lock or leadership is held, which a transaction can check."""
+        return self._held.key
+
+    @property
+    def revision(self) -> int:
+        """The fencing token: the revision that created the key. Every later holder has a higher one."""
+        return self._held.revision
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lease may have expired, so that another client may have taken over."""
+        return self._session.is_lost
+
+    async def lost(self) -> None:
+        """Wait until `is_lost` is True."""
+        await self._session.lost()
+
+    @property
+    def _held(self) -> Claim:
+        if self._claim is None:
+            raise self._not_held()
+        return self._claim
+
+    @abstractmethod
+    def _not_held(self) -> Exception: ...
+
+
+async def first(client: KvClient, name: Bytes) -> GetResult:
+    """Return the oldest key, whose owner holds the lock or is the leader."""
+    return await client.get(_prefix_of(name), **_FIRST)
+
+
+async def wait_deleted(client: KvClient, key: bytes, revision: int) -> None:
+    """Wait until a key that existed at `revision` is deleted. Also returns if later revisions were compacted."""
+    async with client.watch(key, start_revision=revision + 1, only="DELETE") as watch:
+        try:
+            await anext(watch)
+        except Compacted:
+            return
+        except StopAsyncIteration:
+            raise SessionExpired(CLIENT_CLOSED) from None
+
+
+async def observe(client: KvClient, name: Bytes) -> AsyncIterator[GetResult]:
+    """Yield the current holder, and then every new value and every new holder. Compacted values are skipped."""
+    last = None
+    while True:
+        found = await first(client, name)
+        options: Any = {"start_revision": found.header.revision + 1}
+        if found.kvs:
+            key = found.kvs[0].key
+            if found.kvs[0] != last:  # a compaction alone changes nothing
+                last = found.kvs[0]
+                yield found
+        else:
+            key, options = _prefix_of(name), options | {"prefix": True, "only": "PUT"}
+        async with client.watch(key, **options) as watch:
+            try:
+                async for response in watch:
+                    for event in response.events:
+                        if not found.kvs or event.type == "DELETE":
+                            break  # look up the new holder
+                        last = event.kv
+                        yield GetResult(response.header, (event.kv,), False, 1)
+                    else:
+                        continue
+                    break
+            except Compacted:
+                continue
+
+
+def _prefix_of(name: Bytes) -> bytes:
+    return to_bytes(name) + b"/"
+
+
+def _only(result: Any) -> KeyValue:
+    assert isinstance(result, GetResult)
+    return result.kvs[0]

@@ -1,0 +1,126 @@
+"""A worker's stream: it registers the worker, receives its attempts, and reports their starts and heartbeats."""
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from typing import Any, Final, final
+
+import grpc.aio
+
+from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error, wait_for_quota, with_jitter
+from kvstore.client.errors import ClientError, QuotaExceeded, RateLimited, Unavailable
+from kvstore.common.starts import needs_start
+from kvstore.pb import tasks_pb2 as pb
+
+CONNECT_SECONDS: Final = 2.0
+RESEND_SECONDS: Final = 1.0  # a start whose proposal was lost gets no response
+
+
+def must_confirm(attempt: pb.TaskAttempt) -> bool:
+    """Whether `WorkStream.start` has to wait for the cluster."""
+    return attempt.awaits_start and needs_start(attempt.task, attempt.is_suspect)
+
+
+@final
+class WorkStream:
+    """The attempts assigned to a worker, from any reachable member. It can be iterated once.
+
+    After a reconnect, the member resends all attempts that the worker holds, so an attempt may arrive more than once.
+    While the user's quota has no room for the stream, it logs a warning and keeps trying.
+    """
+
+    def __init__(
+        self, pool: EndpointPool, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False
+    ) -> None:
+        self._pool = pool
+        self._hello = pb.TaskWorkRequest(worker=worker, queues=queues, capacity=capacity, reports_starts=reports_starts)
+        self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
+        self._starts: dict[int, asyncio.Future[bool]] = {}  # by token
+        self._has_ended = False
+        self.reconnects = True  # if False, iteration ends with the first connection
+
+    def set_capacity(self, capacity: int) -> None:
+        """Set how many attempts the worker may hold. With 0, it is assigned no more."""
+        self._hello.capacity = capacity
+        self._outbox.put_nowait(self._hello)
+
+    def set_prefetch(self, prefetch: int) -> None:
+        """Before iterating, say how much of the capacity is for prefetching, which a queue's limits switch off."""
+        self._hello.prefetch = prefetch
+
+    def beat(self, progress: dict[int, str], stalled: Sequence[int] = ()) -> None:
+        """Send a heartbeat for running attempts. `progress` maps each fencing token to a progress text.
+
+        stalled: the tokens of attempts that wait for the cluster, which then stops their run timeouts.
+        """
+        beats = [pb.TaskBeat(token=token, progress=text) for token, text in progress.items()]
+        self._outbox.put_nowait(pb.TaskWorkRequest(beats=beats, stalled=stalled, is_beat=True))
+
+    async def start(self, attempt: pb.TaskAttempt) -> bool:
+        """With `reports_starts`, call this right before running an attempt. Returns False if the attempt is over.
+
+        It usually returns at once. Otherwise it waits for a response, so another task must be iterating the stream.
+        """
+        if not must_confirm(attempt):
+            return True
+        response = self._starts[attempt.token] = asyncio.get_running_loop().create_future()
+        try:
+            while not (response.done() or self._has_ended):
+                self._outbox.put_nowait(pb.TaskWorkRequest(starting=[attempt.token], is_beat=True))
+                await asyncio.wait([response], timeout=RESEND_SECONDS)
+        finally:
+            del self._starts[attempt.token]
+        return response.done() and response.result()
+
+    def _resolve(self, tokens: Sequence[int], is_started: bool) -> None:
+        for token in tokens:
+            if token in self._starts and not self._starts[token].done():
+                self._starts[token].set_result(is_started)
+
+    async def __aiter__(self) -> AsyncIterator[pb.TaskWorkResponse]:
+        """Yield assignments. Raises `ClientError` if the worker cannot continue, or `NotFound` if its lease expired."""
+        try:
+            while True:
+                endpoint = self._pool.pick()
+                try:
+                    await endpoint.connect(CONNECT_SECONDS)
+                    async for message in self._follow(endpoint):
+                        self._resolve(message.cancelled, False)
+                        self._resolve(message.started, True)
+                        yield message
+                except RateLimited as error:
+                    await asyncio.sleep(with_jitter(error.retry_after))
+                except QuotaExceeded as error:
+                    await wait_for_quota(error)
+                except Unavailable:
+                    self._pool.failed(endpoint)
+                except ClientError as error:
+                    if not endpoint.wants_login(error):
+                        raise
+                    self._pool.failed(endpoint)
+                if not self.reconnects:
+                    return
+                await asyncio.sleep(self._pool.wait_seconds())
+        finally:
+            self._has_ended = True
+            self._resolve(list(self._starts), False)
+
+    async def _follow(self, endpoint: Endpoint) -> AsyncIterator[pb.TaskWorkResponse]:
+        outbox = self._outbox = asyncio.Queue()
+        outbox.put_nowait(self._hello)
+        call: Any = endpoint.tasks.Work(_requests(outbox), metadata=(("hasleader", "true"),))
+        try:
+            while (message := await call.read()) is not EOF:
+                self._pool.succeeded(endpoint)
+                yield message
+            raise Unavailable(f"{endpoint.url} closed the worker's stream")
+        except grpc.aio.AioRpcError as failure:
+            raise to_client_error(failure, endpoint, mutation=False) from None
+        finally:
+            with suppress(Exception):
+                call.cancel()
+
+
+async def _requests(outbox: "asyncio.Queue[pb.TaskWorkRequest]") -> AsyncIterator[pb.TaskWorkRequest]:
+    while True:
+        yield await outbox.get()

@@ -1,0 +1,116 @@
+"""Gaps: how both kinds of subscription tell their consumer that unread messages were pruned.
+
+A subscription reads ahead of its consumer, so it passes a gap along with its messages, as a `PendingGap`. Only when the
+consumer has reached it is the gap reported and marked as seen. A consumer that stops earlier leaves it to the next one.
+"""
+
+import asyncio
+import inspect
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Any, Final, final
+
+from kvstore.client.calls import Calls
+from kvstore.client.calls.endpoints import wait_for_quota
+from kvstore.client.durations import InvalidOption
+from kvstore.client.errors import (
+    MessagesPruned,
+    NotFound,
+    QuotaExceeded,
+    RateLimited,
+    RevisionError,
+    Unavailable,
+    Unimplemented,
+)
+from kvstore.client.history import CaughtUp, follow_lists
+from kvstore.client.types import Change
+from kvstore.common.offsets import END_OF_REVISION, Offset
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.pb.history_pb2 import FollowRequest, Place
+from kvstore.pb.tasks_pb2 import TaskAttempt, TaskSkipPrunedRequest, TaskSkipPrunedResponse
+
+RETRY_SECONDS: Final = 0.2
+
+OnGap = Callable[[MessagesPruned], object]  # a function or a coroutine function
+
+
+def check_on_gap(on_gap: object) -> None:
+    """A wrong value would otherwise go unnoticed until the first gap."""
+    if on_gap is not None and not callable(on_gap):
+        raise InvalidOption(f"on_gap must be a function, not {on_gap!r}")
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class PendingGap:
+    error: MessagesPruned
+    on_gap: OnGap | None
+    mark_seen: Callable[[], Coroutine[Any, Any, object]]
+
+    async def report(self) -> None:
+        """Call `on_gap`, or raise the error if there is none. If `on_gap` raises, the gap is reported again later."""
+        if self.on_gap is not None and inspect.isawaitable(result := self.on_gap(self.error)):
+            await result
+        await self.mark_seen()
+        if self.on_gap is None:
+            raise self.error
+
+    def report_blocking(self, run: Callable[[Coroutine[Any, Any, object]], object]) -> None:
+        """Like `report`, but `on_gap` runs in the calling thread, so that it can use a blocking client."""
+        if self.on_gap is not None and inspect.iscoroutine(result := self.on_gap(self.error)):
+            run(result)
+        run(self.mark_seen())
+        if self.on_gap is None:
+            raise self.error
+
+
+def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
+    """Return the gap that a task in a consumer group's queue reports, or None if the task is a message."""
+    match attempt.task.name.split():
+        case ["gap", first, last]:
+            return MessagesPruned(attempt.task.queue.removeprefix(SUBSCRIPTION_QUEUE), int(first), int(last))
+    return None
+
+
+async def follow_past_gaps(
+    calls: Calls, name: str, request: FollowRequest, after: Offset
+) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
+    """Like `follow_lists`, for an ordered subscription at the offset `after`. It continues behind pruned history.
+
+    It also waits for an unreachable cluster or a full quota, and may then repeat changes of the last revision.
+    """
+    refused: RevisionError | None = None
+    while True:
+        found = await _skip_pruned(calls, name, after)
+        if refused is not None and found.from_revision <= request.from_revision:
+            raise refused
+        if found.HasField("gap"):
+            yield MessagesPruned(name, found.gap.first_revision, found.gap.last_revision)
+            after = found.gap.last_revision, END_OF_REVISION
+        if found.from_revision > request.from_revision:
+            request.from_revision, request.from_time = found.from_revision, 0
+        try:
+            async with aclosing(follow_lists(calls, request, calls.timeout)) as lists:
+                async for items in lists:
+                    if isinstance(last := items[-1], Change):
+                        after = max(after, (last.revision, last.sub))
+                    yield items
+        except RevisionError as error:
+            refused = error
+        except (Unavailable, QuotaExceeded, RateLimited) as error:
+            refused = None
+            if after[0] >= max(request.from_revision, 1):
+                request.from_revision, request.from_time = after[0] + (after[1] == END_OF_REVISION), 0
+            await (wait_for_quota(error) if isinstance(error, QuotaExceeded) else asyncio.sleep(RETRY_SECONDS))
+
+
+async def _skip_pruned(calls: Calls, name: str, after: Offset) -> TaskSkipPrunedResponse:
+    request = TaskSkipPrunedRequest(name=name, after=Place(revision=after[0], sub=after[1]))
+    while True:
+        try:
+            return await calls.read(lambda e: e.tasks.SkipPruned, request, None)
+        except (Unimplemented, NotFound):  # with older members, the subscription is not registered
+            return TaskSkipPrunedResponse()
+        except (Unavailable, RateLimited):
+            await asyncio.sleep(RETRY_SECONDS)

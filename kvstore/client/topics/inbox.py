@@ -1,0 +1,270 @@
+"""The messages that are assigned to one consumer of a group, from their arrival until they are settled.
+
+A background task reads the worker's stream into a buffer. A message starts only when the consumer's loop asks for it,
+so a prefetched message has no clock running, and a failure can be blamed on the one message that the loop was handling.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from math import inf
+from typing import Final, final
+
+from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired, Unavailable
+from kvstore.client.kv import KvClient
+from kvstore.client.tasks import TaskCalls
+from kvstore.client.tasks.work import WorkStream, must_confirm
+from kvstore.client.topics.failures import error_text
+from kvstore.client.topics.gaps import OnGap, PendingGap, gap_in
+from kvstore.client.topics.session import SubscriptionSession
+from kvstore.client.topics.throttling import T, until_admitted
+from kvstore.client.types import Change, Message
+from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
+
+RETRY_SECONDS: Final = 0.2
+STALL_SECONDS: Final = 0.1
+PRUNED: Final = "the message was pruned from the history, or erased"
+
+
+@final
+class Inbox:
+    def __init__(
+        self, client: KvClient, tasks: TaskCalls, queue: str, prefetch: int, ttl: int, on_gap: OnGap | None
+    ) -> None:
+        self._client = client
+        self._tasks = tasks
+        self._queue = queue
+        self._prefetch = prefetch
+        self._ttl = ttl
+        self._on_gap = on_gap
+        self._session = SubscriptionSession(client, ttl)
+        self._is_opened = False
+        self._is_closed = False
+        self._stream: WorkStream | None = None
+        self._reading: asyncio.Task[None] | None = None
+        self._assigned: dict[int, str] = {}  # task ids of unsettled messages, by fencing token
+        self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()  # some may no longer be assigned
+        self._changed = asyncio.Event()
+        self._current = 0  # the token of the message that the loop is handling
+        self._is_stalled = False  # the handler has outlived its attempt, so the consumer takes no messages
+        self._error: Exception | None = None  # for the consumer's loop to raise
+        self.is_start_stored = False  # whether the cluster knows that the message from `next` has started
+
+    async def open(self, timeout: float) -> None:
+        """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + timeout
+        while True:
+            self._session = SubscriptionSession(self._client, self._ttl)
+            try:
+                await self._session.__aenter__()
+                self._is_opened, self._is_closed = True, False
+                return
+            except Unavailable:  # if a lease was granted, it will expire
+                if loop.time() >= end or self._session._is_client_closed:
+                    raise
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def close(self, failure: str) -> None:
+        """Release all messages. If there is a `failure`, the message that was being handled fails with it instead."""
+        self._is_closed = True
+        self._changed.set()
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(lambda: self._session.__aexit__(None, None, None))
+            if self._reading is not None:
+                self._reading.cancel()
+                await asyncio.wait([self._reading])
+            assigned, self._assigned = self._assigned, {}
+            errors, leave = {self._current: failure}, partial(self._tasks.fail, is_leaving=True)
+            returns = [
+                until_admitted(partial(leave, id_, token, errors.get(token, ""), is_released=not errors.get(token)))
+                for token, id_ in assigned.items()
+            ]
+            await asyncio.gather(*returns, return_exceptions=True)  # the others are returned with the lease
+
+    # The consumer's loop
+
+    def poll(self) -> Message | None:
+        """Return the next message if it can start without waiting. The thread of a blocking loop may call this."""
+        self._current = 0
+        while not (self._is_stalled or self._error or self._session.needs_pause):
+            try:
+                attempt, gap = self._buffer.popleft()
+            except IndexError:
+                break
+            message = None if gap is not None or must_confirm(attempt) else _decode(attempt)
+            if not isinstance(message, Message):
+                self._buffer.appendleft((attempt, gap))
+                break
+            if message.token in self._assigned:
+                self._current = message.token
+                return message
+        return None
+
+    async def next(self) -> Message | PendingGap | None:
+        """Wait for the next message, and start it. A gap comes in the same way, but no failure is blamed on it.
+
+        Returns None once the consumer's block has ended.
+        """
+        self._current = 0
+        if not self._is_opened:
+            raise RuntimeError("the consumer has not been entered; use it in a `with` block")
+        while not self._is_closed:
+            if self._session.needs_pause:
+                await self._session.pause()
+                continue
+            self.check_client()
+            self.check()
+            if self._reading is None or self._reading.done():
+                self._reading = asyncio.create_task(self._read_all())
+            if self._is_stalled and self._stream is not None:
+                self._is_stalled = False
+                self._stream.set_capacity(self._prefetch)
+            try:
+                attempt, gap = first = self._buffer.popleft()  # other threads or tasks may share the consumer
+            except IndexError:
+                first = None
+            if first is None:
+                self._changed.clear()
+                await self._changed.wait()
+                continue
+            message = _decode(attempt) if gap is None else gap
+            if isinstance(message, str):
+                await asyncio.shield(self.fail(attempt.task.id, attempt.token, message, is_final=True))
+                continue
+            try:
+                is_started = self.has(attempt.token) and self._stream is not None and await self._stream.start(attempt)
+            except asyncio.CancelledError:
+                self._buffer.appendleft(first)
+                self._changed.set()
+                raise
+            if is_started and self.has(attempt.token):
+                self._session.run_timeout = attempt.task.run_timeout_ms / 1000
+                if isinstance(message, Message):
+                    self._current, self.is_start_stored = message.token, must_confirm(attempt)
+                return message
+        return None
+
+    def check(self) -> None:
+        """Raise the error that has occurred in the background, if there is one."""
+        error, self._error = self._error, None
+        if error is not None:
+            self._current = 0
+            raise error
+
+    def check_client(self) -> None:
+        """Raise `SessionExpired` if the client was closed."""
+        self._session._check_client()
+
+    def interrupt(self, error: Exception) -> None:
+        self._error = error
+        self._changed.set()
+
+    # Settling
+
+    def has(self, token: int) -> bool:
+        return token in self._assigned
+
+    def handled(self, token: int) -> None:
+        """The message's handler has succeeded, so it is not to blame for a later exception."""
+        if self._current == token:
+            self._current = 0
+
+    async def settle(self, tokens: list[int], call: Awaitable[T]) -> T:
+        """Await an acknowledgement. If the cluster keeps it waiting, have the messages' run timeouts stopped."""
+        if self._stream is None or not self._session.run_timeout:
+            return await call
+        timer = asyncio.get_running_loop().call_later(STALL_SECONDS, partial(self._stream.beat, {}, tokens))
+        try:
+            return await call
+        finally:
+            timer.cancel()
+
+    def forget(self, token: int) -> None:
+        self._assigned.pop(token, None)
+
+    async def fail(
+        self,
+        id_: str,
+        token: int,
+        error: str = "",
+        *,
+        is_final: bool = False,
+        is_released: bool = False,
+        delay: float | None = None,
+    ) -> None:
+        self.forget(token)
+        with suppress(PreconditionFailed, SessionExpired):  # the message was already reassigned
+            await self._session.retry(
+                lambda: self._tasks.fail(id_, token, error, is_final=is_final, is_released=is_released, delay=delay)
+            )
+
+    async def _pass_gap(self, attempt: TaskAttempt) -> None:
+        with suppress(SessionExpired):  # then another consumer is told as well
+            await self._session.retry(lambda: self._tasks.complete_many([(attempt.task.id, attempt.token)]))
+        self.forget(attempt.token)
+
+    # The background task
+
+    async def _read_all(self) -> None:
+        try:
+            while True:
+                with suppress(SessionExpired, NotFound):
+                    await self._session.run(self._read())
+                self._assigned = {}  # the lease has expired, so these messages were reassigned
+                await self._session.__aexit__(None, None, None)
+                await self.open(inf)
+        except Exception as error:  # raised in the consumer's loop
+            if not self._session._is_client_closed:
+                self.interrupt(error)
+        finally:
+            if self._session._is_client_closed:
+                self._changed.set()
+
+    async def _read(self) -> None:
+        capacity = 0 if self._is_stalled else self._prefetch
+        stream = self._stream = self._tasks.work(self._session.lease, [self._queue], capacity, reports_starts=True)
+        async for response in stream:
+            await self._receive(stream, response)
+            self._changed.set()
+
+    async def _receive(self, stream: WorkStream, response: TaskWorkResponse) -> None:
+        if response.is_deleted:
+            self.interrupt(NotFound("the subscription has been deleted"))
+        for attempt in response.attempts:
+            if attempt.token not in self._assigned:  # assignments are resent after a reconnect
+                self._assigned[attempt.token] = attempt.task.id
+                if error := self._add(attempt):
+                    await self.fail(attempt.task.id, attempt.token, error, is_final=True)
+        for token in response.cancelled:
+            if token == self._current:
+                self._is_stalled = True
+                stream.set_capacity(0)
+            if token in self._assigned:
+                await self.fail(self._assigned[token], token, "cancelled")
+        if self._is_stalled:  # other consumers should not have to wait for this handler
+            waiting = [attempt for attempt, _ in list(self._buffer) if self.has(attempt.token)]
+            for attempt in waiting:
+                self.forget(attempt.token)
+            await asyncio.gather(*[self.fail(one.task.id, one.token, is_released=True) for one in waiting])
+
+    def _add(self, attempt: TaskAttempt) -> str:
+        """Buffer a message. Returns the reason if it can never be handled."""
+        if not attempt.HasField("change"):
+            gap = gap_in(attempt)
+            if gap is None:
+                return PRUNED
+            self._buffer.append((attempt, PendingGap(gap, self._on_gap, partial(self._pass_gap, attempt))))
+            return ""
+        self._buffer.append((attempt, None))
+        return ""
+
+
+def _decode(attempt: TaskAttempt) -> Message | str:
+    """Return the message, or why it can never be handled. Decoded messages in the buffer would slow down the GC."""
+    try:
+        return Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
+    except Exception as error:  # no publisher's bytes may stop the consumer
+        return error_text(error)

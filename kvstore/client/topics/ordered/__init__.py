@@ -1,0 +1,1 @@
+"""The parts of an ordered subscription (kvstore/client/subscription.py)."""

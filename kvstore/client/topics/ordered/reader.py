@@ -1,0 +1,97 @@
+"""Reads the changes of an ordered subscription from the history, one batch ahead of the subscriber."""
+
+import asyncio
+import re
+from collections import deque
+from contextlib import aclosing
+from fnmatch import translate
+from typing import final
+
+from kvstore.client.calls import Calls
+from kvstore.client.errors import MessagesPruned
+from kvstore.client.history import CaughtUp
+from kvstore.client.topics.gaps import follow_past_gaps
+from kvstore.client.types import Change
+from kvstore.common.offsets import END_OF_REVISION, Offset
+from kvstore.common.reserved import SUBSCRIPTION_KEYS
+from kvstore.common.topics import is_reclaim, split_key
+from kvstore.pb.history_pb2 import FollowRequest
+from kvstore.pb.tasks_pb2 import TaskSetSubscriptionRequest
+
+
+@final
+class ChangeReader:
+    """Fills `pending` with the changes after an offset. Without an offset, the request's start applies."""
+
+    def __init__(
+        self, calls: Calls, request: TaskSetSubscriptionRequest, after: Offset, changed: asyncio.Event
+    ) -> None:
+        self.pending: deque[Change] = deque()
+        self.gap: MessagesPruned | None = None  # it follows the pending changes, and reading waits until it is cleared
+        self.error: Exception | None = None  # likewise, and reading has ended
+        self.backlog_end: Offset | None = None  # the last change that existed at the start, once that is known
+        self._calls = calls
+        self._last = after
+        self._changed = changed
+        self._has_room = asyncio.Event()
+        source = request.subscription
+        self._name = source.name
+        self._pattern = re.compile(translate(source.pattern)) if {"*", "?"} & set(source.pattern) else None
+        self._reads_topics = bool(source.pattern)
+        self._request = FollowRequest(key=source.key, range_end=source.range_end)
+        if after == (0, 0):
+            self._request.from_revision, self._request.from_time = request.from_revision, request.from_time
+        else:
+            self._request.from_revision = after[0] + (after[1] == END_OF_REVISION)
+        self._task = asyncio.create_task(self._read())
+
+    def ask_for_more(self) -> None:
+        self._has_room.set()
+
+    async def close(self) -> None:
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    async def _read(self) -> None:
+        try:
+            await self._follow()
+        except Exception as error:  # raised again by the iteration
+            self.error = error
+            self._changed.set()
+
+    async def _follow(self) -> None:
+        async with aclosing(follow_past_gaps(self._calls, self._name, self._request, self._last)) as lists:
+            async for items in lists:
+                if isinstance(items, MessagesPruned):
+                    await self._wait_for_room()
+                    self.gap = items
+                    self._changed.set()
+                elif isinstance(items[0], CaughtUp):
+                    self.backlog_end = self.backlog_end or self._last
+                elif changes := self._wanted(items):
+                    await self._wait_for_room()
+                    self._last = changes[-1].revision, changes[-1].sub
+                    self.pending.extend(changes)
+                    self._changed.set()
+
+    async def _wait_for_room(self) -> None:
+        while self.pending or self.gap is not None:
+            self._has_room.clear()
+            await self._has_room.wait()
+
+    def _wanted(self, items: list[Change | CaughtUp]) -> list[Change]:
+        """The keys of subscriptions are left out, or a subscriber to all keys would see its own commits."""
+        changes = [one for one in items if type(one) is Change and not one.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
+        changes = [one for one in changes if not one.event.kv.erased]
+        if changes and changes[0].revision <= self._last[0]:
+            changes = [one for one in changes if (one.revision, one.sub) > self._last]
+        if self._reads_topics:
+            changes = [one for one in changes if not (one.request_id and _is_reclaimed(one))]
+        if self._pattern is not None:
+            topics = [(one, split_key(one.event.kv.key)) for one in changes]
+            changes = [one for one, found in topics if found is not None and self._pattern.fullmatch(found[0])]
+        return changes
+
+
+def _is_reclaimed(change: Change) -> bool:
+    return change.event.type == "DELETE" and is_reclaim(change.user, change.request_id)

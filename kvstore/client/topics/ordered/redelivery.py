@@ -1,0 +1,90 @@
+"""Delivers the dead letters of an ordered subscription that someone has retried.
+
+They are tasks in the subscription's queue, so the active subscriber is a worker of that queue. The offset has passed
+them, and they arrive between the other changes. The same stream tells the subscriber when its queue is paused.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, final
+
+from kvstore.client import txn
+from kvstore.client.errors import ClientError, PreconditionFailed, StaleAttempt
+from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.ordered.turn import Turn
+from kvstore.client.types import Change
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.pb.rpc_pb2 import Compare
+from kvstore.pb.tasks_pb2 import Task, TaskAttempt
+
+REFUSED_SECONDS: Final = 5.0
+PRUNED: Final = "the message was pruned from the history, or erased"
+
+
+@final
+class Redelivery:
+    def __init__(self, turn: Turn, tasks: TaskCalls, name: str) -> None:
+        self.waiting: TaskAttempt | None = None  # assigned, but not delivered yet
+        self.change: Change | None = None  # the one that was delivered last
+        self.is_held = False  # that change is not settled yet
+        self._attempt = TaskAttempt()  # of that change
+        self._turn = turn
+        self._tasks = tasks
+        self._queue = SUBSCRIPTION_QUEUE + name
+        self._stream = tasks.work(turn.session.lease, [self._queue], 1, reports_starts=True)
+
+    async def watch(self) -> None:
+        """Receive assignments. Run this in the background."""
+        while True:
+            with suppress(ClientError):  # the other changes do not depend on this stream
+                async for response in self._stream:
+                    if response.HasField("is_paused"):
+                        self._turn.is_paused = response.is_paused
+                        self._turn.changed.set()
+                    for attempt in response.attempts:
+                        if attempt.token != self._attempt.token:  # assignments are resent after a reconnect
+                            self.waiting = attempt
+                            self._turn.changed.set()
+                    if self._attempt.token in response.cancelled:
+                        await self.fail("cancelled")
+            await asyncio.sleep(REFUSED_SECONDS)
+            self._stream = self._tasks.work(self._turn.session.lease, [self._queue], 1, reports_starts=True)
+
+    async def take(self) -> Change | None:
+        """Return the waiting change, or None if it cannot be delivered."""
+        assert self.waiting is not None
+        self._attempt, self.waiting, self.change, self.is_held = self.waiting, None, None, True
+        if not self._attempt.HasField("change"):
+            await self.fail(PRUNED, is_final=True)
+        elif await self._turn.session.run(self._stream.start(self._attempt)):
+            self.change = Change.of(self._attempt.change)
+        self.is_held = self.change is not None
+        return self.change
+
+    async def done(
+        self, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
+    ) -> bool:
+        id_, token, request = self._attempt.task.id, self._attempt.token, txn.txn(compares, operations)
+        try:
+            outcome = await self._turn.session.retry(lambda: self._tasks.complete(id_, token, txn=request, tasks=tasks))
+        except StaleAttempt:
+            self.is_held = False
+            return False
+        self.is_held = not outcome.completed
+        return outcome.completed
+
+    async def fail(self, error: str, *, is_final: bool = False, delay: float | None = None) -> None:
+        if self.is_held:
+            id_, token, self.is_held = self._attempt.task.id, self._attempt.token, False
+            with suppress(PreconditionFailed):  # the attempt is over already
+                fail = partial(self._tasks.fail, id_, token, error, is_final=is_final, delay=delay)
+                await self._turn.session.retry(fail)
+
+    async def release(self) -> None:
+        """Return what is not settled to the queue, without counting an attempt."""
+        held, self.is_held = [self._attempt] if self.is_held else [], False
+        for attempt in [*held, *([self.waiting] if self.waiting else [])]:
+            with suppress(PreconditionFailed):
+                await self._tasks.fail(attempt.task.id, attempt.token, is_released=True, is_leaving=True)

@@ -1,0 +1,293 @@
+"""The active subscriber of an ordered subscription during one turn: which change comes next, and what became of it."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, final
+
+from kvstore.client import txn
+from kvstore.client.calls import Calls
+from kvstore.client.durations import InvalidOption
+from kvstore.client.errors import ClientError, MessagesPruned, PreconditionFailed, Unimplemented
+from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.ordered.attempts import Attempts, Failure
+from kvstore.client.topics.ordered.reader import ChangeReader
+from kvstore.client.topics.ordered.redelivery import Redelivery
+from kvstore.client.topics.ordered.turn import NO_OFFSET, Turn
+from kvstore.client.types import Change, Message
+from kvstore.common.offsets import END_OF_REVISION, Offset
+from kvstore.pb.history_pb2 import Place
+from kvstore.pb.rpc_pb2 import Compare
+from kvstore.pb.tasks_pb2 import Task, TaskAddDeadLetterRequest, TaskSetSubscriptionRequest
+
+UNREGISTERED: Final = (
+    "dead letters need a registered subscription: upgrade all members, and use a name of at most 107 bytes of "
+    "printable text that no consumer group has"
+)
+KEY_BYTES_MAX: Final = 1024  # of a dead letter's key
+
+
+def _offset(change: Change) -> Offset:
+    return change.event.kv.mod_revision, change.sub
+
+
+@final
+class Subscriber:
+    def __init__(
+        self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first: bool
+    ) -> None:
+        """request: the subscription as the cluster stores it. Its id is 0 if it is not registered."""
+        self.turn = turn
+        self._calls = calls
+        self._request = request
+        self._source = request.subscription
+        self._attempts = Attempts(turn, self._source)
+        self._redelivery = Redelivery(turn, tasks, self._source.name)
+        self._reader: ChangeReader | None = None
+        self._delivered = self._previous = turn.offset  # of the last change that was delivered, and the one before
+        self._handling: Change | None = None  # the last change that was delivered, until it is settled
+        self._has_gone_back = not is_first  # so the handler may hold changes that are yet to be delivered again
+        self._dead: Offset | None = None  # of the newest dead letter
+        self._floor = NO_OFFSET if is_first else turn.offset  # changes up to here belong to an earlier turn
+        self._run_timeout = turn.session.run_timeout = self._source.run_timeout_ms / 1000
+        turn.is_paused = self._source.queue.paused
+        self._timer: asyncio.Task[None] | None = None
+        self._expiring: asyncio.Task[None] | None = None  # the timer, once it has fired
+        self._background = [asyncio.create_task(turn.watch())]
+        if self._source.id:
+            self._background.append(asyncio.create_task(self._redelivery.watch()))
+
+    async def open(self) -> None:
+        await self._attempts.open()
+
+    async def close(self, error: str = "") -> None:
+        """Commit the acknowledgements and release the lock. `error` fails the change that is being handled."""
+        self._stop_timer()
+        try:
+            with suppress(TimeoutError, ClientError):  # the next subscriber then receives those changes again
+                async with asyncio.timeout(self._calls.timeout):
+                    if self._expiring is not None:
+                        await self._expiring
+                    await self.turn.flush()
+                    if error and self._handling is not None:
+                        await self.failed(self._handling, error, is_final=False)
+                    await self._redelivery.release()
+                    await self._attempts.close()
+                    await self.turn.give_up()
+        finally:
+            self.turn.end()
+            for task in self._background:
+                task.cancel()
+            await asyncio.wait(self._background)
+            if self._reader is not None:
+                await self._reader.close()
+
+    @property
+    def is_caught_up(self) -> bool:
+        end = None if self._reader is None else self._reader.backlog_end
+        return end is not None and self._delivered >= end
+
+    # Delivering
+
+    def next_ready(self) -> Change | None:
+        """Return the next change if that needs neither waiting nor the event loop. Any thread may call this."""
+        reader = self._reader
+        if reader is None or not reader.pending or self.turn.is_over or self._redelivery.waiting is not None:
+            return None
+        if self._run_timeout or not self._attempts.is_idle or self.turn.is_paused or self.turn.session.needs_pause:
+            return None
+        return self._deliver(reader.pending.popleft())
+
+    def _deliver(self, change: Change) -> Change:
+        self._previous, self._handling = self._delivered, change
+        self._delivered = change.event.kv.mod_revision, change.sub
+        return change
+
+    async def restart(self) -> None:
+        """Begin an iteration. What an earlier one has delivered without committing it comes again."""
+        if self._reader is not None:
+            await self.turn.flush()
+            # A program that polls with a timeout begins many iterations, and each must not start reading afresh.
+            if self._delivered != self.turn.offset or self._reader.error is not None:
+                await self._read_after(self.turn.offset)
+
+    async def next(self) -> Change | MessagesPruned | None:
+        """Wait for the next change, or for a gap, which comes until it is passed. Returns None if the turn is over."""
+        self._stop_timer()
+        if self._expiring is not None:
+            await asyncio.wait([self._expiring])
+        self._handling = None
+        await self._attempts.finish()
+        while not self.turn.is_over:
+            self.turn.changed.clear()
+            if self._reader is None:
+                self._reader = ChangeReader(self._calls, self._request, self._delivered, self.turn.changed)
+            if self.turn.session.needs_pause:
+                await self.turn.session.pause()
+            elif self.turn.is_paused or self.turn.session.is_lost:  # `watch` is about to end the turn of a lost lease
+                await self.turn.changed.wait()
+            elif self._redelivery.waiting is not None:
+                self._handling = await self._redelivery.take()
+            elif self._reader.pending:
+                await self._prepare(self._reader)
+            elif self._reader.gap is not None:
+                return self._reader.gap
+            elif self._reader.error is not None:
+                raise self._reader.error
+            else:
+                self._reader.ask_for_more()
+                await self.turn.changed.wait()
+            if self._handling is not None:
+                return self._handling
+        return None
+
+    async def pass_gap(self, gap: MessagesPruned) -> None:
+        if self._reader is not None:
+            self._reader.gap = None
+        await self._skip((gap.last_revision, END_OF_REVISION))
+
+    async def _skip(self, offset: Offset) -> None:
+        """Move on to an offset. It is committed only if the handler has committed all changes before it."""
+        before, self._delivered = self._delivered, max(offset, self._delivered)
+        await self.turn.flush()
+        if before <= self.turn.offset:
+            await self.turn.advance(offset)
+
+    async def _prepare(self, reader: ChangeReader) -> None:
+        """Deliver the first pending change once its backoff is over, or dead-letter it if it has no attempts left."""
+        change = reader.pending[0]
+        failure = self._attempts.failures.get(_offset(change))
+        if failure is not None and failure.is_dead:
+            if await self._add_dead_letter(change, failure):
+                self._dead = _offset(reader.pending.popleft())
+                await self._skip(self._dead)
+            return
+        if failure is not None and (backoff := self._attempts.backoff(failure)):
+            await asyncio.wait(self._background[:1], timeout=backoff)  # or the turn's end
+        await self._attempts.start(_offset(change))
+        if not self.turn.is_over and reader is self._reader and reader.pending and reader.pending[0] is change:
+            self._deliver(reader.pending.popleft())
+            if self._run_timeout:
+                self._timer = asyncio.create_task(self._time_out(change))
+
+    async def _time_out(self, change: Change) -> None:
+        """Fail an attempt that takes too long, and let a standby subscriber take over in case the handler hangs."""
+        await asyncio.sleep(self._run_timeout)
+        self._expiring, self._timer = self._timer, None
+        try:
+            await self.turn.flush()
+            await self.failed(change, f"the attempt took longer than {self._run_timeout:g} s", is_final=False)
+            await self._attempts.close()
+            await self.turn.give_up()
+        except ClientError as error:
+            self.turn.end(error)
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    # Settling
+
+    def own(self, given: Change | Message) -> Change:
+        """Return the change that a handler means. One of another subscription would skip unread changes."""
+        change = given.change if isinstance(given, Message) else given
+        if not isinstance(change, Change):
+            raise InvalidOption(f"expected a change that the subscription has delivered, not {given!r:.200}")
+        if change is self._handling or self._has_gone_back or _offset(change) <= self._delivered:
+            return change
+        key, first, end = change.event.kv.key, self._source.key, self._source.range_end
+        if key != first and not (first < key and (end == b"\0" or key < end)):
+            raise InvalidOption(f"the subscription {self._source.name} does not read the key {key!r:.200}")
+        return change
+
+    def has(self, change: Change) -> bool:
+        if change is self._redelivery.change:
+            return self._redelivery.is_held
+        return not self.turn.is_over and self._is_current(change) and _offset(change) > self.turn.offset
+
+    def _is_current(self, change: Change) -> bool:
+        """False for a change from before a seek or a failure. Committing it would skip what is to come again."""
+        offset = _offset(change)
+        return offset != self._dead and (not self._has_gone_back or self._floor < offset <= self._delivered)
+
+    def _settle(self, change: Change) -> None:
+        if change is self._handling:
+            self._handling = None
+            self._stop_timer()
+
+    async def done(
+        self, change: Change, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
+    ) -> bool:
+        if change is self._handling:
+            self._stop_timer()
+        if change is self._redelivery.change:
+            is_done = await self._redelivery.done(operations, compares, tasks)
+        else:
+            is_done = self._is_current(change) and await self.turn.advance(_offset(change), operations, compares, tasks)
+        if is_done:
+            self._settle(change)
+        return is_done
+
+    def try_ack(self, change: Change | Message) -> bool:
+        """The fast path: acknowledge the change that was just delivered. Returns False in any other case."""
+        if change is not self._handling or self._timer or change is self._redelivery.change or self.turn.is_over:
+            return False
+        self._handling = None
+        self.turn.ack(self._delivered)
+        return True
+
+    async def ack(self, change: Change) -> None:
+        self._settle(change)
+        if change is self._redelivery.change:
+            await self._redelivery.done((), (), ())
+        elif self._is_current(change) and not self.turn.is_over:
+            self.turn.ack(_offset(change))
+
+    async def failed(self, change: Change, error: str, *, is_final: bool, delay: float | None = None) -> None:
+        if is_final and not self._source.id:
+            raise Unimplemented(UNREGISTERED)
+        self._settle(change)
+        if change is self._redelivery.change:
+            await self._redelivery.fail(error, is_final=is_final, delay=delay)
+        elif self.has(change) and _offset(change) > self.turn.newest_ack:
+            if _offset(change) == self._delivered:
+                self._go_back(change)
+            else:
+                before = (change.revision, change.sub - 1) if change.sub else (change.revision - 1, END_OF_REVISION)
+                await self._read_after(before)
+            failure = await self._attempts.fail(_offset(change), error, is_final=is_final, delay=delay)
+            reader = self._reader
+            if failure.is_dead and reader and reader.pending and reader.pending[0] is change and not self.turn.is_over:
+                await self._prepare(reader)  # at once, since the program may be about to exit
+
+    def _go_back(self, last: Change) -> None:
+        self._has_gone_back, self._delivered = True, self._previous
+        if self._reader is not None:
+            self._reader.pending.appendleft(last)
+
+    async def _read_after(self, offset: Offset) -> None:
+        self._has_gone_back, self._delivered = self._has_gone_back or offset < self._delivered, offset
+        self._handling = None
+        self._stop_timer()
+        reader, self._reader = self._reader, None
+        self.turn.changed.set()
+        if reader is not None:
+            await reader.close()
+
+    async def _add_dead_letter(self, change: Change, failure: Failure) -> bool:
+        """Returns False if the turn is over instead. Repeating this does no harm."""
+        request = TaskAddDeadLetterRequest(
+            name=self._source.name,
+            id=self._source.id,
+            place=Place(revision=change.revision, sub=change.sub),
+            key=change.event.kv.key[:KEY_BYTES_MAX],
+            attempts=failure.attempts,
+            error=failure.error,
+        )
+        try:
+            await self.turn.session.retry(partial(self._calls.repeat, lambda e: e.tasks.AddDeadLetter, request, None))
+        except PreconditionFailed:  # the subscription has changed, so it must be read again
+            await self.turn.give_up()
+        return not self.turn.is_over

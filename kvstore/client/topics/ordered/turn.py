@@ -1,0 +1,259 @@
+"""A turn: the time during which one subscriber holds the lock of an ordered subscription and may move its offset.
+
+Every commit compares the lock key and the offset, so nothing is committed after the turn. It ends with the subscriber's
+lease, when the cluster deletes the key because the subscription was changed, or when a restore has moved the offset
+back. The subscriber then takes another turn, unless it has lost its lease and another subscriber has taken over.
+"""
+
+import asyncio
+import os
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, TypeVar, final
+
+from kvstore.client import txn
+from kvstore.client.calls.endpoints import wait_for_quota
+from kvstore.client.errors import (
+    CLIENT_CLOSED,
+    ClientError,
+    NoSpace,
+    Overloaded,
+    PreconditionFailed,
+    RateLimited,
+    SessionExpired,
+    Unavailable,
+    WatchCanceled,
+)
+from kvstore.client.recipes.lock_queue import Claim, first, wait_deleted
+from kvstore.client.task_ids import warn_if_reused
+from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.session import SubscriptionSession
+from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
+from kvstore.errors import QUOTA_EXCEEDED
+from kvstore.pb.rpc_pb2 import Compare
+from kvstore.pb.tasks_pb2 import Task
+
+T = TypeVar("T")
+
+RETRY_SECONDS: Final = 0.2
+NO_OFFSET: Final[Offset] = (0, 0)
+
+
+@final
+class Turn:
+    def __init__(self, session: SubscriptionSession, tasks: TaskCalls, name: str) -> None:
+        self.session = session
+        self.offset = NO_OFFSET  # as it is stored
+        self.newest_ack = NO_OFFSET  # which may not be stored yet
+        self.first_revision = 0  # the cluster's revision when the turn began
+        self.is_over = False
+        self.is_paused = False
+        self.error: Exception | None = None  # why the subscriber cannot go on; iteration raises it
+        self.changed = asyncio.Event()  # set when the turn ends, and by whatever else the subscriber waits for
+        self._client = session.client
+        self._tasks = tasks
+        self._key = offset_key(name)
+        self._claim = Claim(session, self._key)
+        self._stored: bytes | None = None  # the value of the offset's key
+        self._unsure: Offset | None = None  # of the last commit that was sent, which may have been applied
+        self._is_expired = False  # the turn has ended with its lease
+        self._has_successor = False
+        self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
+        self._acked: Offset | None = None  # the newest acknowledged change that is not being committed yet
+        self._flushing: asyncio.Task[None] | None = None
+
+    async def begin(self) -> None:
+        """Wait until this subscriber is the active one, and read the offset."""
+        await self._claim.win(f"{socket.gethostname()}:{os.getpid()}")
+        assert self._claim.header is not None
+        self.first_revision = self._claim.header.revision
+        await self._reload()
+
+    async def watch(self) -> None:
+        """Return when the turn is over. Run this in the background."""
+        error: ClientError | None = None
+        try:
+            # A restore with --mark-compacted ends the wait, so an idle subscriber notices it too.
+            while (revision := await self._check()) and not await self._is_rewound():
+                deleted = partial(wait_deleted, self._client, self._claim.key, revision)
+                try:
+                    await self.session.run(self.session.retry(deleted))
+                except SessionExpired:
+                    pass  # the next check finds out what that means
+                except WatchCanceled as refusal:
+                    if QUOTA_EXCEEDED not in refusal.message:
+                        raise
+                    await wait_for_quota(refusal)  # the subscriber's own streams may have taken the room
+        except ClientError as failure:
+            error = failure
+        finally:
+            if self.session._is_client_closed:  # which may have cancelled a call of this task
+                self.end(SessionExpired(CLIENT_CLOSED))
+        self.end(error)
+
+    def end(self, error: Exception | None = None) -> None:
+        self.is_over, self.error = True, self.error or error
+        self.changed.set()
+
+    async def give_up(self) -> None:
+        """Release the lock, so that a standby subscriber can take over."""
+        self.end()
+        if self._flushing is not None:
+            self._flushing.cancel()
+        await self._claim.delete()
+
+    async def pass_on(self) -> None:
+        """Call this before the subscriber's next turn. Raises SessionExpired if another one has taken over."""
+        if self._is_expired:
+            await self._check_not_replaced()
+        self._has_successor = True
+
+    async def _persist(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a call through outages and throttling. Unlike `Session.retry`, this goes on if the lease is lost."""
+        while True:
+            self.session._check_client()
+            with suppress(Unavailable, RateLimited):
+                return await call()
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _check(self) -> int:
+        """Return a revision at which the lock was still held, or end the turn and return 0. Raises SessionExpired."""
+        found = await self._persist(partial(self._client.get, self._claim.key))
+        if found.kvs and found.kvs[0].create_revision == self._claim.revision and not self.session.is_lost:
+            return found.header.revision
+        if await self.is_lease_lost():
+            self._is_expired = True
+            await self._check_not_replaced()
+        self.end()
+        return 0
+
+    async def is_lease_lost(self) -> bool:
+        ask = partial(self._client.lease_time_to_live, self.session.lease)
+        return self.session.is_lost or (await self._persist(ask)).ttl < 0
+
+    async def _check_not_replaced(self) -> None:
+        """Raise SessionExpired if another subscriber holds the lock, or has moved the offset."""
+        holders = (await self._persist(partial(first, self._client, self._key))).kvs
+        stored = (await self._persist(partial(self._client.get, self._key))).value
+        if self._has_successor:
+            return  # the holder may be this subscriber, with another lease
+        is_held = bool(holders) and holders[0].key != self._claim.key
+        if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
+            self._stored, self.offset = stored, self._unsure
+        if is_held:
+            raise SessionExpired("the subscriber's lease has expired, and another subscriber has taken over")
+        if stored != self._stored:
+            raise SessionExpired(
+                "the subscriber's lease has expired, and another subscriber has taken over, "
+                "or a seek or a restore has moved the offset"
+            )
+
+    async def _read_offset(self) -> tuple[bytes | None, Offset]:
+        stored = (await self._persist(partial(self._client.get, self._key))).value
+        offset = NO_OFFSET if stored is None else decode_offset(stored)
+        if offset is None:
+            raise PreconditionFailed(f"the key {self._key.decode()} does not hold an offset; seek the subscription")
+        return stored, offset
+
+    async def _reload(self) -> None:
+        """Read the stored offset, unless the turn is over and someone else may have changed it."""
+        stored, offset = await self._read_offset()
+        if not await self._check():
+            return
+        if offset < self.offset:
+            self.end()  # committing the next change would skip those in between
+        else:
+            self._stored, self.offset = stored, offset
+
+    async def _is_rewound(self) -> bool:
+        committed = self.offset  # taken first, since another commit may finish during the read
+        return (await self._read_offset())[1] < committed
+
+    @property
+    def is_held(self) -> Compare:
+        """The condition that fences a transaction."""
+        return txn.create_revision(self._claim.key).equals(self._claim.revision)
+
+    async def write(self, operation: txn.Request) -> bool:
+        """Apply an idempotent write. Returns False if the turn is over."""
+        done = await self._persist(partial(self._client.txn, [self.is_held], [operation]))
+        return done.succeeded or bool(await self._check())
+
+    def ack(self, offset: Offset) -> None:
+        """Advance the offset in the background. An error that retrying cannot cure ends the turn."""
+        if offset > self.newest_ack:
+            self._acked = self.newest_ack = offset
+        if self._flushing is None or self._flushing.done():
+            self._flushing = asyncio.create_task(self._flush_acks())
+
+    async def flush(self) -> None:
+        """Wait until the acknowledgements so far are committed, or have failed."""
+        if self._flushing is not None and not self._flushing.done():
+            await asyncio.wait([self._flushing])
+
+    async def _flush_acks(self) -> None:
+        while self._acked is not None and not self.is_over:
+            offset, self._acked = self._acked, None
+            try:
+                await self.advance(offset)
+            except ClientError as error:
+                if isinstance(error, NoSpace) or not isinstance(error, Unavailable | Overloaded):
+                    self.end(error)
+                    return
+                self._acked = self._acked or offset
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def advance(
+        self,
+        offset: Offset,
+        operations: Sequence[txn.AnyRequest] = (),
+        compares: Sequence[Compare] = (),
+        tasks: Sequence[Task] = (),
+    ) -> bool:
+        """Commit an offset with the writes. Returns False if a comparison fails or the turn is over."""
+        async with self._committing:
+            if offset < self.offset and (operations or tasks):
+                raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
+            while self.offset < offset:
+                self._unsure = offset
+                try:
+                    if not await self._commit(offset, operations, compares, tasks):
+                        return False
+                except RateLimited as error:
+                    await asyncio.sleep(error.retry_after)
+                except ClientError as error:
+                    if not (error.outcome_unknown or isinstance(error, Unavailable)):
+                        raise
+                    await asyncio.sleep(RETRY_SECONDS)
+                    await self._reload()
+        return True
+
+    async def _commit(
+        self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
+    ) -> bool:
+        """Store the offset, or find that an earlier request did. Returns whether the offset has moved."""
+        before, key, value = self.offset, self._key, encode_offset(offset)
+        # A request that got no response may still arrive, even after its retry. It must then fail this comparison.
+        unchanged = txn.version(key).equals(0) if self._stored is None else txn.value(key).equals(self._stored)
+        when = [self.is_held, unchanged, *compares]
+        then = [txn.put(key, value), *operations]
+        if tasks:
+            made = await self._tasks.submit(tasks, txn.txn(when, then))
+            succeeded = made.txn is not None and made.txn.succeeded
+            if not succeeded and made.duplicates:  # this request was applied before, or its duplicates prevent it
+                await self._reload()
+                if self.offset != before:
+                    return True
+                # `txn` skips what is a duplicate by then. It needs feature level 4, which a repeat does not prove.
+                succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
+            warn_if_reused([task for task in tasks if task.id in made.duplicates])
+        else:
+            succeeded = (await self._client.txn(when, then)).succeeded
+        if succeeded:
+            self._stored, self.offset = value, offset
+        else:
+            self._unsure = None
+            await self._reload()
+        return self.offset != before

@@ -1,0 +1,87 @@
+"""The session of a consumer or an ordered subscriber. It survives outages, and handlers that block the event loop.
+
+The lease is normally renewed on the handler's loop. A watcher on the process's background loop (blocking.py) pings that
+loop, and renews the lease over a connection of its own while the pings go unanswered.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Final, Self, final
+
+from kvstore.client.blocking import loop_thread
+from kvstore.client.durations import Duration, duration_ms
+from kvstore.client.errors import ClientError
+from kvstore.client.kv import KvClient
+from kvstore.client.recipes.session import RETRY_SECONDS, Session, T
+from kvstore.client.topics.throttling import until_admitted
+
+BLOCKED_SECONDS_MAX: Final = 300.0  # after that, a handler without a `run_timeout` counts as hung
+PINGS_PER_TTL: Final = 10
+PING_SECONDS_MAX: Final = 0.5
+TRUSTED_PART: Final = 0.8  # of the TTL after a renewal; the rest allows for noticing that renewal late
+
+
+@final
+class SubscriptionSession(Session):
+    def __init__(self, client: KvClient, ttl: Duration) -> None:
+        super().__init__(client, math.ceil(duration_ms("ttl", ttl) / 1000), outlasts_outages=True)
+        self.run_timeout = 0.0  # of the handler, in seconds
+        self.needs_pause = False  # the next delivery must first await `pause`
+        self._is_pinged = False
+        self._ran_at = self._renewed_at = time.monotonic()  # the handler's loop, and the lease
+        self._renewals = 0
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        watching = asyncio.run_coroutine_threadsafe(self._watch(asyncio.get_running_loop()), loop_thread().loop)
+        self._stack.callback(watching.cancel)
+        return self
+
+    async def _grant(self) -> int:
+        return await until_admitted(super()._grant)
+
+    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
+        return await super().retry(lambda: until_admitted(call))
+
+    async def pause(self) -> None:
+        """Let the loop run its other work, and wait while another consumer may have taken over."""
+        await asyncio.sleep(0)
+        while self._is_in_doubt() and not self.is_lost:  # noqa: ASYNC110 (either of two threads may renew the lease)
+            await asyncio.sleep(RETRY_SECONDS)
+        self.needs_pause = False
+
+    def _is_in_doubt(self) -> bool:
+        assert self._kept is not None
+        if self._renewals != self._kept.renewals:
+            self._renewals, self._renewed_at = self._kept.renewals, time.monotonic()
+        return time.monotonic() - self._renewed_at > TRUSTED_PART * self._kept.ttl
+
+    def _answer_ping(self) -> None:
+        self._is_pinged, self._ran_at = False, time.monotonic()
+
+    async def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
+        assert self._kept is not None
+        ttl = self._kept.ttl
+        stand_in: KvClient | None = None
+        async with AsyncExitStack() as stack:
+            while not (self.is_lost or loop.is_closed()):
+                if self._is_in_doubt() or self._is_pinged:
+                    self.needs_pause = True
+                if not self._is_pinged:
+                    self._is_pinged = True
+                    loop.call_soon_threadsafe(self._answer_ping)
+                elif self._should_renew(ttl) and self.client._connect_again is not None:
+                    if stand_in is None:
+                        stand_in = self.client._connect_again()
+                        stack.push_async_callback(stand_in.close)
+                    with suppress(ClientError):
+                        await stand_in.lease_keep_alive_once(self.lease, timeout=ttl / 3)
+                        self._renewed_at = time.monotonic()
+                await asyncio.sleep(min(ttl / PINGS_PER_TTL, PING_SECONDS_MAX))
+
+    def _should_renew(self, ttl: int) -> bool:
+        now = time.monotonic()
+        return now - self._renewed_at > ttl / 4 and now - self._ran_at < (self.run_timeout or BLOCKED_SECONDS_MAX)

@@ -1,0 +1,19 @@
+"""Consumers wait out their user's rate limit, since giving up would cost a healthy message an attempt."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from kvstore.client.calls.endpoints import with_jitter
+from kvstore.client.errors import RateLimited
+
+T = TypeVar("T")
+
+
+async def until_admitted(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an idempotent call for as long as it is rate limited."""
+    while True:
+        try:
+            return await call()
+        except RateLimited as error:
+            await asyncio.sleep(with_jitter(error.retry_after))

@@ -1,0 +1,90 @@
+"""Keeps the JSON gateway within the member's memory budget for responses (kvstore/common/memory_budget.py)."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, final
+
+from google.protobuf.message import Message
+
+from kvstore.common.memory_budget import SMALL_BYTES, Backlog, Reservation, ResponseBudget
+from kvstore.errors import RESPONSE_DROPPED, KvError
+from kvstore.gateway.json.mapping import IN_PLACE_BYTES, json_of
+from kvstore.mvcc.slices import in_thread
+
+PIECE_BYTES: Final = 128 << 10  # a body is sent in pieces, because what the HTTP server buffers cannot be freed
+_COPIES: Final = 6  # the parsed message, base64 strings, the JSON text and its bytes
+_ITEM_BYTES: Final = 1024  # the dictionary and the strings of one key or event
+_UNRESERVED_FRACTION: Final = 8  # of the budget; one conversion runs at a time, so this much can go without reservation
+
+Send = Callable[[dict[str, Any]], Awaitable[None]]
+
+
+class Dropped(Exception):
+    """The memory budget has dropped a response that the client had not read."""
+
+
+@final
+class Converter:
+    def __init__(self, budget: ResponseBudget) -> None:
+        self._budget = budget
+        self._turn = asyncio.Lock()
+
+    async def document(self, kind: type[Message], encoded: bytes, envelope: str = "") -> bytes:
+        """Return the JSON of an encoded message, inside {envelope: ...} if one is named. Raises KvError."""
+        if len(encoded) < IN_PLACE_BYTES:
+            return json_of(kind.FromString(encoded), envelope)
+        memory = Reservation(self._budget)
+        try:
+            if not envelope:  # a stream counts its message until the next one is requested
+                memory.add(len(encoded))
+            async with self._turn:
+                message, items = await in_thread(partial(_parsed, kind, encoded))
+                size = _COPIES * len(encoded) + _ITEM_BYTES * items
+                if size > self._budget.limit // _UNRESERVED_FRACTION:
+                    memory.add(size)
+                return await in_thread(partial(json_of, message, envelope))
+        except KvError:
+            raise RESPONSE_DROPPED.fresh() from None
+        finally:
+            memory.release()
+
+
+def _parsed(kind: type[Message], encoded: bytes) -> tuple[Message, int]:
+    message = kind.FromString(encoded)
+    return message, _count_items(message)
+
+
+def _count_items(message: Message) -> int:
+    """Count the elements of repeated fields, including those in the responses of a txn."""
+    count = 0
+    for field, value in message.ListFields():
+        if isinstance(value, Message):
+            count += _count_items(value)
+        elif not isinstance(value, bytes | str | int | float):
+            count += len(value) + (sum(map(_count_items, value)) if field.name == "responses" else 0)
+    return count
+
+
+async def send_counted(budget: ResponseBudget, send: Send, message: dict[str, Any]) -> None:
+    """Send an ASGI message, and count it as a backlog while the client keeps it waiting. Raises Dropped."""
+    body = message.get("body", b"")
+    size = len(body or message.get("text", ""))
+    if size <= SMALL_BYTES:
+        await send(message)
+        return
+    try:
+        async with asyncio.timeout(None) as timeout:
+            backlog = Backlog(budget, lambda: timeout.reschedule(0))
+            try:
+                backlog.add(size)
+                budget.enforce_ceiling()
+                at = 0
+                while len(body) - at > PIECE_BYTES:
+                    await send(message | {"body": body[at : at + PIECE_BYTES], "more_body": True})
+                    at += PIECE_BYTES
+                await send(message | {"body": body[at:]} if at else message)
+            finally:
+                backlog.close()
+    except TimeoutError:
+        raise Dropped from None

@@ -1,0 +1,68 @@
+"""Metrics of the quotas of prefixes and users."""
+
+from collections.abc import Iterable
+
+from prometheus_client.metrics_core import Metric
+
+from kvstore.gateway.metrics.families import counters, gauges
+from kvstore.mvcc.quotas import QuotaTable
+from kvstore.server.user_quotas import UserQuotas
+from kvstore.state.quota_commands import EVERYONE
+
+
+def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
+    used: dict[tuple[str, str], float] = {}
+    limits: dict[tuple[str, str], float] = {}
+    for prefix, quota in table.prefixes.items():
+        name = _label(prefix)
+        used[name, "bytes"], used[name, "keys"] = quota.used_bytes, quota.used_keys
+        limits[name, "bytes"], limits[name, "keys"] = quota.max_bytes, quota.max_keys
+        if quota.backlog_bytes:
+            used[name, "backlog"], limits[name, "backlog"] = quota.backlog_bytes, quota.max_bytes
+    labels = ("prefix", "resource")
+    yield gauges("kvstore_prefix_quota_used", "Bytes or keys under a prefix that has a quota.", labels, used)
+    yield gauges("kvstore_prefix_quota_limit", "Bytes or keys that the prefix may hold.", labels, _set(limits))
+    yield counters(
+        "kvstore_prefix_quota_refusals_total",
+        "Writes refused by the prefix's quota. Every member counts those of the whole cluster.",
+        ("prefix",),
+        {(_label(prefix),): count for prefix, count in table.refusals.items()},
+    )
+
+
+def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
+    usage = quotas.usage()
+    # A series that begins at 0 lets `rate` see the first refusals.
+    unrefused = {"" if quota.user == EVERYONE else quota.user: 0 for quota in usage}
+    limits: dict[tuple[str, str], float] = {}
+    for quota in usage:
+        limits[quota.user, "requests_per_second"] = quota.max_requests_per_second
+        limits[quota.user, "watches"] = quota.max_watches
+    yield gauges(
+        "kvstore_user_quota_limit",
+        "Requests a second or open watches and streams that the user may have on each member.",
+        ("user", "resource"),
+        _set(limits),
+    )
+    yield gauges(
+        "kvstore_user_watches",
+        "Open watches and streams of a user that has a quota. For the default quota, the most that one client has.",
+        ("user",),
+        {(quota.user,): quota.watches for quota in usage},
+    )
+    yield counters(
+        "kvstore_rate_limited_requests_total",
+        "Requests refused because of the user's rate. The label is empty for callers without a user.",
+        ("user",),
+        {(user,): count for user, count in (unrefused | dict(quotas.rate_limited)).items()},
+    )
+
+
+def _set(limits: dict[tuple[str, str], float]) -> dict[tuple[str, str], float]:
+    """Leave out what has no limit, since alerts divide by these values."""
+    return {labels: limit for labels, limit in limits.items() if limit}
+
+
+def _label(prefix: bytes) -> str:
+    """Backslashes are doubled, so that no two prefixes have the same label."""
+    return prefix.replace(b"\\", b"\\\\").decode(errors="backslashreplace")

@@ -1,0 +1,108 @@
+"""Metrics about clients and their RPCs, from the counters of the RPC servers (kvstore/rpc/server/counts.py)."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from prometheus_client.metrics_core import Metric
+
+from kvstore.common.memory_budget import ResponseBudget
+from kvstore.errors import Code
+from kvstore.gateway.metrics.families import counter, counters, gauge, histograms, short_counter
+from kvstore.rpc.server.counts import Counts, Served
+
+METHOD: Final = ("grpc_type", "grpc_service", "grpc_method")
+CODE_NAMES: Final = {code: "".join(part.capitalize() for part in code.name.split("_")) for code in Code} | {
+    Code.OK: "OK",
+    Code.CANCELLED: "Canceled",
+}
+
+
+def rpc_metrics(counts: Counts) -> Iterable[Metric]:
+    served = counts.served()
+    yield from _methods(counts, served)
+    yield from _clients(counts, served)
+    yield from _responses(counts.responses)
+
+
+def _responses(budget: ResponseBudget) -> Iterable[Metric]:
+    name = "kvstore_response_memory"
+    yield gauge(f"{name}_bytes", "Bytes held by responses that are being built or are unread.", budget.used)
+    yield gauge(f"{name}_limit_bytes", "Memory budget for responses (--max-response-memory-bytes).", budget.limit)
+    yield counter(f"{name}_refused_total", "Responses that did not fit into the memory budget.", budget.refused)
+    yield counter(f"{name}_dropped_total", "Calls that were aborted to free their unread responses.", budget.dropped)
+
+
+def _methods(counts: Counts, served: list[Served]) -> Iterable[Metric]:
+    methods = {_method(one.kind, one.path): one for one in served}
+    for name, text, calls in (
+        (
+            "started",
+            "Total number of RPCs started on the server.",
+            {method: one.started for method, one in methods.items()},
+        ),
+        (
+            "msg_received",
+            "Total number of RPC stream messages received on the server.",
+            {method: one.received for method, one in methods.items()},
+        ),
+        (
+            "msg_sent",
+            "Total number of gRPC stream messages sent by the server.",
+            {method: one.sent for method, one in methods.items()},
+        ),
+    ):
+        yield counters(f"grpc_server_{name}_total", text, METHOD, calls)
+    yield counters(
+        "grpc_server_handled_total",
+        "Total number of RPCs completed on the server, regardless of success or failure.",
+        (*METHOD, "grpc_code"),
+        # Include codes that never occurred, because rate() misses the first increase of a counter that appears late.
+        {(*method, CODE_NAMES[code]): one.codes[code] for method, one in methods.items() for code in Code},
+    )
+    if counts.seconds:
+        yield histograms(
+            "grpc_server_handling_seconds",
+            "Latency in seconds of unary RPCs handled by the server.",
+            METHOD,
+            {_method("unary", path): measured for path, measured in counts.seconds.items()},
+        )
+
+
+def _clients(counts: Counts, served: list[Served]) -> Iterable[Metric]:
+    versions = counts.versions()
+    # Requests that came through the JSON gateway have no version.
+    for kind in ("unary", "stream"):
+        started = sum(one.started for one in served if (one.kind == "unary") is (kind == "unary"))
+        with_version = sum(calls for key, calls in versions.items() if key[0] == kind)
+        versions[kind, "unknown"] += max(0, started - with_version)
+    yield counters(
+        "etcd_server_client_requests_total",
+        "The total number of client requests per client version.",
+        ("type", "client_api_version"),
+        versions,
+    )
+    for name, text, value in (
+        ("received", "The total number of bytes received from grpc clients.", counts.received_bytes()),
+        ("sent", "The total number of bytes sent to grpc clients.", counts.sent_bytes()),
+    ):
+        yield counter(f"etcd_network_client_grpc_{name}_bytes_total", text, value)
+    # etcd counts these inside the server; here they are the requests that this member has served.
+    for prefix in ("etcd", "etcd_debugging"):
+        yield counter(
+            f"{prefix}_mvcc_range_total", "Total number of ranges seen by this member.", _succeeded(served, "KV/Range")
+        )
+    yield short_counter(
+        "etcd_server_learner_promote_successes",
+        "The total number of successful learner promotions while this member is leader.",
+        _succeeded(served, "Cluster/MemberPromote"),
+    )
+
+
+def _method(kind: str, path: str) -> tuple[str, str, str]:
+    service, _, method = path.lstrip("/").partition("/")
+    return kind, service, method
+
+
+def _succeeded(served: list[Served], method: str) -> int:
+    """Return the number of successful calls of an etcd method."""
+    return sum(one.codes[Code.OK] for one in served if one.path == f"/etcdserverpb.{method}")

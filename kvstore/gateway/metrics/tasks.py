@@ -1,0 +1,66 @@
+"""Metrics of task queues and subscriptions. The cost of collecting them does not depend on the number of tasks."""
+
+from collections.abc import Iterable, Sequence
+
+from prometheus_client.metrics_core import Metric
+
+from kvstore.gateway.metrics.families import counters, gauges
+from kvstore.pb.tasks_pb2 import Subscription
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.timer_rows import SECOND
+
+
+def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
+    """Yield the queue metrics. The gauges are replicated state; a counter covers what this member has applied."""
+    queues = ledger.queues
+    tasks: dict[tuple[str, str], float] = {}
+    for name, queue in queues.items():
+        tasks[name, "waiting"] = queue.row.waiting + queue.row.behind
+        tasks[name, "delayed"] = queue.row.delayed
+        tasks[name, "running"] = queue.running
+        tasks[name, "dead"] = queue.row.dead
+    yield gauges(
+        "kvstore_tasks",
+        "Number of tasks by queue and state: waiting, delayed, running or dead (dead-lettered).",
+        ("queue", "state"),
+        tasks,
+    )
+    since = {(name,): ledger.next_since(queue) for name, queue in queues.items()}
+    waits = {queue: max(0, now - at) / SECOND if at else 0.0 for queue, at in since.items()}
+    yield gauges("kvstore_task_wait_seconds", "Seconds that the queue's next task has been waiting.", ("queue",), waits)
+    workers = {(name,): queue.listeners for name, queue in queues.items()}
+    yield gauges("kvstore_task_workers", "Number of workers that take tasks from the queue.", ("queue",), workers)
+    yield counters(
+        "kvstore_subscription_gaps_total",
+        "Times that unread messages of the subscription were pruned. All members report the same value.",
+        ("subscription",),
+        {(source.name,): source.gaps for source in ledger.sources.values()},
+    )
+    for metric, text, counted in (
+        ("tasks_submitted", "Tasks submitted.", {(name,): queue.submitted for name, queue in queues.items()}),
+        ("tasks_completed", "Tasks completed.", {(name,): queue.completed for name, queue in queues.items()}),
+        ("task_attempts_failed", "Failed task attempts.", {(name,): queue.failed for name, queue in queues.items()}),
+    ):
+        yield counters(f"kvstore_{metric}_total", text, ("queue",), counted)
+
+
+def subscription_metrics(measured: Sequence[Subscription]) -> Iterable[Metric]:
+    """Yield the metrics of both kinds of subscription. The lag of one whose keys are unknown is left out."""
+    labels = ("subscription", "kind")
+    found = {(one.name, "ordered" if one.is_ordered else "group"): one for one in measured}
+    yield gauges(
+        "kvstore_subscription_lag",
+        "Number of messages that the subscription has not acknowledged. Counting stops at about 10,000.",
+        labels,
+        {
+            at: one.unread + one.queue.waiting + one.queue.delayed + one.queue.running
+            for at, one in found.items()
+            if one.key
+        },
+    )
+    yield gauges(
+        "kvstore_subscription_consumers",
+        "Number of the subscription's consumers, including those on standby.",
+        labels,
+        {at: one.queue.workers for at, one in found.items()},
+    )

@@ -1,0 +1,515 @@
+"""RocksDB, as this store uses it: one column family, no write-ahead log, bounded memory.
+
+After a crash RocksDB has everything up to some batch and nothing after it, since it flushes memtables in order. The
+Raft log is then replayed from the applied index found there. So every batch contains the applied index, and only
+`flush` makes batches durable.
+
+Behaviour of rocksdict 0.3.29 that this module depends on:
+- `write`, `get` and iterators hold the GIL, `flush` and a `get` of a list release it. A write that RocksDB delays would
+  freeze the process, so `settle` waits before all memtables are full, without blocking the event loop.
+- An iterator of a Snapshot object shows the newest state, not the snapshot's; only point reads show that. But an
+  iterator of the database stays at the moment when it was made and can seek anywhere: this is our view.
+- An iterator that meets corrupt data just stops. Only `status` reports the error.
+- `items` has no `status` at all. Finishing and ingesting a table file hold the GIL, fsyncs included.
+- `compact_range` holds the GIL until everything is merged. `merging` does not.
+- A checkpoint holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
+  Without one it also takes the time to flush what is in memory.
+- With `set_iterate_lower_bound`, iterators find nothing.
+- The type stub says that `WriteOptions.disable_wal` is a method; it is a property.
+- If no options for the column family are given, an existing database is opened with those of its OPTIONS file, which
+  lacks the filters.
+"""
+
+import asyncio
+import weakref
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from struct import error as StructError
+from typing import Final, cast, final
+
+from rocksdict import (
+    AccessType,
+    BlockBasedOptions,
+    Cache,
+    Checkpoint,
+    DbClosedError,
+    DBCompressionType,
+    Options,
+    Rdict,
+    RdictIter,
+    ReadOptions,
+    WriteBatch,
+)
+from rocksdict import WriteOptions as RocksWriteOptions
+
+from kvstore.common.descriptors import store_files_max
+from kvstore.common.failpoints import fail, fail_async
+from kvstore.common.histogram import COMMITS, Histogram
+from kvstore.mvcc import schema
+from kvstore.mvcc.engine.blob_files import corrupt_blob
+from kvstore.mvcc.engine.cache_size import CACHE_BYTES_MIN
+from kvstore.mvcc.engine.cold_reads import SLOW_READ_SECONDS, ColdReads
+from kvstore.mvcc.engine.disk_threads import DiskThreads, Rows
+from kvstore.mvcc.engine.table_file import TableFile, remove_table_file
+from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
+from kvstore.mvcc.slices import Budget, in_thread
+
+_now = Histogram.now  # it only measures
+BUFFER_BYTES: Final = 32 << 20  # of a memtable
+_BUFFERS_MAX: Final = 3  # one being written, two being flushed
+_FILES_MERGED: Final = 8  # files of level 0 that start a compaction
+_HOLD_SECONDS: Final = 5.0
+_LEVEL0_HELD_MAX: Final = 20  # with more files, compactions are not held; half of what slows writes down
+_CACHED_READS: Final = 8  # one read in this many fills the cache, so mostly hot blocks get there
+_READ_AHEAD_BYTES: Final = 64 << 10
+_PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
+_WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
+_BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
+_GARBAGE_MAX: Final = 0.5  # of these files; with more, a compaction begins
+# Of all blob files; with less garbage, compactions move no values. While a large share of the history is being pruned,
+# many files are garbage in part, and moving the rest of them would be in vain.
+_GARBAGE_KEPT: Final = 1 / 3
+_MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
+_CLEAN_ALL: Final = {"blob_garbage_collection_age_cutoff": "1", "blob_garbage_collection_force_threshold": "1e-15"}
+_MERGE_NORMALLY: Final = {
+    "level0_file_num_compaction_trigger": str(_FILES_MERGED),
+    "ttl": str(30 * 86_400),  # RocksDB's default
+    "blob_garbage_collection_age_cutoff": str(_BLOBS_CHECKED),
+    "blob_garbage_collection_force_threshold": str(_GARBAGE_MAX),
+}
+_SIZES: Final = ("rocksdb.cur-size-all-mem-tables", "rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size")
+
+
+class StoreError(Exception):
+    """The store cannot be used. The message says what to do.
+
+    StoreError               reading or writing failed
+     +- UnknownStoreFormat   written by a newer version, or not by kvstore
+     +- StoreInUse           another process has it open
+     +- StoreCorrupt         RocksDB refuses it, or a row is invalid
+    """
+
+
+class UnknownStoreFormat(StoreError):
+    pass
+
+
+class StoreInUse(StoreError):
+    pass
+
+
+class StoreCorrupt(StoreError):
+    pass
+
+
+def corrupt_store(path: Path | str, what: object) -> StoreCorrupt:
+    return StoreCorrupt(
+        f"the store in {path} is corrupt ({what}). Start this member with --repair-from-peers: it copies the state of "
+        "another member and keeps its log. If it is the only member, move its data directory away, keep it, and "
+        "restore a backup (docs/operations/disaster-recovery.md)"
+    )
+
+
+def _unreadable(path: Path, what: object) -> StoreError:
+    """Classify a read error. After an I/O error the store may be intact, so do not advise discarding it."""
+    text = str(what)
+    if not text.startswith("IO error") or "No such file" in text:  # a missing file counts as corruption
+        return corrupt_store(path, text)
+    return StoreError(
+        f"cannot read the store in {path} ({text}): check the disk, its mount and its permissions, "
+        "then start this member again"
+    )
+
+
+def _table_options() -> BlockBasedOptions:
+    table = BlockBasedOptions()
+    # On whole keys, so that most gets of keys that do not exist end at the filter. The others read a block, perhaps
+    # from the disk, while the event loop stands still. With 10 bits for each key these are 1 % for each file.
+    table.set_bloom_filter(20, False)
+    return table
+
+
+def _options(cache_bytes: int) -> Options:
+    table = _table_options()
+    table.set_block_cache(Cache(cache_bytes))
+    options = Options(raw_mode=True)
+    options.create_if_missing(True)
+    options.set_block_based_table_factory(table)
+    options.set_write_buffer_size(BUFFER_BYTES)
+    options.set_max_write_buffer_number(_BUFFERS_MAX)
+    options.set_max_background_jobs(2)
+    options.set_memtable_prefix_bloom_ratio(0.01)  # 20 bits for each row of 256 B; it should fit into a CPU's cache
+    options.set_memtable_whole_key_filtering(True)  # a get of a key that does not exist does not search the memtables
+    # Compactions share the cores with the event loops. With zstd and the default files they take a third of a put's CPU
+    # time, with lz4 and twice as many files of twice the size a tenth. The first two levels are rewritten so soon that
+    # compressing them does not pay: it takes 2.1 us for each put on each member, and 1.3 without.
+    options.set_compression_per_level([DBCompressionType.none()] * 2 + [DBCompressionType.lz4()] * 5)
+    options.set_level_zero_file_num_compaction_trigger(_FILES_MERGED)
+    # Large values are in blob files, which compactions do not rewrite. They belong to events, which are pruned oldest
+    # first. So garbage is in the oldest files, and only these are cleaned (`Engine._clean_blobs`).
+    options.set_enable_blob_files(True)
+    options.set_min_blob_size(schema.LARGE_BYTES)
+    # With lz4, JSON objects of 15 kB shrink to a quarter and are written and read faster than without it. zstd would
+    # save another 40 %, but more than doubles the time of a flush, also for values that it cannot compress.
+    options.set_blob_compression_type(DBCompressionType.lz4())
+    options.set_blob_gc_age_cutoff(_BLOBS_CHECKED)
+    options.set_blob_gc_force_threshold(_GARBAGE_MAX)
+    # High, because RocksDB would hold the GIL while it slows down a write; `settle` slows writers down instead.
+    options.set_level_zero_slowdown_writes_trigger(40)
+    options.set_level_zero_stop_writes_trigger(80)
+    # A flush at full speed would fill the disk's queue, in which the Raft log's fsyncs then wait (disk_threads.py).
+    options.set_auto_tuned_ratelimiter(_WRITE_RATE_MAX, 5000, 10)
+    options.set_keep_log_file_num(4)
+    options.set_max_open_files(store_files_max())
+    options.set_max_file_opening_threads(1)  # opening reads 16 files at most; 16 threads for that take longer to start
+    return options
+
+
+def _past_cache(db: Rdict) -> Rdict:
+    """Another handle, whose reads add nothing to the cache. A `get` of a list ignores options of its own."""
+    options = ReadOptions()
+    options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
+    handle = db.get_column_family("default")
+    handle.set_read_options(options)
+    return handle
+
+
+def _close(cold: ColdReads, handle: Rdict, db: Rdict) -> None:
+    cold.close()
+    try:
+        handle.close()
+    finally:
+        db.close()
+
+
+@final
+class Engine:
+    """The open database."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        read_only: bool = False,
+        on_unreadable: Callable[[StoreError], object] | None = None,
+        cache_bytes: int = CACHE_BYTES_MIN,
+    ) -> None:
+        """Raises StoreError. With read_only, nothing is created, locked or written.
+
+        on_unreadable: called, in any thread, before a read raises StoreError. A member exits there, so that no client
+        gets a response that is based on a failed read.
+        """
+        self.path = path
+        self.read_only = read_only
+        self._on_unreadable = on_unreadable
+        self._write_options = RocksWriteOptions()
+        self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
+        try:
+            if not read_only:
+                path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            options = _options(cache_bytes)
+            access = AccessType.read_only() if read_only else AccessType.read_write()
+            self._db = Rdict(str(path), options, {"default": options}, access)
+        except Exception as error:  # rocksdict has no class of its own for these
+            text = str(error)
+            if "lock hold by current process" in text or "Resource temporarily unavailable" in text:
+                raise StoreInUse(f"the store in {path} is in use by another process: stop it first") from error
+            raise _unreadable(path, text) from error
+        if not read_only:
+            remove_table_file(path)
+        self._db_get = self._db.get
+        self._threads = DiskThreads(path)
+        self._push_at = 0.0
+        self._reads = 0
+        self._past_cache = _past_cache(self._db)
+        self.cold = ColdReads(self._db)
+        self._close = partial(_close, self.cold, self._past_cache, self._db)
+        self._property = self._db.property_int_value
+        self._cleans_blobs = False
+        self._must_clean_blobs = False  # during a defragmentation or an erasure, however little garbage there is
+        self._setting_blobs = asyncio.Lock()
+        self._holds = False  # whether new compactions are held
+        self._hold_until = 0.0  # until this time of the loop
+
+    def get(self, row: bytes) -> bytes | None:
+        began = _now()
+        try:
+            value: bytes | None = self._db_get(row)
+        except Exception as error:
+            raise self.unreadable(error, row) from error
+        if (seconds := _now() - began) > SLOW_READ_SECONDS:
+            self.cold.note_slow_read(seconds)
+        return value
+
+    def get_latest(self, key: bytes) -> bytes | None:
+        """The encoded KeyValue of a live key."""
+        kv = self.get(b"l" + key)
+        return large_kv(self, kv) if kv is not None and kv[0] == LARGE else kv
+
+    def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
+        """The rows of `latest` as they are stored. Together they take a third to two thirds of the time."""
+        self._reads += 1
+        get = cast("Callable[[list[bytes]], Rows]", (self._past_cache if self._reads % _CACHED_READS else self._db).get)
+        began = _now()
+        try:
+            rows = self._threads.read(get, [b"l" + key for key in keys])
+        except Exception as error:
+            raise self.unreadable(error) from error
+        if (seconds := _now() - began) > SLOW_READ_SECONDS:
+            self.cold.note_slow_read(seconds)
+        return rows
+
+    def rows(self, rows: list[bytes]) -> list[bytes | None]:
+        """Read rows together and past the cache: it is for rows that are needed once, or mostly do not exist."""
+        try:
+            return cast("Callable[[list[bytes]], Rows]", self._past_cache.get)(rows)
+        except Exception as error:
+            raise self.unreadable(error) from error
+
+    def unreadable(self, what: object, row: bytes = b"") -> StoreError:
+        """Return the error for data that is unreadable or invalid. `row` is the affected row or its predecessor."""
+        if isinstance(what, DbClosedError):  # a late reader while the member stops
+            return StoreError(f"the store in {self.path} is closed")
+        if "blob" in str(what).lower():  # RocksDB does not say which file it is
+            with suppress(OSError, StructError):
+                what = f"{what} in {corrupt_blob(self.path, row) or 'one of the blob files'}"
+        error = _unreadable(self.path, what)
+        if self._on_unreadable is not None:
+            self._on_unreadable(error)
+        return error
+
+    def iterator(self) -> RdictIter:
+        """Return an iterator over all current rows. While it exists the directory stays locked, even after `close`."""
+        return self._db.iter()
+
+    def scan(self, low: bytes, high: bytes) -> Scan:
+        """Rows as they are now."""
+        options = ReadOptions()
+        options.set_iterate_upper_bound(high)  # so that RocksDB does not search deleted rows after the range
+        return Scan(self, self._db.iter(options), low, high)
+
+    def unchecked_rows(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Rows as they are now, past the cache and twice as fast as a scan. They end silently if a read fails."""
+        options = ReadOptions()
+        options.set_iterate_upper_bound(high)
+        options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
+        options.set_readahead_size(_READ_AHEAD_BYTES)
+        return cast("Iterator[tuple[bytes, bytes]]", self._db.items(from_key=low, read_opt=options))
+
+    def scan_back(self, low: bytes, high: bytes) -> ScanBack:
+        """Rows as they are now, the last one first."""
+        return ScanBack(self, self._db.iter(), low, high)
+
+    def check(self, iterator: RdictIter, row: bytes = b"") -> None:
+        """Raise StoreError if the iterator has failed. `row` is where it may have met corrupt data."""
+        try:
+            iterator.status()
+        except Exception as error:
+            raise self.unreadable(error, row) from error
+
+    def batch(self) -> WriteBatch:
+        """An empty batch, for `write`."""
+        return WriteBatch(raw_mode=True)
+
+    def write(self, batch: WriteBatch) -> None:
+        """Write all of the batch or nothing, even if there is a crash. Do not use the batch again.
+
+        Raises StoreError: then the member must stop.
+        """
+        try:
+            fail("storeBeforeWrite")
+            began = COMMITS.now()
+            self._db.write(batch, self._write_options)
+            COMMITS.observe(COMMITS.now() - began)
+            fail("storeAfterWrite")
+            if began >= self._push_at:
+                self._push_at = began + _PUSH_SECONDS
+                if self._property("rocksdb.num-running-flushes") or self._property("rocksdb.num-running-compactions"):
+                    self._threads.write_back()
+        except Exception as error:
+            raise self._failed(error) from error
+
+    @contextmanager
+    def table_file(self) -> Iterator[TableFile]:
+        """An empty file, for `ingest`."""
+        try:
+            yield TableFile(self.path, _table_options(), self._failed)
+        finally:
+            with suppress(OSError):
+                remove_table_file(self.path)
+
+    def ingest(self, file: TableFile) -> None:
+        """Add all rows of a finished file, durably. Flush before, or RocksDB does so with the GIL held."""
+        file.move_into(self._db)
+
+    def has_few_files(self) -> bool:
+        """Whether further files in level 0 are far from making RocksDB delay writes."""
+        return (self._property("rocksdb.num-files-at-level0") or 0) < _LEVEL0_HELD_MAX
+
+    def crowded(self) -> bool:
+        """Whether one more full memtable would make RocksDB delay writes."""
+        return (self._property("rocksdb.num-immutable-mem-table") or 0) >= _BUFFERS_MAX - 1
+
+    async def settle(self, budget: Budget) -> None:
+        """Return when RocksDB will not delay a write. Raises StoreError if it always would."""
+        while self.crowded():
+            if self._property("rocksdb.background-errors"):
+                raise self._failed("RocksDB could not write a file")
+            await budget.stall()
+
+    async def hold_compactions(self) -> None:
+        """Begin no compaction in the next seconds. Long writes call this again and again.
+
+        A compaction takes a whole core for seconds. All members would begin one at the same moment, while their event
+        loops are busy with the write, and rows that follow would make them repeat half of the work.
+        """
+        if not self.has_few_files():
+            return
+        loop = asyncio.get_running_loop()
+        self._hold_until = loop.time() + _HOLD_SECONDS
+        if self._holds:
+            return
+        self._holds = True
+        await in_thread(lambda: self._set_holding(True))
+        loop.call_at(self._hold_until, self._release, self._hold_until)
+
+    def _release(self, now: float) -> None:
+        """`now` is the time for which the timer was set: the clock may show a little less."""
+        loop = asyncio.get_running_loop()
+        if now < self._hold_until:
+            loop.call_at(self._hold_until, self._release, self._hold_until)
+        else:
+            loop.run_in_executor(None, self._set_holding, False).add_done_callback(self._released)
+
+    def _released(self, done: "asyncio.Future[None]") -> None:
+        """Retry if compactions could not be resumed. Otherwise files would pile up until RocksDB delays writes."""
+        if done.exception() is None:
+            self._holds = False
+        else:
+            self._hold_until += _HOLD_SECONDS
+            self._release(asyncio.get_running_loop().time())
+
+    def _set_holding(self, hold: bool) -> None:
+        self._set({"disable_auto_compactions": "true" if hold else "false"})
+
+    @asynccontextmanager
+    async def merging(self) -> AsyncIterator[None]:
+        """Inside, RocksDB merges files without waiting for more of them, which removes deleted rows. Writes go on."""
+        self._must_clean_blobs = True
+        try:
+            await self._clean_blobs()
+            await in_thread(lambda: self._set_merging(1, 1.0))
+            # RocksDB looks for something to merge only when there is a new file.
+            batch = self.batch()
+            batch.put(schema.META_FORMAT, self.get(schema.META_FORMAT) or schema.pack_u64(schema.FORMAT_INITIAL))
+            self.write(batch)
+            await self.flush()
+            yield
+        finally:
+            self._must_clean_blobs = False
+            await in_thread(lambda: self._set_merging(_FILES_MERGED, _BLOBS_CHECKED))
+
+    def _set_merging(self, files: int, blobs_checked: float) -> None:
+        options = {
+            "level0_file_num_compaction_trigger": str(files),
+            "blob_garbage_collection_age_cutoff": str(blobs_checked),
+        }
+        self._set(options)
+
+    async def merge_all(self, *, blobs: bool) -> None:
+        """Have RocksDB's threads move every file that is a second old to the last level, until `merge_normally`.
+
+        With `blobs`, they also rewrite blob files until none has garbage. RocksDB looks for such work only when its
+        files or options change, so call this again whenever it is idle.
+        """
+        if blobs:
+            self._must_clean_blobs = True
+            await self._clean_blobs()
+        await in_thread(lambda: self._set(_MERGE_ALL | (_CLEAN_ALL if blobs else {})))
+
+    async def merge_normally(self) -> None:
+        self._must_clean_blobs = False
+        await in_thread(lambda: self._set(_MERGE_NORMALLY))
+
+    @property
+    def sequence(self) -> int:
+        """RocksDB's sequence number of the last write."""
+        return self._db.latest_sequence_number()
+
+    def describe_files(self) -> str:
+        """Return RocksDB's list of the table files and blob files that are in use."""
+        return self._db.property_value("rocksdb.sstables") or ""
+
+    @property
+    def merges_left(self) -> bool:
+        return bool(self._property("rocksdb.num-running-compactions") or self._property("rocksdb.compaction-pending"))
+
+    async def flush(self) -> None:
+        """Make everything durable that was written before the call."""
+        try:
+            await fail_async("flushBefore")
+            await in_thread(self._db.flush)
+            await fail_async("flushAfter")
+            await self._clean_blobs()
+        except Exception as error:
+            raise self._failed(error) from error
+
+    async def _clean_blobs(self) -> None:
+        """Turn blob garbage collection on or off, as needed.
+
+        While it is on, each compaction copies a quarter of all large values, whether or not their files have garbage.
+        A file that holds only garbage is deleted without it.
+        """
+        async with self._setting_blobs:
+            garbage = self._property("rocksdb.live-blob-file-garbage-size") or 0
+            total = self._property("rocksdb.live-blob-file-size") or 0
+            wanted = self._must_clean_blobs or garbage > total * _GARBAGE_KEPT
+            if wanted != self._cleans_blobs:
+                await in_thread(lambda: self._set({"enable_blob_garbage_collection": "true" if wanted else "false"}))
+                self._cleans_blobs = wanted
+
+    def _set(self, options: dict[str, str]) -> None:
+        with suppress(DbClosedError):
+            self._db.set_options(options)
+
+    def checkpoint(self, path: Path) -> None:
+        """Make a database of everything written so far in the new folder `path`, which must be on the same disk.
+
+        It consists of hard links, so it takes no space. Flush just before. Raises StoreError.
+        """
+        try:
+            Checkpoint(self._db).create_checkpoint(str(path))
+        except Exception as error:
+            raise StoreError(
+                f"cannot make a checkpoint in {path} ({error}): free or replace the disk, then restart"
+            ) from error
+
+    def _failed(self, what: object) -> StoreError:
+        return StoreError(f"cannot write to the store in {self.path} ({what}): free or replace the disk, then restart")
+
+    def estimated_rows(self) -> int:
+        """Roughly how many rows there are. It differs between members."""
+        return self._property("rocksdb.estimate-num-keys") or 0
+
+    def size_bytes(self) -> int:
+        """The size of all files and memtables."""
+        return sum([self._property(name) or 0 for name in _SIZES])
+
+    def close(self) -> None:
+        self._threads.close()
+        self._close()
+
+    def on_unused(self, call: Callable[[Callable[[], None]], None]) -> None:
+        """Run `call(close)` when nothing uses this object any more, neither a view nor a scan. It may be in any thread.
+
+        `close` blocks, so `call` decides where to run it. Without this, Python would close the database at once, with
+        the GIL held.
+        """
+        weakref.finalize(self, call, self._close).atexit = False
+
+
+def open_read_only(path: Path) -> Engine:
+    """Open a database without creating, locking or writing anything. Raises StoreError."""
+    return Engine(path, read_only=True)

@@ -1,0 +1,1 @@
+"""Reading ranges of keys at a revision, and measuring what a read costs."""

@@ -1,0 +1,62 @@
+"""Has threads fetch the values that a long range will read next, while rows come from the disk (cold_reads.py).
+
+An iterator reads neighbouring rows, but large values and those of past revisions are scattered over the events, and
+each of them may take a read of the disk.
+"""
+
+from typing import Final, final
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import key_of
+from kvstore.mvcc.reads.versions import Versions
+from kvstore.mvcc.store import Reader, ReadView
+from kvstore.pb.rpc_pb2 import RangeRequest
+
+_KEYS_AHEAD: Final = 256
+
+
+@final
+class Lookahead:
+    """It scans the keys for itself, so it affects neither the range's result nor what the range is charged."""
+
+    def __init__(self, reader: Reader, request: RangeRequest, fetch_max: int) -> None:
+        """fetch_max: how many keys the range reads at most, or 0 for all."""
+        self._view = reader if isinstance(reader, ReadView) and not request.count_only else None
+        self._request = request
+        self._fetch_max = fetch_max
+        self._last = b""  # the KeyValue that the range has read last
+        self._passed = 0  # how many keys the range has read
+        self._warmed = 0  # and up to which of them the values have been fetched
+
+    async def advance(self, kvs: list[bytes]) -> None:
+        """Call this before the first step of the range, and after each step with what that has read."""
+        self._passed += len(kvs)
+        self._last = kvs[-1] if kvs else self._last
+        view = self._view
+        if view is None or self._warmed >= self._passed + max(len(kvs), 1) or not view.cold.is_active():
+            return
+        count = min(_KEYS_AHEAD, self._fetch_max - self._passed) if self._fetch_max else _KEYS_AHEAD
+        self._warmed = self._passed + count
+        low, high = range_bounds(self._request.key, self._request.range_end)
+        if self._last:
+            low = key_of(self._last) + b"\0"
+        if 0 < self._request.revision < view.latest_revision:
+            rows = await _event_rows(
+                view, Versions(view, low, high, self._request.revision, self._request.revision), count
+            )
+        elif not kvs or max(map(len, kvs)) >= schema.LARGE_BYTES:
+            rows = view.scan(*schema.latest_rows(low, high)).keys(count)
+        else:
+            return
+        await view.cold.warm([row for row in rows if not view.cold.is_in_memory(row)])
+
+
+async def _event_rows(view: ReadView, versions: Versions, count: int) -> list[bytes]:
+    """Return the rows of the events that hold the values of the first `count` keys."""
+    rows: list[bytes] = []
+    budget = view.budget()
+    while len(rows) < count and not versions.done:
+        rows += [schema.event_row(version.revision, version.sub) for version in versions.next() if not version.gone]
+        await budget.pause_if_spent()
+    return rows[:count]

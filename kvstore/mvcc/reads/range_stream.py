@@ -1,0 +1,154 @@
+"""A range in chunks, for results that are larger than a message (RangeStream of etcd 3.7).
+
+All chunks are of the revision that was the newest at the first one. Each has a view of its own, so that a slow client
+keeps no files in use. If the revision is compacted in between, the client gets the error for that. Chunks begin with
+ten keys and double until they reach the largest size of a message. Together they are what `range_` returns.
+"""
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final, final
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.memory_budget import SMALL_BYTES, Backlog
+from kvstore.errors import STREAM_DROPPED, Code, KvError
+from kvstore.mvcc.encoding import key_of, without_value
+from kvstore.mvcc.reads.meter import Meter
+from kvstore.mvcc.reads.range import Source, Unexpired, check_revision, has_filters, range_, source_of
+from kvstore.mvcc.store import MvccStore, Reader
+from kvstore.pb.rpc_pb2 import RangeRequest
+
+FIRST_KEYS: Final = 10
+STEP_KEYS: Final = 16  # few, since what does not fit into the chunk is read again for the next one
+COUNT_KEYS: Final = 256  # counted at once
+
+SORT_UNSUPPORTED: Final = KvError(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+FILTERS_UNSUPPORTED: Final = KvError(Code.UNIMPLEMENTED, "RangeStream does not support revision filters")
+
+
+def check_range_stream(request: RangeRequest) -> None:
+    """Raises KvError for options that etcd does not support here either."""
+    by_key = request.sort_target == RangeRequest.KEY and request.sort_order != RangeRequest.DESCEND
+    if request.sort_order != RangeRequest.NONE and not by_key:
+        raise SORT_UNSUPPORTED.fresh()
+    if has_filters(request):
+        raise FILTERS_UNSUPPORTED.fresh()
+
+
+@final
+class RangeChunk:
+    """One chunk of a streamed range. Only the last chunk has `count` and `more`."""
+
+    __slots__ = ("count", "kvs", "last", "more", "revision")
+
+    def __init__(self, kvs: list[bytes], revision: int, last: bool, count: int = 0, more: bool = False) -> None:
+        self.kvs = kvs  # encoded KeyValues
+        self.revision = revision  # of the store when the first chunk was read
+        self.last = last
+        self.count = count
+        self.more = more
+
+
+async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
+    """Call `check_range_stream` first. Raises KvError.
+
+    bytes_max: the size of a chunk. A single KeyValue that is larger is a chunk by itself.
+    """
+    # Only the whole range can be sorted. (etcd 3.7 sorts each chunk by itself, and sends some keys twice.)
+    if request.count_only or not request.range_end or request.sort_target != RangeRequest.KEY:
+        async with aclosing(_stream_whole(store, request, bytes_max)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+        return
+    newest = store.current_revision
+    revision = request.revision if request.revision > 0 else newest
+    low, high = range_bounds(request.key, request.range_end)
+    keys, sent = FIRST_KEYS, 0
+
+    async def read() -> tuple[list[bytes], int, bool]:
+        """Return the next KeyValues, the count of those beyond the limit, and whether the range ends with them."""
+        with store.view() as view:
+            check_revision(view, revision)
+            source = source_of(view, low, high, revision)
+            if request.revision <= 0 and view.count_expired(low, high) != 0:
+                source = Unexpired(source, view)
+            wanted = min(keys, request.limit - sent) if request.limit > 0 else keys
+            kvs, fitted = await _read(view, source, wanted, bytes_max, request.keys_only)
+            behind = await _count(view, source) if sent + len(kvs) == request.limit else 0
+            return kvs, behind, source.ended and fitted
+
+    while True:
+        kvs, behind, last = await read()
+        sent += len(kvs)
+        size = sum(map(len, kvs))
+        if size > SMALL_BYTES and not store.responses.has_room(size):
+            raise store.responses.refusal(size)
+        if last:
+            yield RangeChunk(kvs, newest, True, sent + behind, behind > 0)
+            return
+        keys *= 2
+        if kvs:
+            low = key_of(kvs[-1]) + b"\0"
+        yield RangeChunk(kvs, newest, False)
+
+
+async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
+    """Read the whole range at once. What the client has not taken yet is a backlog, which the budget may drop."""
+    meter = Meter(store.responses)
+    try:
+        with store.view() as view:
+            whole, newest = await range_(view, request, meter), view.current_revision
+        del view  # it would keep a database open that a snapshot has replaced
+        size = meter.size
+    finally:
+        meter.release()
+    chunks = _cut(whole.kvs, bytes_max)[::-1]
+    whole.kvs.clear()
+    backlog = Backlog(store.responses, chunks.clear)
+    backlog.add(size)
+    try:
+        while len(chunks) > 1:
+            yield RangeChunk(chunks.pop(), newest, False)
+    finally:
+        backlog.close()
+    if not chunks:
+        raise STREAM_DROPPED.fresh()
+    yield RangeChunk(chunks.pop(), newest, True, whole.count, whole.more)
+
+
+def _cut(kvs: list[bytes], bytes_max: int) -> list[list[bytes]]:
+    """KeyValues in lists of at most `bytes_max`. There is at least one list."""
+    chunks: list[list[bytes]] = [[]]
+    size = 0
+    for kv in kvs:
+        size += len(kv)
+        if size > bytes_max and chunks[-1]:
+            chunks.append([])
+            size = len(kv)
+        chunks[-1].append(kv)
+    return chunks
+
+
+async def _read(view: Reader, source: Source, wanted: int, bytes_max: int, keys_only: bool) -> tuple[list[bytes], bool]:
+    """Returns at most `wanted` KeyValues, and False if one was left out because it did not fit."""
+    budget = view.budget()
+    kvs: list[bytes] = []
+    size = 0
+    while len(kvs) < wanted and not source.ended:
+        some = source.kvs(min(STEP_KEYS, wanted - len(kvs)))
+        for kv in map(without_value, some) if keys_only else some:
+            size += len(kv)
+            if size > bytes_max and kvs:
+                return kvs, False
+            kvs.append(kv)
+        await budget.pause_if_spent()
+    return kvs, True
+
+
+async def _count(view: Reader, source: Source) -> int:
+    budget = view.budget()
+    passed = 0
+    while not source.ended:
+        passed += source.count(COUNT_KEYS)
+        await budget.pause_if_spent()
+    return passed

@@ -1,0 +1,124 @@
+"""The leader's task timers. It proposes those that are due, and apply checks them again against the entry's time."""
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final, final
+
+import structlog
+
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.pb.rpc_pb2 import AlarmType
+from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
+from kvstore.server.replica import Replica
+from kvstore.server.requests.proposal import Proposal
+from kvstore.server.tasks.cron import next_time, too_long
+from kvstore.state.applier import Result
+from kvstore.state.cluster.alarms import raised
+from kvstore.state.command import Op
+from kvstore.state.queue_commands import Tasks
+from kvstore.state.tasks import schedules
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import read_schedule
+from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
+
+POLL_SECONDS: Final = 0.1  # how much later than its time a task may start
+REFUSED_SECONDS: Final = 1.0
+TIMERS_MAX: Final = 500  # in one proposal
+CALENDAR_SECONDS: Final = 0.02  # once a look has spent this on schedules, it leaves the rest to the next one
+POSTPONED_MS: Final = 3_600_000
+PAUSE_SECONDS: Final = 2.0  # without a look as the leader; after such a pause, workers may have been unable to report
+REPORT_SECONDS: Final = 5.0  # for them to reconnect and report, before their attempts time out
+
+log = structlog.get_logger(__name__)
+
+
+@final
+class TaskClock:
+    def __init__(self, replica: Replica, tasks: Tasks, knows_time: Callable[[], bool] = lambda: True) -> None:
+        self._replica = replica
+        self._knows_time = knows_time
+        self._tasks = tasks
+        self._proposing = False
+        self._looked_at = -math.inf  # this and the next are times of the loop
+        self._timeouts_from = 0.0
+        self._has_more = False  # the last proposal has left timers that are due
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            self._look()
+
+    def _look(self) -> None:
+        if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_TASKS:
+            return
+        if not self._knows_time():
+            return
+        try:
+            due = self._due(self._replica.log_time())
+        except Exception:  # every leader would meet the same state, so stopping the member would stop the cluster
+            log.exception("could not find the timers that are due")
+            self._proposing = True
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
+            return
+        if due.ByteSize():
+            self._proposing = True
+            self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._proposed)])
+
+    def _due(self, now: int) -> TasksDue:
+        ledger, timers = self._tasks.ledger, self._timers(now)
+        due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
+        deadline = self._replica.now() + CALENDAR_SECONDS
+        for timer, value in timers:
+            due.timers.append(timer)
+            if value.startswith(schedules.TIMER):
+                name = value[1:].decode()
+                due.next[name] = self._next_time(name, now // MILLISECOND)
+                if self._replica.now() >= deadline:
+                    break
+        if due.next and self._replica.store.feature_level >= schema.LEVEL_DELIVERY:
+            due.is_full = AlarmType.NOSPACE in raised(self._replica.store)
+        self._has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
+        return due
+
+    def _timed_out(self, now: int) -> list[int]:
+        """Return the tokens of attempts past their run timeout, unless an outage may have held up their completions."""
+        ledger, moment = self._tasks.ledger, asyncio.get_running_loop().time()
+        if moment - self._looked_at > PAUSE_SECONDS and ledger.overdue(now + int(REPORT_SECONDS * 1000) * MILLISECOND):
+            self._timeouts_from = moment + REPORT_SECONDS
+        self._looked_at = moment
+        return ledger.overdue(now)[:TIMERS_MAX] if moment >= self._timeouts_from else []
+
+    def _next_time(self, name: str, now_ms: int) -> int:
+        """Return the time after the run that is due, or 0 if there is none."""
+        schedule = read_schedule(TaskRows(self._replica.store), name)
+        if schedule is None:
+            return 0  # apply will find that it is gone
+        try:
+            return next_time(schedule, now_ms, read_offset(self._replica.store) // MILLISECOND)
+        except KvError as error:
+            log.error("could not compute the next run time of a schedule", schedule=name, reason=error.message)
+            # The next leader may know a time zone that this one lacks, but no member parses what is too long.
+            return 0 if too_long(schedule) else now_ms + POSTPONED_MS
+
+    def _timers(self, now: int) -> list[tuple[bytes, bytes]]:
+        tasks, end = self._tasks, timers_until(now)
+        if tasks.timers_from >= end:
+            return []
+        found = self._replica.store.scan(schema.TASK + tasks.timers_from, schema.TASK + end).rows(TIMERS_MAX)
+        tasks.timers_from = found[0][0][1:] if found else end
+        return [(row[1:], value) for row, value in found]
+
+    def _proposed(self, result: Result) -> None:
+        """What was not done is still there, and found again. Where it was refused, as by an alarm, not so soon."""
+        if isinstance(result, KvError):
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
+        else:
+            self._look_again()
+            if self._has_more:  # or timers would pile up wherever more are set than one proposal in a look takes
+                asyncio.get_running_loop().call_soon(self._look)
+
+    def _look_again(self) -> None:
+        self._proposing = False

@@ -1,0 +1,298 @@
+"""Retention for subscriptions: pruning keeps what they have not read, up to a limit, and beyond it records a gap.
+
+    the policy's horizon --> what is unread? --> lower the horizon, down to a floor --> record the checks --> prune
+
+The checks (state/topics/gaps.py) are in the log before the pruning is. So an offset behind the horizon is normally
+explained by a check. If it is not, because an older version pruned or a subscription was moved back, the subscription
+is checked when it is read next, by the traces that pruning leaves (backlog.py).
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final, final
+
+import structlog
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.offsets import END_OF_REVISION
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.slices import Budget
+from kvstore.pb.history_pb2 import Place
+from kvstore.pb.tasks_pb2 import (
+    CheckedSpan,
+    Delivery,
+    Gap,
+    Subscription,
+    SubscriptionCheck,
+    TaskCommand,
+    TasksChecked,
+    TasksFeed,
+)
+from kvstore.server.members.features import FeatureGate
+from kvstore.server.replica import Replica
+from kvstore.server.topics.backlog import Search, may_hide_unread, oldest_dead_letter, queued, search_all
+from kvstore.state.command import Op
+from kvstore.state.tasks.consumer_groups import next_revision
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.topics.gaps import message_revision, resume_revision
+from kvstore.state.topics.offsets import offset_of, unregistered
+from kvstore.state.topics.selection import may_read
+
+log = structlog.get_logger(__name__)
+
+# Revisions beyond the horizon that a search covers, so that an idle subscription is not written at every pruning.
+LOOKAHEAD: Final = 100_000
+ITEMS_MAX: Final = 1000  # checks and pruned messages in one request
+
+CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: a subscription changed while it was being checked")
+
+
+@final
+@dataclass(slots=True)
+class _Progress:
+    """How far one subscription has read."""
+
+    source: Subscription  # a copy
+    search: Search
+    resume: int  # where reading would have continued
+    unread: int = 0  # the first revision after the offset that may have a wanted change
+    pending: int = 0  # the lowest revision that is unread, in the queue or deferred
+    needed: int = 0  # the lowest revision to keep, which may also be that of a dead letter
+
+    @property
+    def bounds(self) -> tuple[bytes, bytes | None]:
+        return self.search.low, self.search.high
+
+
+@final
+class SubscriptionRetention:
+    def __init__(self, replica: Replica, features: FeatureGate) -> None:
+        self._replica = replica
+        self._features = features
+        self._behind: set[str] = set()  # the queues that wait for `catch_up`
+        self._catching_up = asyncio.Lock()
+        self.oldest = ""  # the subscription that held back the most history at the last pruning
+
+    @property
+    def _ledger(self) -> Ledger:
+        return self._replica.tasks.ledger
+
+    async def prepare(self, due: Horizon, floor: Horizon) -> Horizon:
+        """Return how much of `due` may be pruned, which is at least `floor`, and record the checks for that.
+
+        Raises KvError. Then nothing may be pruned.
+        """
+        store = self._replica.store
+        strangers = await unregistered(store, self._ledger)
+        ids = {queue: source.id for queue, source in self._ledger.sources.items()}
+        found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD)
+        holds = [(one.needed, *one.bounds, one.source.name) for one in found]
+        # The keys of an unregistered subscription are unknown. Once it is behind the horizon, nothing can help it.
+        offsets = [(next_revision(one.place), one.name) for one in strangers]
+        holds += [(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
+        # A subscription that was created or moved during the search has not been examined.
+        for queue, source in self._ledger.sources.items():
+            if ids.get(queue) != source.id:
+                revision = resume_revision(source, offset_of(store, source))
+                holds.append((revision, *range_bounds(source.key, source.range_end), source.name))
+        holds.sort(key=lambda hold: hold[0])
+        allowed = due.held([hold[:3] for hold in holds]).raised(floor)
+        self.oldest = next((name for revision, low, high, name in holds if revision < due.highest(low, high)), "")
+        horizon = allowed.raised(store.horizon)
+        if await self._can_record(found, horizon):
+            await self._record(found, due.raised(horizon), horizon)
+        return allowed
+
+    async def prepare_topics(self, starts: Horizon) -> None:
+        """Record the checks that let topics begin later. No subscription holds that back. Raises KvError."""
+        sources, horizon = self._ledger.sources, starts.raised(self._replica.store.horizon)
+        queues = [queue for queue, one in sources.items() if starts.highest(*range_bounds(one.key, one.range_end))]
+        await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
+
+    async def prunable_topics(self) -> dict[bytes, int]:
+        """Return how far the dropped messages of each topic may be pruned, if that is further than they are.
+
+        A subscription to several topics has one offset, so it cannot have a gap in just one. Pruning waits for it.
+        """
+        store, budget = self._replica.store, self._replica.store.background_budget()
+
+        def advanced(starts: dict[bytes, int], end: int) -> dict[bytes, int]:
+            return {topic: min(at, end) for topic, at in starts.items() if min(at, end) > store.pruned.at(topic)}
+
+        starts = advanced(store.horizon.topics, store.compact_revision)
+        offsets = [next_revision(one.place) for one in await unregistered(store, self._ledger)] if starts else []
+        seen: set[tuple[str, int]] = set()  # subscriptions may be created or moved meanwhile
+        while starts and (sources := [one for one in self._ledger.sources.values() if (one.name, one.id) not in seen]):
+            for source in sources:
+                seen.add((source.name, source.id))
+                if topics := [topic for topic in starts if may_read(source, topic)]:
+                    for one in await self._examine([SUBSCRIPTION_QUEUE + source.name], Horizon(), 0):
+                        starts |= {topic: min(starts[topic], one.needed) for topic in topics}
+                await budget.pause_if_spent()
+        return advanced(starts, min([store.compact_revision, *[at for at in offsets if at >= store.first_revision]]))
+
+    def is_behind(self, source: Subscription) -> bool:
+        """Whether the history at which a subscription would continue is pruned."""
+        store = self._replica.store
+        first = store.horizon.highest(*range_bounds(source.key, source.range_end))
+        resumed = [resume_revision(source, offset_of(store, source)), *_deferred_revisions(source)]
+        return any(0 < revision < first for revision in resumed)
+
+    async def catch_up(self, queue: str) -> None:
+        """Check a subscription that is behind the horizon. Concurrent calls share one search. Raises KvError."""
+        self._behind.add(queue)
+        async with self._catching_up:
+            if queue in self._behind:
+                queues, self._behind = self._behind, set()
+                horizon = self._replica.store.horizon
+                found = await self._examine(queues, horizon, 1)
+                if await self._can_record(found, horizon):
+                    await self._record(found, horizon, horizon)
+                else:
+                    await self._move_groups(found, horizon)
+        source = self._ledger.sources.get(queue)
+        if source is not None and self.is_behind(source):
+            raise CHANGED.fresh()
+
+    async def _can_record(self, found: Sequence[_Progress], horizon: Horizon) -> bool:
+        """Only a gap is a reason to raise the feature level, after which the cluster cannot be downgraded."""
+        if any(one.pending < horizon.highest(*one.bounds) for one in found):
+            await self._features.prefer_level()
+        return self._replica.store.feature_level >= schema.LEVEL_DELIVERY
+
+    async def _move_groups(self, found: Sequence[_Progress], horizon: Horizon) -> None:
+        """Below LEVEL_DELIVERY, a dispatch moves a group to the horizon, and a gap shows only in its list entry."""
+        for one in found:
+            source, first = one.source, horizon.highest(*one.bounds)
+            if one.resume < first:
+                place = Place(revision=first - 1, sub=END_OF_REVISION)
+                feed = TasksFeed(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, after=source.place, place=place)
+                if one.unread < first:
+                    feed.missed_revision = first
+                    _log_gap(one, first)
+                await self._replica.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
+
+    async def _examine(self, queues: Collection[str], due: Horizon, lookahead: int) -> list[_Progress]:
+        store = self._replica.store
+        latest = max([due.highest(), *due.topics.values()])
+        budget, end = store.background_budget(), min(latest + lookahead, store.current_revision + 1)
+        found: list[_Progress] = []
+        for queue in sorted(queues):
+            if queue in self._ledger.sources:
+                found.append(self._begin(self._ledger.sources[queue]))
+            await budget.pause_if_spent()
+        await search_all(store, [one.search for one in found if one.resume < due.highest(*one.bounds)], end)
+        for one in found:
+            first = store.horizon.highest(*one.bounds)
+            if one.resume < due.highest(*one.bounds):
+                one.unread = schema.split_event(one.search.found)[0] if one.search.found else end
+            else:
+                one.unread = one.resume
+            if one.resume < first and (one.unread < first or self._is_hidden(one)):
+                one.unread = one.resume  # earlier changes than the one that was found may be gone
+            await self._examine_queue(one, first, budget)
+            await budget.pause_if_spent()
+        return found
+
+    def _begin(self, known: Subscription) -> _Progress:
+        store, source = self._replica.store, Subscription()
+        source.CopyFrom(known)
+        offset = offset_of(store, source)
+        resume = resume_revision(source, offset) or store.horizon.highest(*range_bounds(source.key, source.range_end))
+        return _Progress(source, Search.of(source, offset, resume), resume)
+
+    def _is_hidden(self, one: _Progress) -> bool:
+        store = self._replica.store
+        is_at_horizon = one.search.found and one.unread == store.horizon.highest(*one.bounds)
+        return bool(is_at_horizon) and may_hide_unread(store, one.search)
+
+    async def _examine_queue(self, one: _Progress, first: int, budget: Budget) -> None:
+        """Call this after the offset was read, since messages move from the log to the queue to the dead letters."""
+        store, name = self._replica.store, one.source.name
+        one.pending = min([one.unread, *_deferred_revisions(one.source)])
+        queue = self._ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+        if queue is not None and (queue.row.waiting or queue.row.delayed or queue.running):
+            one.pending = min([one.pending, *[revision for revision, _ in await self._messages(name, budget)]])
+        one.needed = one.pending
+        if queue is not None and queue.row.dead:
+            one.needed = await oldest_dead_letter(store, name, first, one.pending, budget)
+
+    async def _messages(self, name: str, budget: Budget) -> list[tuple[int, Delivery]]:
+        """Return the revision and the delivery of each message in the queue that is still to be delivered."""
+        return [
+            (revision, delivery)
+            async for delivery in queued(self._replica.store, name, budget)
+            if not delivery.task.is_cancelled and (revision := message_revision(delivery.item)) is not None
+        ]
+
+    async def _record(self, found: Sequence[_Progress], due: Horizon, horizon: Horizon) -> None:
+        """Propose the checks that let the history begin at `horizon`. Raises KvError."""
+        checks: list[SubscriptionCheck] = []
+        for one in found:
+            first = horizon.highest(*one.bounds)
+            if one.pending < first:
+                await self._record_gap(one, first)
+            elif one.resume < one.unread and one.resume < due.highest(*one.bounds):
+                checks.append(_check(one, one.unread))
+            if len(checks) == ITEMS_MAX:
+                await self._propose(checks)
+                checks = []
+        if checks:
+            await self._propose(checks)
+
+    async def _record_gap(self, one: _Progress, first: int) -> None:
+        name, check = one.source.name, _check(one, max(one.unread, first))
+        check.gap.CopyFrom(Gap(first_revision=one.pending, last_revision=first - 1))
+        messages = await self._messages(name, self._replica.store.budget())
+        pruned, *later = _steps([delivery for revision, delivery in messages if revision < first])
+        check.pruned.extend(pruned)
+        await self._propose([check])
+        _log_gap(one, first)
+        for more in later:
+            await self._propose([SubscriptionCheck(queue=check.queue, id=check.id, gaps=check.gaps + 1, pruned=more)])
+
+    async def _propose(self, checks: list[SubscriptionCheck]) -> None:
+        command = TaskCommand(checked=TasksChecked(checks=checks))
+        await self._replica.propose_one(Op.TASK, command.SerializeToString())
+
+
+def _steps(pruned: list[Delivery]) -> list[list[str]]:
+    """Split the ids of pruned messages into one or more requests, each of which ends about ITEMS_MAX messages at most.
+
+    The newest message of a key goes first, since removing the oldest would deliver the next one, which is pruned too.
+    Those that wait behind another are only marked as cancelled, and end with the oldest, so their work counts there.
+    """
+    behind = Counter([one.order for one in pruned if one.is_behind])
+    steps: list[list[str]] = [[]]
+    work = 0
+    for one in sorted(pruned, key=lambda one: (not one.is_behind, -(message_revision(one.item) or 0))):
+        cost = 1 if one.is_behind else 1 + behind[one.order]
+        if work and work + cost > ITEMS_MAX:
+            steps.append([])
+            work = 0
+        steps[-1].append(one.item)
+        work += cost
+    return steps
+
+
+def _log_gap(one: _Progress, first: int) -> None:
+    log.warning(
+        "subscription missed changes that were pruned from history",
+        subscription=one.source.name,
+        first_revision=one.pending,
+        last_revision=first - 1,
+    )
+
+
+def _deferred_revisions(source: Subscription) -> list[int]:
+    return [next_revision(key.place) for key in source.deferred]
+
+
+def _check(one: _Progress, before: int) -> SubscriptionCheck:
+    source, checked = one.source, CheckedSpan(after=one.search.offset, before_revision=before)
+    return SubscriptionCheck(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, gaps=source.gaps, checked=checked)

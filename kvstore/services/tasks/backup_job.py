@@ -1,0 +1,153 @@
+"""The built-in job `backup`: writes a complete backup to --backup-dir, copies it to --backup-url, and prunes both.
+
+A job that fails deletes no finished backup, and adds none that would push one out later. If only its copy has failed,
+its file stays under another name, and is counted apart.
+"""
+
+import asyncio
+import os
+import shutil
+import sys
+import tempfile
+from asyncio.subprocess import DEVNULL, PIPE
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, final
+
+import structlog
+
+from kvstore.backup.complete import disk
+from kvstore.backup.complete.archive import UNCOPIED, Header, describe, job_files
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.codec import BackupError, missing_key
+from kvstore.backup.complete.drivers import Forbidden
+from kvstore.backup.complete.pruning import prune_files
+from kvstore.backup.complete.timeline import Timeline
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
+from kvstore.server.server import KvServer
+
+log = structlog.get_logger(__name__)
+
+BACKUPS_KEPT: Final = 7
+TRIAL_PREFIX: Final = "snapshot-file-trial"  # in the data directory, where a start removes it and an erasure awaits it
+
+
+@final
+class BackupJob:
+    def __init__(self, server: KvServer, task_id: str = "", attempt: int = 0) -> None:
+        self._server = server
+        self._labels = {"job": task_id, "attempt": attempt}
+
+    async def run(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
+        """Write a backup, and only then delete older ones.
+
+        keep: how many backups to keep, including this one; 0 keeps all.
+        try_restore: whether the backup counts only after a trial restore.
+        """
+        if type(keep) is not int or keep < 0:
+            raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
+        config = self._server.config
+        assert config.backup_dir is not None, "only members with a backup directory take this job"
+        await self._server.shipper.name_timeline()
+        header, path = await self._write(config.backup_dir, try_restore)
+        local, name = Bucket(config.backup_dir), header.file_name
+        buckets = [local, *([Bucket(config.backup_url)] if config.backup_url else [])]
+        made = {"file": local.url(name), "bytes": (await in_daemon_thread(path.stat)).st_size}
+        for bucket in buckets[1:]:
+            try:
+                if config.backup_key_file is None:
+                    await in_daemon_thread(partial(_refuse_if_encrypted, bucket, header.timeline))
+                await in_daemon_thread(partial(bucket.upload, name, path))
+            except BackupError:
+                await _prune(local, header, keep, has_failed=True)
+                raise
+            made["url"] = bucket.url(name)
+        await in_daemon_thread(partial(_move, path, path.with_name(name)))
+        for bucket in buckets:
+            made |= await _prune(bucket, header, keep, has_failed=False)
+        return made
+
+    async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
+        """Write the backup under the name that it keeps until it has been copied."""
+        server = self._server
+        # The name is fixed, so that each job removes what a killed one has left.
+        staging = folder / f".unfinished-{server.member_id:x}"
+        clear = partial(shutil.rmtree, staging, ignore_errors=True)
+        await in_daemon_thread(clear)
+        try:
+            key = await in_daemon_thread(server.backups.key)
+            async with server.backups.checkpoint(**self._labels) as checkpoint:
+                header, name = checkpoint.header, checkpoint.header.file_name
+                await in_daemon_thread(partial(disk.check_room, folder, header.store_bytes))
+                await in_daemon_thread(partial(Bucket(staging).put, name, checkpoint.encoded(key)))
+            if try_restore:
+                # The trial's files are not encrypted, and the data directory has the same values already.
+                await _try_restore(
+                    staging / name, server.config.backup_key_file, server.config.data_dir if key else staging
+                )
+            path = folder / (UNCOPIED + name)
+            await in_daemon_thread(partial(_move, staging / name, path))
+        finally:
+            await in_daemon_thread(clear)
+        return header, path
+
+
+def _refuse_if_encrypted(bucket: Bucket, timeline: str) -> None:
+    """Keep a member that lacks the key from adding plaintext to the encrypted backups of the others."""
+    with suppress(Forbidden):  # with write-only credentials, a member cannot tell
+        newest = [(bucket, name) for name, _ in job_files(bucket)[-1:]]
+        if timeline:
+            own = Timeline.of(bucket, timeline)
+            newest += [(own.bucket, base.name) for base in own.bases()[-1:]]
+        if any(describe(folder, name).is_encrypted for folder, name in newest):
+            raise missing_key(bucket.location)
+
+
+def _move(source: Path, target: Path) -> None:
+    source.replace(target)
+    disk.sync_folder(target.parent)
+
+
+async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:
+    """Return a failure as a warning for the job's result, because a retry would only write another backup."""
+    try:
+        if keep:
+            await in_daemon_thread(partial(prune_files, bucket, newest, keep, has_failed=has_failed))
+    except BackupError as error:
+        log.warning("could not delete old backups", reason=str(error))
+        return {"warning": f"could not delete old backups: {error}"}
+    return {}
+
+
+async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None:
+    """Restore a backup and read all its rows, in a subfolder of `scratch`. Raises RuntimeError.
+
+    This runs the commands that an operator would use, so it does not slow down the member's event loop.
+    """
+    key = [f"--key-file={key_file}"] if key_file else []
+    await _run_trial(
+        scratch, lambda folder: ["kvstore", "restore", f"--from={file}", f"--data-dir={folder}/data", *key]
+    )
+    await _run_trial(scratch, lambda _: ["kvstore.kvctl.main", "backup", "verify", "--deep", *key, "--", str(file)])
+
+
+async def _run_trial(scratch: Path, command: Callable[[str], list[str]]) -> None:
+    """Run a Python module. `command` gets a temporary directory, and returns the module's name and arguments."""
+    folder = await in_daemon_thread(partial(tempfile.TemporaryDirectory, prefix=TRIAL_PREFIX, dir=scratch))
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", "-m", *command(folder.name)),
+        stdout=DEVNULL,
+        stderr=PIPE,
+        env={**os.environ, "TMPDIR": folder.name},
+    )
+    try:
+        _, errors = await process.communicate()
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await in_daemon_thread(folder.cleanup)
+    if process.returncode:
+        cause = errors.decode(errors="replace").strip().rpartition("\n")[2]  # earlier lines report the progress
+        raise RuntimeError(f"the backup cannot be restored: {cause}")

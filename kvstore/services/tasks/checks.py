@@ -1,0 +1,280 @@
+"""Validates task requests and fills in their defaults, so that every member applies the same values."""
+
+import secrets
+from collections.abc import Sequence
+from typing import Any, Final
+
+from kvstore.auth.table import Identity
+from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.common.task_options import handler_problem, newest_option
+from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
+from kvstore.errors import CANNOT_USE, Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.tasks_pb2 import (
+    Task,
+    TaskCancelRequest,
+    TaskCommand,
+    TaskCompleteManyRequest,
+    TaskCompleteRequest,
+    TaskDeleteScheduleRequest,
+    TaskFailRequest,
+    TaskRetryRequest,
+    TaskSchedule,
+    TaskSetQueueRequest,
+    TaskSubmitRequest,
+    TaskWorkRequest,
+)
+from kvstore.state.checks import check_all_ops, check_txn
+from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.lifecycle import has_options
+from kvstore.state.tasks.limits import check_room
+from kvstore.state.tasks.permissions import refuse_guarded
+from kvstore.state.tasks.reads import queue_of
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.submission import unknown_tasks
+
+DEFAULT_QUEUE: Final = "default"
+NAME_BYTES_MAX: Final = 128  # of a queue, a task's id, a unique key
+ANY_ID_BYTES_MAX: Final = 256  # of the id of any task; those that the cluster makes are longer than a client's
+FUNCTION_BYTES_MAX: Final = 1024  # of Task.name
+GROUP_MAX: Final = 100_000  # tasks that one waits for
+SCHEDULE_NAME_BYTES_MAX: Final = 100  # the ids of its tasks have the time too
+QUEUES_MAX: Final = 64  # that one worker takes from
+CAPACITY_MAX: Final = 1000  # tasks of one worker at once
+RATE_MIN: Final = 0.001  # starts per second
+RATE_MAX: Final = 1_000_000
+FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
+
+_TIMES: Final = (
+    *("delay_ms", "backoff_ms", "backoff_max_ms", "run_timeout_ms", "heartbeat_timeout_ms", "start_timeout_ms"),
+    *("keep_ms", "start_time_ms", "deadline_ms"),
+)
+
+
+def bad_request(text: str) -> KvError:
+    return KvError(Code.INVALID_ARGUMENT, f"kvstore: {text}")
+
+
+def check_name(what: str, name: str) -> None:
+    if not name or len(name.encode()) > NAME_BYTES_MAX or not name.isprintable():
+        raise bad_request(
+            f"{what} must be 1 to {NAME_BYTES_MAX} bytes of printable text, not {name[:NAME_BYTES_MAX]!r}"
+        )
+
+
+def check_size(what: str, value: str | bytes, bytes_max: int) -> None:
+    size = len(value.encode() if isinstance(value, str) else value)
+    if size > bytes_max:
+        raise bad_request(f"{what} has {size} bytes; at most {bytes_max} are allowed")
+
+
+def check_id(id_: str) -> None:
+    """Check the id with which a request names an existing task."""
+    check_size("a task's id", id_, ANY_ID_BYTES_MAX)
+
+
+def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
+    """Make the checks that apply lacks at lower feature levels, on this member's state. Raises KvError."""
+    if store.feature_level < schema.LEVEL_TRANSACTIONS and (field := _newest_field(command)):
+        raise KvError(
+            Code.FAILED_PRECONDITION,
+            f"{CANNOT_USE}{field} yet: it needs feature level {schema.LEVEL_TRANSACTIONS}; upgrade all members",
+        )
+    if store.feature_level >= schema.LEVEL_DELIVERY:
+        return
+    _check_not_dropped(TaskRows(store), command.submit.tasks)
+    if store.feature_level < schema.LEVEL_GUARDED:
+        rows = TaskRows(store)
+        refused = refuse_guarded(store.auth, command, who, rows, ledger) if store.auth.enabled else None
+        if refused is not None:
+            raise refused.fresh()
+        check_room(command, rows, ledger)
+
+
+def _newest_field(command: TaskCommand) -> str:
+    """Return the name of a field of the command that needs LEVEL_TRANSACTIONS, or "" if it has none."""
+    if command.cancel.dismiss:
+        return "dismiss"
+    if command.submit.skip_duplicates:
+        return "skip_duplicates"
+    if command.set_schedule.owner or command.delete_schedule.owner:
+        return "owner"
+    if command.set_schedule.if_timer:
+        return "if_timer"
+    return newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
+
+
+def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
+    """Below LEVEL_DELIVERY, apply takes a request for a retry if its first id is known, and drops its new tasks."""
+    is_repeated = len(tasks) > 1 and queue_of(rows, tasks[0].id) == tasks[0].queue
+    new = unknown_tasks(lambda task: queue_of(rows, task.id) is not None, tasks) if is_repeated else []
+    if any(not task.unique_key for task in new):
+        raise KvError(
+            Code.FAILED_PRECONDITION,
+            f"kvstore: the task {tasks[0].id} exists; until all members are upgraded, submit new tasks without it",
+        )
+
+
+def fill_in(tasks: Sequence[Task]) -> None:
+    """Validate new tasks and fill in their defaults. Raises KvError."""
+    if len(tasks) > TASKS_MAX:
+        raise bad_request(f"{len(tasks)} tasks in one request; at most {TASKS_MAX} are allowed")
+    for task in tasks:
+        _fill_in_task(task)
+    if len(tasks) > 1 and len({task.id for task in tasks}) < len(tasks):
+        raise bad_request("two tasks of one request have the same id")
+
+
+def _fill_in_task(task: Task) -> None:
+    id_, queue = task.id, task.queue
+    if not id_:
+        id_ = task.id = secrets.token_hex(16)
+    check_name("a task's id", id_)
+    if queue:
+        check_name("the name of a queue", queue)
+        if is_subscription(queue):
+            raise bad_request(f"tasks cannot be submitted to {queue}, which is the queue of a subscription")
+    else:
+        task.queue = DEFAULT_QUEUE
+    if id_.startswith(QUALIFIED_ID):
+        raise bad_request(f"ids that begin with {QUALIFIED_ID} are reserved for the cluster")
+    check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
+    task.DiscardUnknownFields()
+    if has_options(task):
+        _check_options(task)
+
+
+def _check_options(task: Task) -> None:
+    check_id(task.then)
+    task.ClearField("order")
+    task.ClearField("failure")
+    if task.HasField("on_failure"):
+        if problem := handler_problem(task.on_failure):
+            raise bad_request(problem)
+        _fill_in_task(task.on_failure)
+        task.on_failure.id = ""
+    if task.allow_failures and (task.then or not task.waits_for):
+        raise bad_request("allow_failures is only for the final task of a group, which cannot belong to another group")
+    if task.unique_key:
+        check_name("a unique key", task.unique_key)
+    if task.unique_key and (task.then or task.waits_for):
+        raise bad_request(
+            "a task of a group cannot have a unique key: if it were skipped, the group would never complete"
+        )
+    if task.then == task.id:
+        raise bad_request(f"the task {task.id} cannot wait for itself")
+    if task.waits_for > GROUP_MAX:
+        raise bad_request(f"a task can wait for at most {GROUP_MAX} others, not {task.waits_for}")
+    if task.priority > 255:
+        raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
+    for name in _TIMES:
+        if not 0 <= getattr(task, name) <= DURATION_MS_MAX:
+            raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
+
+
+def fill_in_schedule(schedule: TaskSchedule) -> None:
+    """Validate a schedule and fill in its defaults. Raises KvError."""
+    schedule.DiscardUnknownFields()
+    check_name("the name of a schedule", schedule.name)
+    if schedule.name.startswith(QUALIFIED_ID):  # the ids of its tasks begin with its name
+        raise bad_request(f"the name of a schedule may not begin with {QUALIFIED_ID}")
+    if len(schedule.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
+        raise bad_request(f"the name of a schedule must have at most {SCHEDULE_NAME_BYTES_MAX} bytes")
+    if schedule.every_ms > DURATION_MS_MAX:
+        raise bad_request(f"every_ms is {schedule.every_ms}: it must be at most 100 years")
+    schedule.next_ms, schedule.last_id, schedule.skipped, schedule.owner = 0, "", 0, ""  # only the cluster knows these
+    task = schedule.task
+    if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
+        raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
+    fill_in([task])
+    task.id = ""
+
+
+def check_work(request: TaskWorkRequest) -> None:
+    """What a worker says of itself. Raises KvError."""
+    if not request.worker:
+        raise bad_request("a worker is identified by its lease: grant one first, and keep it alive")
+    if len(request.queues) > QUEUES_MAX:
+        raise bad_request(f"{len(request.queues)} queues; a worker can serve at most {QUEUES_MAX}")
+    if request.capacity > CAPACITY_MAX:
+        raise bad_request(f"a capacity of {request.capacity}; a worker can hold at most {CAPACITY_MAX} tasks")
+    for name in request.queues:
+        check_name("the name of a queue", name)
+
+
+def check_submit(max_ops: int, request: TaskSubmitRequest) -> None:
+    tasks = request.tasks[:]
+    if not (tasks or request.part.offset):
+        raise bad_request("the request has no task; use KV.Txn to change only keys")
+    fill_in(tasks)
+    _check_txn(max_ops, request)
+    if request.HasField("part"):
+        _check_part(request)
+
+
+def _check_txn(max_ops: int, request: TaskSubmitRequest | TaskCompleteRequest) -> None:
+    if request.HasField("txn") and request.HasField("keys_txn"):
+        raise bad_request("give either txn or keys_txn")
+    for txn in txns_of(request):
+        check_txn(txn, max_ops)
+
+
+def _check_part(request: TaskSubmitRequest) -> None:
+    check_name("part.group", request.part.group)
+    members = list(request.tasks)
+    if not request.part.offset:
+        final = members.pop(0)
+        if not final.waits_for or final.then:
+            raise bad_request("the first part of a group must begin with its final task, which is in no other group")
+    if txns_of(request) or any(task.waits_for or task.unique_key for task in members):
+        raise bad_request("a part of a group cannot have a transaction, a unique key or another group's final task")
+
+
+def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
+    check_id(request.id)
+    if request.tasks:
+        fill_in(request.tasks)
+    _check_txn(max_ops, request)
+
+
+def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
+    attempts = request.attempts[:]
+    if not 0 < len(attempts) <= TASKS_MAX:
+        raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(attempts)}")
+    check_size("a task's id", max([one.id.encode() for one in attempts], key=len), ANY_ID_BYTES_MAX)
+    writing = [one for one in attempts if one.HasField("txn") or one.HasField("keys_txn") or one.tasks]
+    check_all_ops([txn for one in writing for txn in txns_of(one)], max_ops)
+    following = sum([len(one.tasks) for one in writing])
+    if following > FOLLOWING_MAX:
+        raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
+    if request.is_ack and (writing or any(one.result for one in attempts)):
+        raise bad_request("with is_ack, attempts cannot have a result, a transaction or tasks")
+    for attempt in writing:
+        check_complete(max_ops, attempt)
+
+
+def check_task_reference(request: TaskFailRequest | TaskCancelRequest | TaskRetryRequest) -> None:
+    check_id(request.id)
+
+
+def check_set_queue(ledger: Ledger, request: TaskSetQueueRequest) -> None:
+    check_name("the name of a queue", request.name)
+    if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
+        raise bad_request(f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}")
+    source = ledger.sources.get(request.name)
+    if source is not None and source.is_ordered and (request.rate or request.concurrency):
+        raise bad_request("an ordered subscription can be paused, but cannot have a limit on its rate or concurrency")
+
+
+def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:
+    check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
+    check_size("the name of an app", request.owner, NAME_BYTES_MAX)
+
+
+def txns_of(request: Any) -> list[AnyTxn]:
+    """Return the transactions that change keys together with the tasks."""
+    is_batch = isinstance(request, TaskCompleteManyRequest) and not request.is_ack
+    return [txn for txn in map(txn_of, request.attempts if is_batch else [request]) if txn is not None]

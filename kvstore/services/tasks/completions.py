@@ -1,0 +1,41 @@
+"""Builds the response of CompleteMany, whose attempts go through the log as separate requests."""
+
+from collections.abc import Callable
+from typing import Final, final
+
+from kvstore.errors import KvError
+from kvstore.mvcc.encoding import field
+from kvstore.pb.tasks_pb2 import TaskCompletion
+from kvstore.state.applier import AppliedResult, Result
+from kvstore.state.tasks.fast_path import COMPLETED
+
+
+def _attempt(response: bytes) -> bytes:
+    """Return an encoded item of TaskCompleteManyResponse.attempts."""
+    return field(b"\x12", field(b"\x0a", response))
+
+
+_COMPLETED: Final = _attempt(COMPLETED)
+
+
+@final
+class Completions:
+    """Calls `done` when each of `count` attempts has its result."""
+
+    def __init__(self, count: int, done: Callable[[Result], None]) -> None:
+        self._attempts = [_COMPLETED] * count
+        self._left = count
+        self._revision = 0
+        self._done = done
+
+    def answer(self, at: int, result: Result) -> None:
+        if isinstance(result, KvError):
+            refusal = TaskCompletion(code=result.code, error=result.message)
+            self._attempts[at] = field(b"\x12", refusal.SerializeToString())
+        else:
+            self._revision = max(self._revision, result.revision)
+            if result.body != COMPLETED:
+                self._attempts[at] = _attempt(result.body)
+        self._left -= 1
+        if not self._left:
+            self._done(AppliedResult(self._revision, b"".join(self._attempts)))

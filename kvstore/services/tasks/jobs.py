@@ -1,0 +1,143 @@
+"""Built-in jobs: each member is a worker for the cluster's own queues.
+
+    kvstore/member/ID   for this member only. `hash` returns its HashKV; root can submit or schedule it
+    kvstore/backup      for members with --backup-dir. `backup` writes a complete backup there and to --backup-url
+
+Jobs are ordinary tasks, so they are retried when a member dies, can be scheduled, and are listed like other tasks. A
+member registers as a worker only while a job is waiting for it. Only root may use these queues.
+"""
+
+import asyncio
+import json
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, final
+
+import structlog
+
+from kvstore.auth.table import MEMBER
+from kvstore.backup.complete.codec import BackupError
+from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE
+from kvstore.errors import KvError
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.command_pb2 import LeaseRevoke
+from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
+from kvstore.server.background import Background
+from kvstore.server.requests.proposal import Answer
+from kvstore.server.server import KvServer
+from kvstore.services.tasks.backup_job import BackupJob
+from kvstore.state.command import Op
+from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.tasks.reads import read_raw_task
+
+log = structlog.get_logger(__name__)
+
+POLL_SECONDS: Final = 0.5
+IDLE_SECONDS: Final = 5.0  # until it is no worker any more
+TTL_SECONDS: Final = 10
+
+
+@final
+class MemberJobs:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}", *([BACKUP_QUEUE] if server.config.backup_dir else [])]
+        self._lease = 0
+        self._handed: asyncio.Queue[pb.Delivery] = asyncio.Queue()
+        self._background = Background()
+        server.tasks.on_events.append(self._on_events)
+
+    def start(self) -> None:
+        self._background.start(self._run())
+
+    async def stop(self) -> None:
+        await self._background.stop()
+
+    def _on_events(self, events: TaskEvents) -> None:
+        if self._lease:
+            for delivery in events.assigned:
+                if delivery.holder == self._lease:
+                    self._handed.put_nowait(delivery)
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            queues = self._server.tasks.ledger.queues  # another one after each snapshot
+            if any(name in queues and queues[name].row.waiting for name in self._queues):
+                try:
+                    await self._work()
+                except KvError as error:
+                    log.warning("could not start a built-in job yet", reason=error.message)
+                    await asyncio.sleep(IDLE_SECONDS)
+
+    # A worker, as others are
+
+    async def _propose(self, op: Op, raw: bytes) -> None:
+        """Members may do what root may. Raises KvError."""
+        await self._server.propose_one(op, raw, MEMBER.user, MEMBER.revision)
+
+    async def _task(self, **command: Any) -> None:
+        await self._propose(Op.TASK, pb.TaskCommand(**command).SerializeToString())
+
+    async def _work(self) -> None:
+        lease = self._lease = secrets.randbits(62) + 1
+        self._handed = asyncio.Queue()
+        await self._propose(Op.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS).SerializeToString())
+        keeping = asyncio.create_task(self._keep(lease))
+        try:
+            await self._task(work=pb.TaskWorkRequest(worker=lease, queues=self._queues, capacity=1))
+            with suppress(TimeoutError):
+                while not keeping.done():
+                    await self._do(await asyncio.wait_for(self._handed.get(), IDLE_SECONDS))
+        finally:
+            self._lease = 0
+            keeping.cancel()
+        await self._propose(Op.LEASE_REVOKE, LeaseRevoke(ids=[lease]).SerializeToString())
+
+    async def _keep(self, lease: int) -> None:
+        """Until it has ended."""
+        loop = asyncio.get_running_loop()
+        ttl = TTL_SECONDS
+        while ttl:
+            await asyncio.sleep(TTL_SECONDS / 3)
+            answer: asyncio.Future[list[int] | KvError] = loop.create_future()
+            self._server.leases.keep_alive([lease], Answer(answer))
+            renewed = await answer
+            ttl = TTL_SECONDS if isinstance(renewed, KvError) else renewed[0]
+
+    async def _do(self, delivery: pb.Delivery) -> None:
+        task = pb.Task.FromString(read_raw_task(self._server.store, delivery.item))
+        log.info("running a built-in job", task=task.id, job=task.name)
+        end: dict[str, Any] = {"id": task.id, "token": delivery.number}
+        functions: dict[str, Callable[..., Awaitable[Any]]] = {
+            "hash": self._hash,
+            "backup": BackupJob(self._server, task.id, delivery.attempt).run,
+        }
+        function = functions.get(task.name)
+        if function is None:
+            await self._task(fail=pb.TaskFailRequest(**end, error=f"unknown built-in job {task.name!r}", is_final=True))
+            return
+        try:
+            args, kwargs = json.loads(task.payload or b"[[], {}]")
+            result = await function(*args, **kwargs)
+        except Exception as error:  # every failure becomes the task's error
+            text = _error_text(error)
+            log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
+            await self._task(fail=pb.TaskFailRequest(**end, error=text))
+        else:
+            raw = json.dumps({"member": self._server.config.name, **result}).encode()
+            await self._task(complete=pb.TaskCompleteRequest(**end, result=raw))
+
+    # Jobs
+
+    async def _hash(self, revision: int = 0) -> dict[str, Any]:
+        answer = await self._server.corruption.answer(HashKVRequest(revision=revision).SerializeToString())
+        found = HashKVResponse.FromString(answer)
+        return {"hash": found.hash, "revision": found.hash_revision, "compact_revision": found.compact_revision}
+
+
+def _error_text(error: Exception) -> str:
+    if isinstance(error, KvError):
+        return error.message
+    return str(error) if isinstance(error, BackupError) else repr(error)

@@ -1,0 +1,386 @@
+"""kvstore.v1.Tasks: changes go through the log, and queries read the store. Worker streams are in workers.py."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, NamedTuple, final
+
+import structlog
+from google.protobuf.message import Message
+
+from kvstore.auth.table import NOBODY, Identity
+from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.errors import AUTH_OLD_REVISION, TOO_MANY_REQUESTS, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import field
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.keys_pb2 import KeysTxnRequest
+from kvstore.pb.tasks_pb2 import Task, TaskState
+from kvstore.rpc.server.base import UNEXPECTED, Call
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.auth import Login
+from kvstore.server.background import Background
+from kvstore.server.members.features import BATCHED_ACKS, TASKS
+from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.proposal import Proposal
+from kvstore.server.server import KvServer
+from kvstore.server.tasks.cron import first_time
+from kvstore.services.kv import parsed
+from kvstore.services.permissions import check
+from kvstore.services.tasks.checks import (
+    QUEUES_MAX,
+    bad_request,
+    check_complete,
+    check_complete_many,
+    check_delete_schedule,
+    check_early,
+    check_name,
+    check_set_queue,
+    check_submit,
+    check_task_reference,
+    fill_in_schedule,
+    txns_of,
+)
+from kvstore.services.tasks.completions import Completions
+from kvstore.services.tasks.cursors import Cursors
+from kvstore.services.tasks.space import admit
+from kvstore.services.tasks.workers import Workers
+from kvstore.services.writes import Writes, request_id_of
+from kvstore.state.checks import check_txn
+from kvstore.state.command import Op
+from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.permissions import refuse_queue, refuse_task
+from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, read_status
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import list_schedules, read_schedule
+from kvstore.state.tasks.submission import NO_TASK
+from kvstore.state.tasks.timer_rows import MILLISECOND
+from raft.varint import varint
+
+log = structlog.get_logger(__name__)
+
+WAITING_MAX: Final = 20_000  # calls that wait for a task's end
+LISTED_MAX: Final = 1000  # tasks on a page
+PAGE_TASKS: Final = 100  # read at a time
+LOOKED_MAX: Final = 20_000  # tasks that one request for a page passes
+WAIT_SECONDS: Final = 10.0  # until such a call is answered all the same, and asks again
+TICK_SECONDS: Final = 0.5
+
+# By the name of a command: its tag in a TaskCommand. Building that message would copy the request twice.
+_TAGS: Final = {one.name: varint(one.number << 3 | 2) for one in pb.TaskCommand.DESCRIPTOR.fields}
+_ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
+
+
+class Waiter(NamedTuple):
+    call: Call
+    login: Login
+    since: float
+
+
+@final
+class TaskService:
+    def __init__(self, server: KvServer, writes: Writes) -> None:
+        self._server = server
+        self._workers = Workers(server)
+        self._writes = writes
+        self._waiting: dict[str, list[Waiter]] = {}  # for the end of a task, by its id
+        self._cursors = Cursors()
+        self._background = Background()
+        server.tasks.on_events.append(self._on_events)
+        server.store.on_swap.append(self._swapped)
+
+    def register(self, rpc: RpcServer) -> None:
+        max_ops = self._server.config.max_txn_ops
+        for name, message, check_ in (
+            ("submit", pb.TaskSubmitRequest, partial(check_submit, max_ops)),
+            ("complete", pb.TaskCompleteRequest, partial(check_complete, max_ops)),
+            ("complete_many", pb.TaskCompleteManyRequest, partial(check_complete_many, max_ops)),
+            ("fail", pb.TaskFailRequest, check_task_reference),
+            ("cancel", pb.TaskCancelRequest, check_task_reference),
+            ("retry", pb.TaskRetryRequest, check_task_reference),
+            ("set_queue", pb.TaskSetQueueRequest, lambda request: check_set_queue(self._server.tasks.ledger, request)),
+            ("set_schedule", pb.TaskSetScheduleRequest, self._check_schedule),
+            ("delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule),
+        ):
+            method = "".join([part.title() for part in name.split("_")])
+            handler = partial(self._change, name, message.FromString, check_)
+            rpc.add_calls(f"/kvstore.v1.Tasks/{method}", handler)
+        rpc.add_calls("/kvstore.v1.Tasks/Get", partial(self.read, pb.TaskGetRequest.FromString, self._get))
+        rpc.add_calls("/kvstore.v1.Tasks/List", partial(self.read, pb.TaskListRequest.FromString, self._list))
+        rpc.add_calls("/kvstore.v1.Tasks/Queues", partial(self.read, pb.TaskQueuesRequest.FromString, self._queues))
+        listed = partial(self.read, pb.TaskSchedulesRequest.FromString, self._schedules)
+        rpc.add_calls("/kvstore.v1.Tasks/Schedules", listed)
+        rpc.add_stream("/kvstore.v1.Tasks/Work", self._workers.open)
+
+    def start(self) -> None:
+        self._background.start(self._tick())
+
+    async def stop(self) -> None:
+        await self._background.stop()
+
+    # -- changes -------------------------------------------------------------------------------------
+
+    def _check_schedule(self, request: pb.TaskSetScheduleRequest) -> None:
+        """Validate the schedule and fill in the time of its next run. Raises KvError."""
+        wanted = request.schedule
+        fill_in_schedule(wanted)
+        if request.owner:
+            check_name("the name of an app", request.owner)
+        stored = read_schedule(TaskRows(self._server.store), wanted.name)
+        now, offset = self._server.log_time(), read_offset(self._server.store)
+        wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
+
+    def _change(
+        self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
+    ) -> None:
+        """Handle requests that go into the log."""
+        if self._server.features.has_level:
+            self._propose(name, parse, check_, calls)
+            return
+        propose = partial(self._propose, name, parse, check_, calls)
+        self._server.features.when_enabled(TASKS, propose, partial(_refuse, calls))
+
+    def _propose(
+        self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
+    ) -> None:
+        good = admit(self._server, parsed(calls, parse, check_), partial(_commands, name))
+        self._propose_admitted(name, [(call, request) for call, request in good if self._admit(name, call, request)])
+
+    def _admit(self, name: str, call: Call, request: Any) -> bool:
+        txns = txns_of(request)
+        if not txns:
+            return True
+        is_costly = any(check_txn(txn, None) for txn in txns)
+        level = schema.LEVEL_TRANSACTIONS if any(isinstance(txn, KeysTxnRequest) for txn in txns) else 0
+        return self._writes.admit(
+            call, txns, is_costly, level, partial(self._propose_admitted, name, [(call, request)])
+        )
+
+    def _propose_admitted(self, name: str, admitted: list[tuple[Call, Any]]) -> None:
+        proposals: list[Proposal] = []
+        for call, request in admitted:
+            try:
+                proposals += self._proposals(name, call, request)
+            except KvError as error:
+                call.fail(error)
+        if proposals:
+            self._server.propose(proposals)
+
+    def _proposals(self, name: str, call: Call, request: Any) -> list[Proposal]:
+        """Return what a request puts into the log. Raises KvError."""
+        server, who, request_id = self._server, self.identify(call), request_id_of(call)
+        done = partial(self._writes.respond, call)
+        if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
+            return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
+        if server.store.feature_level < schema.LEVEL_TRANSACTIONS:
+            for command in _commands(name, request):
+                check_early(server.store, server.tasks.ledger, command, who)
+        if name != "complete_many":
+            raw = field(_TAGS[name], request.SerializeToString())
+            claim = claim_of(call, name.encode(), call.request)
+            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, claim)]
+        # Several commands cannot share a claim, and their fencing tokens make these safe to repeat.
+        tag, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
+        return [
+            Proposal(
+                Op.TASK, field(tag, one.SerializeToString()), partial(answer, at), who.user, who.revision, request_id
+            )
+            for at, one in enumerate(request.attempts)
+        ]
+
+    def identify(self, call: Call) -> Identity:
+        return self._server.auth.identify(call) if self._server.store.auth.enabled else NOBODY
+
+    # -- questions -----------------------------------------------------------------------------------
+
+    def read(
+        self, parse: Callable[[bytes], Any], answer: Callable[[Call, Any], Coroutine[Any, Any, None]], calls: list[Call]
+    ) -> None:
+        for call, request in parsed(calls, parse, _no_validation):
+            self._background.start(self._answer(call, answer(call, request)))
+
+    async def _answer(self, call: Call, answer: Coroutine[Any, Any, None]) -> None:
+        try:
+            await answer
+        except KvError as error:
+            call.fail(error.with_traceback(None))
+        except Exception:  # top of a task: the caller must not be left waiting
+            log.exception("task query failed")
+            call.fail(UNEXPECTED)
+
+    def _may_list_all(self, call: Call) -> Identity:
+        """Check that the caller may see all queues but those of subscriptions and jobs. Raises KvError."""
+        who = self.identify(call)
+        check(self._server.store.auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)))
+        return who
+
+    def _may_see(self, who: Identity, task: Task) -> KvError | None:
+        return refuse_task(self._server.store.auth, who, task, self._server.store)
+
+    def reply(self, call: Call, response: Message) -> None:
+        call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
+
+    async def _get(self, call: Call, request: pb.TaskGetRequest) -> None:
+        await self._server.linearizable()
+        status = read_status(self._server.store, request.id)
+        if status is None:
+            raise NO_TASK.fresh()
+        login = Login(self._server.auth, call)
+        check(self._may_see(login.identity(), status.task))
+        if status.state in _ENDED or not request.wait:
+            self.reply(call, pb.TaskGetResponse(status=status))
+        elif len(self._waiting) >= WAITING_MAX:
+            raise TOO_MANY_REQUESTS.fresh()
+        else:
+            self._waiting.setdefault(request.id, []).append(Waiter(call, login, asyncio.get_running_loop().time()))
+
+    async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
+        """Tasks that the caller may not see are left out."""
+        await self._server.linearizable()
+        store = self._server.store
+        if request.queue:
+            check(refuse_queue(store.auth, self.identify(call), request.queue))
+        elif not request.prefix:
+            self._may_list_all(call)
+        wanted = min(request.limit or 100, LISTED_MAX)
+        found: list[pb.TaskStatus] = []
+        seen, after = self._cursors.read(request.after)
+        # If another member made the cursor, the page passes all hidden tasks: else the client might never get on.
+        may_end_hidden = after is not None
+        after, looked, size = after or seen, 0, 0
+        budget, is_full, auth = store.budget(), False, store.auth
+        following = partial(list_tasks, store, prefix=request.prefix, state=request.state)
+        page = following(after, PAGE_TASKS)
+        who = self.identify(call)
+        while page and not is_full and not call.cancelled:
+            for status in page:
+                after, looked = status.task.id, looked + 1
+                if not auth.enabled or self._may_see(who, status.task) is None:
+                    seen = after
+                    if request.queue in ("", status.task.queue) and request.state in (TaskState.UNKNOWN, status.state):
+                        found.append(status)
+                        size += status.ByteSize()
+                has_looked = looked >= LOOKED_MAX and (may_end_hidden or seen == after)
+                is_full = len(found) == wanted or size >= PAGE_BYTES or has_looked
+                if is_full:
+                    break
+            # The next page is read before the pause, so that a short list is of one moment.
+            page = following(after, 1 if is_full else PAGE_TASKS)
+            if page and not is_full:
+                await budget.pause_if_spent()
+            if store.auth is not auth:
+                raise AUTH_OLD_REVISION.fresh()  # what was found so far may be forbidden by now; clients ask again
+        cursor = self._cursors.make(seen, after) if page else seen
+        self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=cursor))
+
+    async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
+        await self._server.linearizable()
+        who = self.identify(call) if request.owner or request.name else self._may_list_all(call)
+        store = self._server.store
+        if store.auth.enabled:
+            check(store.auth.refuse_stale(who))
+        found: list[pb.TaskSchedule] = []
+        after, size, budget = request.after, 0, store.budget()
+        while (page := list_schedules(store, after, PAGE_TASKS)) and size < PAGE_BYTES:
+            owned = [one for one in page if request.owner in ("", one.owner) and request.name in ("", one.name)]
+            if request.name and owned:
+                check(refuse_queue(store.auth, who, owned[0].task.queue))
+            visible = [one for one in owned if refuse_queue(store.auth, who, one.task.queue) is None]
+            found += visible
+            size += sum([schedule.ByteSize() for schedule in visible])
+            after = page[-1].name
+            if request.owner or request.name:
+                await budget.pause_if_spent()
+        offset_ms = read_offset(store) // MILLISECOND
+        for schedule in found:
+            schedule.next_ms = schedule.next_ms and schedule.next_ms - offset_ms
+        self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=bool(page)))
+
+    async def _queues(self, call: Call, request: pb.TaskQueuesRequest) -> None:
+        await self._server.linearizable()
+        table, ledger = self._server.store.auth, self._server.tasks.ledger
+        if len(request.names) > QUEUES_MAX:
+            raise bad_request(f"{len(request.names)} names of queues; at most {QUEUES_MAX} are allowed")
+        who = self.identify(call) if request.names else self._may_list_all(call)
+        for name in request.names:
+            check(refuse_queue(table, who, name))
+        wanted = ledger.queues.keys() & (request.names or ledger.queues)
+        names = [name for name in sorted(wanted) if refuse_queue(table, who, name) is None]
+        self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in names]))
+
+    # -- news ---------------------------------------------------------------------------------------
+
+    def _on_events(self, events: TaskEvents) -> None:
+        if self._waiting:
+            for id_ in events.ended:
+                if id_ in self._waiting:
+                    self._tell(self._waiting.pop(id_), read_status(self._server.store, id_))
+
+    def _tell(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
+        """Answer calls that have waited. Meanwhile permissions may have changed, and even which task has the id."""
+        if status is None:
+            _refuse([one.call for one in waiters], NO_TASK)
+            return
+        header = self._server.header(self._server.store.current_revision)
+        response = header + pb.TaskGetResponse(status=status).SerializeToString()
+        for call, login, _ in waiters:
+            try:
+                check(self._may_see(login.identity(), status.task))
+            except KvError as error:
+                call.fail(error)
+            else:
+                call.reply(response)
+
+    def _swapped(self) -> None:
+        """Another state has taken the place of ours, with ends that nobody was told of."""
+        for id_ in list(self._waiting):
+            status = read_status(self._server.store, id_)
+            if status is None or status.state in _ENDED:
+                self._tell(self._waiting.pop(id_), status)
+
+    async def _tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(TICK_SECONDS)
+            self._workers.tick(loop.time())
+            late = loop.time() - WAIT_SECONDS
+            for id_, waiting in list(self._waiting.items()):
+                if waiting[0].since < late:
+                    self._tell([one for one in waiting if one.since < late], read_status(self._server.store, id_))
+                waiting[:] = [one for one in waiting if one.since >= late and not one.call.cancelled]
+                if not waiting:
+                    del self._waiting[id_]
+
+
+def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
+    """Return the commands that a request puts into the log."""
+    if isinstance(request, pb.TaskCompleteManyRequest):
+        return [pb.TaskCommand(complete=attempt) for attempt in request.attempts]
+    return [pb.TaskCommand(**{name: request})]
+
+
+def _refuse(calls: list[Call], error: KvError) -> None:
+    for call in calls:
+        call.fail(error)
+
+
+def _no_validation(_: object) -> None:
+    """Apply judges."""
+
+
+def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
+    """What there is to say of one."""
+    queue = ledger.queues[name]
+    return pb.TaskQueue(
+        name=name,
+        paused=queue.row.paused,
+        concurrency=queue.row.concurrency,
+        rate=queue.row.rate,
+        waiting=queue.row.waiting + queue.row.behind,
+        delayed=queue.row.delayed,
+        running=queue.running,
+        dead=queue.row.dead,
+        workers=queue.listeners,
+    )

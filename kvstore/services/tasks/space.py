@@ -1,0 +1,68 @@
+"""Admits task requests against the quota.
+
+Whatever adds work is refused when the store is full: new tasks, follow-up tasks, writes and larger schedules. A result
+counts once it is stored but is never refused, so that workers can drain a full cluster. Nor is a repeated completion
+refused, since it adds nothing, or the dead letter of a change that exists.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.errors import NO_SPACE
+from kvstore.mvcc import schema
+from kvstore.pb.rpc_pb2 import AlarmType
+from kvstore.pb.tasks_pb2 import TaskCommand, TaskSchedule
+from kvstore.rpc.server.base import Call
+from kvstore.server.server import KvServer
+from kvstore.state.quota import task_cost
+from kvstore.state.tasks.attempts import is_completed
+from kvstore.state.tasks.lifecycle import TASK_BYTES
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import read_schedule
+
+
+def admit(
+    server: KvServer, calls: list[tuple[Call, Any]], commands: Callable[[Any], list[TaskCommand]]
+) -> list[tuple[Call, Any]]:
+    """Return the calls that fit, and refuse the others. `commands` returns what a request puts into the log."""
+    if not (server.alarms.active or server.quota.tight):
+        return calls
+
+    def cost(request: Any) -> int:
+        return sum([_cost(server, command) for command in commands(request)])
+
+    # Apply knows only `task_cost`, so the alarm is obeyed here too. A call with an idempotency key may be a repeat, so
+    # it is left to apply if apply would refuse it otherwise.
+    if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
+        free = []
+        for call, request in calls:
+            if cost(request) and not (call.text(IDEMPOTENCY_KEY) and all(map(_apply_refuses, commands(request)))):
+                call.fail(NO_SPACE)
+            else:
+                free.append((call, request))
+        return free
+    return server.quota.admit(calls, cost) if server.quota.tight else calls
+
+
+def _apply_refuses(command: TaskCommand) -> bool:
+    return task_cost(command) > 0 and not command.HasField("add_dead_letter")
+
+
+def _cost(server: KvServer, command: TaskCommand) -> int:
+    if command.HasField("set_schedule"):
+        return _growth(server, command.set_schedule.schedule)
+    if command.HasField("add_dead_letter") and server.store.feature_level >= schema.LEVEL_TRANSACTIONS:
+        place = command.add_dead_letter.place
+        if place.revision > 0 and server.store.get(schema.event_row(place.revision, place.sub)):
+            return 0
+    cost = task_cost(command) + sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
+    return (
+        0 if cost and command.HasField("complete") and is_completed(TaskRows(server.store), command.complete) else cost
+    )
+
+
+def _growth(server: KvServer, wanted: TaskSchedule) -> int:
+    """Programs set their schedules at each start, and operators pause them, which must work in a full store."""
+    stored = read_schedule(TaskRows(server.store), wanted.name)
+    return wanted.ByteSize() if stored is None else max(0, wanted.task.ByteSize() - stored.task.ByteSize())

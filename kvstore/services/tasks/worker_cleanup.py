@@ -1,0 +1,93 @@
+"""The commands that a member proposes for a worker whose stream has closed or whose user has lost access.
+
+They are not proposed in the worker's name, since its token may have expired and its user may be deleted. Each command
+names the stream that it refers to, and has no effect if the worker has reconnected since.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final, final
+
+from kvstore.auth.table import MEMBER, AuthTable, Identity
+from kvstore.errors import STOPPED, KvError
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.server.requests.proposal import Proposal
+from kvstore.server.server import KvServer
+from kvstore.state.applier import Result
+from kvstore.state.command import Op
+from kvstore.state.tasks.ledger.queue_state import Worker
+from kvstore.state.tasks.permissions import refuse_work_guarded
+
+GONE_SECONDS: Final = 2.0  # from the end of a worker's stream until its tasks go to others; it may connect elsewhere
+RETRY_SECONDS: Final = 1.0
+
+
+def propose_as_member(server: KvServer, command: pb.TaskCommand, done: Callable[[Result], None]) -> None:
+    server.propose([Proposal(Op.TASK, command.SerializeToString(), done, MEMBER.user, MEMBER.revision)])
+
+
+@final
+class WorkerCleanup:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._checked: AuthTable | None = None  # by which the leader has last checked all workers
+
+    def closed(self, worker: int, stream: int) -> None:
+        """Assign nothing more to the worker. Unless it soon comes back, its attempts are lost."""
+        later = partial(asyncio.get_running_loop().call_later, GONE_SECONDS, self._gone, worker, stream)
+        self._insist(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), later)
+
+    def denied(self, worker: int, stream: int) -> None:
+        """Assign nothing more to the worker, and give its tasks back. That is not their fault, so they lose nothing."""
+        self._insist(
+            pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), partial(self._release, worker, stream)
+        )
+
+    def check_all(self) -> None:
+        """At the leader, deny workers that have lost access. Their own member does it sooner, unless it is down."""
+        table, ledger = self._server.store.auth, self._server.tasks.ledger
+        before, self._checked = self._checked, table if self._server.leads else None
+        if self._checked is None or table is before or not table.enabled:
+            return
+        for holder in list(ledger.workers.values()):
+            if holder.row.user and (holder.row.capacity or holder.held):
+                who = Identity(holder.row.user, table.revision)
+                if refuse_work_guarded(table, holder.all_queues, who, ledger) is not None:
+                    self.denied(holder.id, holder.row.stream)
+
+    def holder(self, worker: int, stream: int) -> Worker | None:
+        """None if the worker is gone, or has another stream by now."""
+        holder = self._server.tasks.ledger.workers.get(worker)
+        return holder if holder is not None and holder.row.stream == stream else None
+
+    def _gone(self, worker: int, stream: int) -> None:
+        holder = self.holder(worker, stream)
+        if holder is not None and holder.held:
+            self._insist(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True, is_gone=True), lambda: None)
+
+    def _release(self, worker: int, stream: int) -> None:
+        holder = self.holder(worker, stream)
+        for token, delivery in list(holder.held.items()) if holder is not None else ():
+            self._give_back(pb.TaskFailRequest(id=delivery.item, token=token, is_released=True))
+
+    def _give_back(self, request: pb.TaskFailRequest) -> None:
+        self._repeat(
+            pb.TaskCommand(fail=request), lambda: request.token in self._server.tasks.ledger.held, lambda: None
+        )
+
+    def _insist(self, request: pb.TaskWorkRequest, then: Callable[[], object]) -> None:
+        self._repeat(
+            pb.TaskCommand(work=request), lambda: self.holder(request.worker, request.stream) is not None, then
+        )
+
+    def _repeat(self, command: pb.TaskCommand, is_needed: Callable[[], bool], then: Callable[[], object]) -> None:
+        """Propose it until it is applied: a worker that keeps its lease alive would else keep its tasks for ever."""
+
+        def done(result: Result) -> None:
+            if not isinstance(result, KvError):
+                then()
+            elif result != STOPPED and is_needed():
+                asyncio.get_running_loop().call_later(RETRY_SECONDS, self._repeat, command, is_needed, then)
+
+        propose_as_member(self._server, command, done)

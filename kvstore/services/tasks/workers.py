@@ -1,0 +1,409 @@
+"""The streams of the workers that are connected to this member: registrations, heartbeats and assignments.
+
+A worker may connect to any member and reconnect to another one, which sends it its assigned tasks again. A worker
+without a stream is assigned nothing new, and when its lease expires, its tasks are assigned to other workers.
+
+Each task is checked against the stream's user when it is sent, and the whole stream whenever users or roles change.
+"""
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import Sequence
+from typing import Final, final
+
+from google.protobuf.message import DecodeError
+
+from kvstore.auth.table import Identity
+from kvstore.common import levels
+from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.rpc.server.base import Stream
+from kvstore.server.auth import LOGGED_OUT, Login
+from kvstore.server.members.features import TASKS
+from kvstore.server.requests.proposal import Proposal
+from kvstore.server.server import KvServer
+from kvstore.services.tasks.attempt_encoder import AttemptEncoder
+from kvstore.services.tasks.checks import CAPACITY_MAX, DEFAULT_QUEUE, bad_request, check_early, check_work
+from kvstore.services.tasks.worker_cleanup import WorkerCleanup, propose_as_member
+from kvstore.services.watch import MALFORMED_MESSAGE
+from kvstore.state.applier import Result
+from kvstore.state.command import Op
+from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.tasks.permissions import refuse_task, refuse_work_guarded
+from kvstore.state.tasks.reads import read_options
+from kvstore.state.tasks.rows import TaskRows
+
+PROGRESS_LENGTH_MAX: Final = 128
+MESSAGE_BYTES: Final = 1 << 20  # a message ends with the task that fills it; none is made while as much is unread
+QUEUED_BYTES_MAX: Final = 16 << 20  # of a worker that does not read
+PROGRESS_SECONDS: Final = 1.0  # how often what a worker tells of its progress goes into the log
+
+
+@final
+class Workers:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._streams: dict[int, WorkerStream] = {}  # by lease; the newest stream of each
+        self.cleanup = WorkerCleanup(server)
+        server.auth.on_change.append(self._check_again)
+        server.tasks.on_assigned.append(self._on_assigned)
+        server.tasks.on_events.append(self._on_events)
+        server.store.on_swap.append(self._swapped)
+
+    def open(self, stream: Stream) -> "WorkerStream":
+        return WorkerStream(self, self._server, stream)
+
+    def connected(self, worker: int, stream: "WorkerStream") -> None:
+        before = self._streams.get(worker)
+        self._streams[worker] = stream
+        if before is not None and before is not stream:
+            before.stream.close()
+
+    def gone(self, worker: int, stream: "WorkerStream") -> None:
+        if self._streams.get(worker) is stream:
+            del self._streams[worker]
+
+    def _on_assigned(self, assigned: list[Delivery]) -> None:
+        if not self._streams:
+            return
+        encoder = AttemptEncoder(self._server.store, self._server.tasks)
+        handed: dict[int, list[Delivery]] = {}
+        for delivery in assigned:
+            if delivery.holder in self._streams:
+                handed.setdefault(delivery.holder, []).append(delivery)
+        for worker, deliveries in handed.items():
+            if worker in self._streams:
+                self._streams[worker].hand_out(deliveries, encoder)
+
+    def _on_events(self, events: TaskEvents) -> None:
+        for worker, token in events.cancelled:
+            if worker in self._streams:
+                self._streams[worker].cancel([token])
+
+    def _swapped(self) -> None:
+        """Another state has taken the place of ours, with hand-outs that nobody was told of: streams begin anew."""
+        for stream in list(self._streams.values()):
+            stream.stream.close()
+
+    def _check_again(self) -> None:
+        for stream in list(self._streams.values()):
+            stream.check_again()
+
+    def tick(self, now: float) -> None:
+        self.cleanup.check_all()
+        for stream in list(self._streams.values()):
+            stream.tick(now)
+
+
+@final
+class WorkerStream:
+    """One stream of a worker: from what it says to the log, and from the log to it."""
+
+    def __init__(self, workers: Workers, server: KvServer, stream: Stream) -> None:
+        self.stream = stream
+        self._workers = workers
+        self._server = server
+        self._number = secrets.randbits(64)
+        self._login = Login(server.auth, stream)
+        self._worker = 0
+        self._is_proposed = False  # the log may know the stream
+        self._is_dropped = False  # it is sent nothing more, and its worker is being cleaned up after
+        self._unsent: deque[int] = deque()  # tokens of attempts that wait until the worker has read the earlier ones
+        self._is_leaving = False
+        self._is_told = False  # the worker knows what it holds; from then on it hears what is new
+        self._beats: dict[int, float] = {}  # by token: the last sign of life
+        self._progress: dict[int, str] = {}  # by token: what is not in the log yet
+        self._progress_at = 0.0
+        self._proposing: set[int] = set()  # tokens of attempts whose start or stall is being proposed
+        self._groups: set[str] = set()  # the worker's queues that had a subscription at the last look
+        self._is_paused: bool | None = None  # what the worker was last told about its ordered subscription
+        self._wanted = pb.TaskWorkRequest()  # the worker's last registration
+        self._is_limited = False  # whether one of its queues had a limit when that was proposed
+
+    # From the worker
+
+    def received(self, messages: list[bytes]) -> None:
+        for message in messages:
+            try:
+                request = pb.TaskWorkRequest.FromString(message)
+            except DecodeError:
+                self._close(MALFORMED_MESSAGE)
+                return
+            if request.beats:
+                self._beat(request.beats)
+            if request.stalled and self._server.store.feature_level >= levels.TRANSACTIONS:
+                self._stop_run_timeouts(request.stalled[:CAPACITY_MAX])
+            if not request.is_beat:
+                self._register(request)
+            elif request.starting and self._is_told and not self._is_dropped:
+                self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
+
+    def _start(self, tokens: list[int]) -> None:
+        """Store the start of attempts, and then confirm it. A worker asks again if it gets no response."""
+
+        def confirm(_: Result | None = None) -> None:
+            self._proposing.difference_update(proposed)
+            if self._is_dropped:
+                return
+            held = self._held_by_token()
+            self._cancel_ended(tokens)
+            if started := [token for token in tokens if token in held and not held[token].awaits_start]:
+                self._send(pb.TaskWorkResponse(started=started))
+
+        held = self._held_by_token()
+        proposed = [one for one in tokens if one in held and held[one].awaits_start and one not in self._proposing]
+        if not proposed:
+            confirm()
+            return
+        self._proposing.update(proposed)
+        request = pb.TaskWorkRequest(worker=self._worker, starting=proposed, is_beat=True)
+        propose_as_member(self._server, pb.TaskCommand(work=request), confirm)
+
+    def _stop_run_timeouts(self, tokens: list[int]) -> None:
+        held = self._held_by_token()
+        if timed := {token for token in tokens if token in held and held[token].at} - self._proposing:
+            self._proposing |= timed
+            command = pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, stalled=sorted(timed), is_beat=True))
+            propose_as_member(self._server, command, lambda _: self._proposing.difference_update(timed))
+
+    def _beat(self, beats: Sequence[pb.TaskBeat]) -> None:
+        now, held = asyncio.get_running_loop().time(), self._held_by_token()
+        for beat in beats:
+            if beat.token not in held:
+                continue
+            self._beats[beat.token] = now
+            if beat.progress:
+                self._progress[beat.token] = beat.progress[:PROGRESS_LENGTH_MAX]
+        self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
+
+    def _cancel_ended(self, tokens: list[int]) -> None:
+        """Cancel those of the attempts that have ended, which the worker may have missed while it was disconnected."""
+        holder = self._workers.cleanup.holder(self._worker, self._number)
+        if holder is not None and self._is_told and not self._is_dropped:  # a replaced stream cannot tell
+            self.cancel([token for token in tokens if token not in holder.held])
+
+    def _register(self, request: pb.TaskWorkRequest) -> None:
+        try:
+            if self._worker and request.worker != self._worker:
+                raise bad_request("a stream cannot change its worker")
+            check_work(request)
+        except KvError as error:
+            self._close(error)
+            return
+        if not self._worker and not request.queues:
+            request.queues.append(DEFAULT_QUEUE)
+        self._worker = request.worker
+        request.DiscardUnknownFields()
+        request.ClearField("beats")
+        request.ClearField("starting")
+        request.ClearField("stalled")
+        request.stream, request.is_closed, request.is_gone = self._number, False, False
+        self._wanted = request
+        self._server.features.when_enabled(TASKS, lambda: self._tell(request), self._registered)
+
+    def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
+        """Limits apply to assignments. Prefetched tasks would start in bursts, and use up a limit on concurrency."""
+        ledger = self._server.tasks.ledger
+        names = request.queues or (ledger.workers[self._worker].queues if self._worker in ledger.workers else ())
+        rows = [ledger.queues[name].row for name in names if name in ledger.queues]
+        return any(row.rate or row.concurrency for row in rows)
+
+    def _tell(self, request: pb.TaskWorkRequest) -> None:
+        """Propose the worker's registration."""
+        if self._is_dropped:
+            return
+        command = pb.TaskCommand(work=request)
+        command.work.ClearField("prefetch")
+        self._is_limited = self._has_limited_queue(request)
+        if self._is_limited and request.prefetch < request.capacity:
+            command.work.capacity -= request.prefetch
+        try:
+            who = self._login.identity()
+            check_early(self._server.store, self._server.tasks.ledger, command, who)
+        except KvError as error:
+            self._registered(error)
+            return
+        self._is_proposed = True
+        self._server.propose([Proposal(Op.TASK, command.SerializeToString(), self._registered, who.user, who.revision)])
+
+    def _registered(self, result: Result) -> None:
+        if isinstance(result, KvError):
+            self._close(result)
+            return
+        self.check_again()  # permissions may have changed in the same batch of entries
+        if not (self._is_told or self._is_dropped):
+            self._is_told = True
+            self._workers.connected(self._worker, self)
+            self._report_deleted_groups()
+            if self._held():
+                self.hand_out(self._held())
+            else:  # the first message tells the worker that it is known
+                self.stream.send([self._server.header(self._server.store.current_revision)])
+                self._send_unsent()
+
+    def _held(self) -> list[Delivery]:
+        return list(self._held_by_token().values())
+
+    def _held_by_token(self) -> dict[int, Delivery]:
+        holder = self._workers.cleanup.holder(self._worker, self._number)
+        return {} if holder is None else holder.held
+
+    # Permissions
+
+    def check_again(self) -> None:
+        """Close the stream if its user is gone, or may no longer work on its queues."""
+        table, ledger = self._server.store.auth, self._server.tasks.ledger
+        if not table.enabled:
+            return
+        try:
+            who = self._login.identity()
+        except KvError:
+            # A worker that logs in again keeps its tasks, unless its user is gone.
+            self._close(LOGGED_OUT, is_denied=bool(self._login.user) and self._login.user not in table.users)
+            return
+        holder = self._workers.cleanup.holder(self._worker, self._number)
+        if holder is not None and refuse_work_guarded(table, holder.all_queues, who, ledger) is not None:
+            self._close(PERMISSION_DENIED, is_denied=True)
+
+    def _may_have(self, who: Identity, delivery: Delivery) -> bool:
+        store = self._server.store
+        if refuse_work_guarded(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
+            return False  # its subscription has more keys now, so apply would not let the user end this attempt
+        return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
+
+    # To the worker
+
+    def hand_out(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
+        self._unsent.extend([delivery.number for delivery in deliveries])
+        if len(self._unsent) > 2 * CAPACITY_MAX:  # most of them are over, since the worker does not read
+            self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
+        self._report_deleted_groups()  # a group may deliver and be deleted between two ticks
+        self._send_unsent(encoder)
+
+    def _send_unsent(self, encoder: AttemptEncoder | None = None) -> None:
+        """Send one message. If more attempts remain, it is a full one, so `drained` follows."""
+        if self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
+            self._send_some(encoder or AttemptEncoder(self._server.store, self._server.tasks))
+        if self._is_leaving and not self._unsent:
+            self.stream.close()
+
+    def _send_some(self, encoder: AttemptEncoder) -> None:
+        store, holder = self._server.store, self._workers.cleanup.holder(self._worker, self._number)
+        held = {} if holder is None else holder.held
+        who = self._login.identity()  # it cannot fail, since `check_again` has dropped such a stream
+        queues, ledger = () if holder is None else holder.queues, self._server.tasks.ledger
+        if store.auth.enabled and refuse_work_guarded(store.auth, queues, who, ledger) is not None:
+            self._close(PERMISSION_DENIED, is_denied=True)  # a subscription has got other keys since the last tick
+            return
+        parts = [self._server.header(store.current_revision)]
+        cancelled: list[int] = []
+        size = 0
+        while self._unsent and size < MESSAGE_BYTES:
+            delivery = held.get(self._unsent.popleft())
+            if delivery is None:
+                continue
+            if store.auth.enabled and not self._may_have(who, delivery):
+                self._close(PERMISSION_DENIED, is_denied=True)
+                return
+            attempt = encoder.encode(delivery)
+            parts.append(attempt)
+            size += len(attempt)
+            if delivery.task.is_cancelled:
+                cancelled.append(delivery.number)
+        if size:
+            self.stream.send([b"".join(parts)])
+        if cancelled:
+            self.cancel(cancelled)
+
+    def cancel(self, tokens: list[int]) -> None:
+        self._send(pb.TaskWorkResponse(cancelled=tokens))
+
+    def _report_deleted_groups(self) -> None:
+        """This is not an error of the stream, because older clients would take NOT_FOUND for an expired lease."""
+        holder, sources = self._workers.cleanup.holder(self._worker, self._number), self._server.tasks.ledger.sources
+        if not (sources or self._groups):
+            return
+        before, self._groups = self._groups, set() if holder is None else sources.keys() & holder.queues
+        if any(queue not in sources for queue in before):
+            self._send(pb.TaskWorkResponse(is_deleted=True))
+
+    def _report_pause(self) -> None:
+        """An ordered subscriber reads the history itself, so only it can obey a pause."""
+        ledger = self._server.tasks.ledger
+        for name in self._groups:
+            if ledger.sources[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:
+                self._is_paused = ledger.queues[name].row.paused
+                self._send(pb.TaskWorkResponse(is_paused=self._is_paused))
+
+    def _send(self, response: pb.TaskWorkResponse) -> None:
+        if self.stream.queued_bytes > QUEUED_BYTES_MAX:
+            self._close(TOO_MANY_REQUESTS)
+        elif encoded := response.SerializeToString():
+            self.stream.send([encoded])
+
+    # Time
+
+    def tick(self, now: float) -> None:
+        """Give up attempts without a sign of life, and write down how far the others are."""
+        self.check_again()  # a subscription may have other keys by now
+        if self._workers.cleanup.holder(self._worker, self._number) is None:
+            self._close(None)  # its lease has ended, or it has connected to another member
+        if self._is_dropped:
+            return
+        self._report_deleted_groups()
+        self._report_pause()
+        if self._wanted.prefetch and self._is_limited != self._has_limited_queue(self._wanted):
+            self._tell(self._wanted)
+        held = dict(self._held_by_token())
+        self._beats = {token: at for token, at in self._beats.items() if token in held}
+        for token, delivery in held.items():
+            limit = delivery.task.heartbeat_ms / 1000
+            if limit and not delivery.awaits_start and now - self._beats.setdefault(token, now) > limit:
+                self._beats[token] = now
+                fail = pb.TaskFailRequest(
+                    id=delivery.item, token=token, error=f"the attempt sent no heartbeat for {limit:g} s"
+                )
+                self._propose(pb.TaskCommand(fail=fail))
+                self.cancel([token])
+        if self._progress and now - self._progress_at >= PROGRESS_SECONDS:
+            self._progress_at = now
+            beats = [pb.TaskBeat(token=token, progress=text) for token, text in self._progress.items() if token in held]
+            self._progress = {}
+            if beats:
+                self._propose(pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, beats=beats, is_beat=True)))
+
+    def _propose(self, command: pb.TaskCommand) -> None:
+        """What is lost on its way is seen again by a later tick."""
+        propose_as_member(self._server, command, lambda _: None)
+
+    # The stream
+
+    def drained(self) -> None:
+        if self._is_told:
+            self._send_unsent()
+
+    def half_closed(self) -> None:
+        """It says nothing more, so it does not work any more; it may still wait for an answer."""
+        self._is_leaving = True
+        if self._is_told or not self._worker:
+            self._send_unsent()
+
+    def closed(self) -> None:
+        self._drop(is_denied=False)
+
+    def _close(self, error: KvError | None, *, is_denied: bool = False) -> None:
+        """Clean up at once, since the client may never read the end of the stream."""
+        self._drop(is_denied=is_denied)
+        self.stream.close(error)
+
+    def _drop(self, *, is_denied: bool) -> None:
+        if self._is_dropped:
+            return
+        self._is_dropped = True
+        self._unsent.clear()
+        self._workers.gone(self._worker, self)
+        if self._is_proposed:
+            cleanup = self._workers.cleanup
+            (cleanup.denied if is_denied else cleanup.closed)(self._worker, self._number)

@@ -1,0 +1,1 @@
+"""The RPCs of subscriptions, and the dispatch of messages to consumer groups."""

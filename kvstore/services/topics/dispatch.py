@@ -1,0 +1,331 @@
+"""Dispatch for consumer groups: the leader follows the changes of their keys and proposes them as tasks.
+
+At most `WINDOW` changes of a subscription are in its queue, so its backlog costs nothing. If two members believe that
+they lead, or a response was lost, apply accepts one batch (TasksFeed) from each offset and refuses the others.
+
+Messages with the same key are delivered one at a time, so a failing or slow key can fill the window while consumers are
+idle. Such a key is *deferred*: it gets an offset of its own, and its messages no longer count for the window.
+
+    log        a a a a a a a a b a a c a a b a
+                     ^ the offset of a       ^ the offset of the group, which skips a
+
+A deferred key gets its next batch when it has finished the previous one. It rejoins the group once it has caught up.
+If more keys are stuck than can be deferred, the window grows instead, by the messages that wait behind another one.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import aclosing
+from hashlib import blake2b
+from typing import Final, final
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.offsets import END_OF_REVISION
+from kvstore.common.topics import order_of
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.history.log import StoredEvent, events_of
+from kvstore.pb.history_pb2 import Place
+from kvstore.pb.tasks_pb2 import DeferredKey, DeferredKeys, Fed, Subscription, TaskCommand, TasksFeed
+from kvstore.server.server import KvServer
+from kvstore.server.topics.backlog import queued
+from kvstore.services.history.follow import new_spans
+from kvstore.state.command import Op
+from kvstore.state.tasks.consumer_groups import OFFSET_ADVANCED, next_revision
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.topics.gaps import row_after
+from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
+
+WINDOW: Final = 1000  # changes in a queue; when half of them are done, the next ones come
+FED_MAX: Final = 500  # in one entry
+DEFERRED_MAX: Final = 64  # keys of one group; their offsets are written whenever its queue changes
+KEY_BYTES_MAX: Final = 1024  # of a key that is shown beside its task, so that a feed is never too large
+PASSED_MAX: Final = 10_000  # revisions without a wanted change, until the offset is moved
+READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
+CALM_POLLS: Final = 8  # polls that a stalled window waits after no key could be deferred
+
+Bounds = tuple[bytes, bytes | None]
+
+
+@final
+class Shared:
+    """What the dispatchers of one member have in common."""
+
+    def __init__(self, server: KvServer) -> None:
+        self.server = server
+        self.count = 0  # of the dispatchers
+        self.full: dict[str, Dispatcher] = {}  # by queue: the dispatchers that wait for room in their windows
+        self.tails: dict[str, asyncio.Event] = {}  # by task id: set when this last message of a deferred key finishes
+        self.reads = asyncio.Semaphore(READS_MAX)
+
+
+@final
+class Dispatcher:
+    """Fills the queue of one consumer group, until a proposal fails."""
+
+    def __init__(self, shared: Shared, queue: str, source: Subscription) -> None:
+        self._shared = shared
+        self._server = shared.server
+        self._ledger = shared.server.tasks.ledger
+        self._queue = queue
+        self._source = source  # the ledger's own object, which apply keeps up to date
+        self._expected = source.id, source.gaps, source.deferrals
+        self._bounds: Bounds = range_bounds(source.key, source.range_end)
+        self._tasks = asyncio.TaskGroup()
+        self._proposing = asyncio.Lock()  # the offsets and the deferred keys change only under this lock
+        self._shares: dict[bytes, int] = {}  # by deferred key: at least the number of its messages in the queue
+        self._wake = asyncio.Event()
+        self._polled = 0  # the messages in the full queue at the last poll
+        self._drained = 0  # how many fewer they were than at the poll before
+        self._calm = 0  # polls to skip
+        self._overflow = 0  # how many messages may wait behind another one without counting for the window
+
+    async def run(self) -> None:
+        """Raises an ExceptionGroup."""
+        async with self._tasks:
+            for key in self._source.deferred:
+                self._tasks.create_task(self._follow_key(key.order))
+            await self._follow()
+
+    # The group's offset
+
+    async def _follow(self) -> None:
+        source = self._source
+        begin = next_revision(source.place)
+        async with aclosing(new_spans(self._server.hub, source.key, source.range_end, begin)) as spans:
+            async for first, last in spans:
+                if first <= last:
+                    await self._read(first, last)
+                if last - source.place.revision >= PASSED_MAX:  # the next leader need not read these revisions again
+                    async with self._proposing:
+                        await self._propose(_end_of(last))
+
+    async def _read(self, first: int, last: int) -> None:
+        """Propose what the subscription wants of these revisions."""
+        begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)  # 0: whatever is known
+        is_urgent = self._shared.count <= READS_MAX  # without a pause, the proposal is in time for the next entry
+        while begin < end:
+            found, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
+            is_urgent = False
+            while found:
+                await self._wait_for_room()
+                async with self._proposing:
+                    if row_after(found[0].place) <= row_after(self._source.place):
+                        raise OFFSET_ADVANCED.fresh()
+                    deferred = {key.order for key in self._source.deferred}
+                    room = max(min(self._room(), FED_MAX), 1)
+                    taken = [at for at, one in enumerate(found) if one.order not in deferred]
+                    count = taken[room] if len(taken) > room else len(found)
+                    await self._propose(found[count - 1].place, [found[at] for at in taken[:room]])
+                del found[:count]
+
+    async def _find(
+        self, bounds: Bounds, after: Place, begin: bytes, end: bytes, *, is_urgent: bool = False
+    ) -> tuple[list[Fed], bytes]:
+        """Return the wanted changes among the next events, and where to continue. No value is kept."""
+        async with self._shared.reads:
+            if not is_urgent:
+                await asyncio.sleep(0)  # or all subscriptions would read in one turn of the loop
+            if after.revision:  # retention may have moved the offset, and pruned the revisions before it
+                begin = max(begin, row_after(after))
+            async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
+                async for events in lists:
+                    return self._wanted(events), events[-1][0] + b"\0"
+        return [], end
+
+    def _wanted(self, events: list[StoredEvent]) -> list[Fed]:
+        pattern, kind = pattern_of(self._source), self._source.kind
+        keyed = [(row, event_key(event)) for row, event in events if is_of_kind(kind, event)]
+        # Messages of a topic have few keys.
+        common = {key: _fed(self._queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
+        return [_placed(common[key], row) for row, key in keyed if key in common]
+
+    async def _propose(
+        self, place: Place, changes: Sequence[Fed] = (), deferred: Sequence[DeferredKey] | None = None
+    ) -> None:
+        """Raises KvError. The proposal may still be applied then."""
+        source = self._source
+        self._check_unchanged()
+        feed = TasksFeed(
+            queue=self._queue,
+            id=source.id,
+            after=source.place,
+            place=max(place, source.place, key=row_after),  # retention may have moved the offset further
+            changes=changes,
+            deferrals=source.deferrals,
+            deferred=None if deferred is None else DeferredKeys(keys=deferred),
+        )
+        await self._server.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
+        self._expected = feed.id, self._expected[1], feed.deferrals + (deferred is not None)
+
+    def _check_unchanged(self) -> None:
+        """Raise KvError after a seek, a gap, or a late proposal of an earlier dispatcher."""
+        if self._expected != (self._source.id, self._source.gaps, self._source.deferrals):
+            raise OFFSET_ADVANCED.fresh()
+
+    # The window
+
+    def _room(self) -> int:
+        """Return how many more changes the queue can take."""
+        exempt = sum(self._shares.values())
+        if self._overflow:
+            exempt = max(exempt, min(self._overflow, self._behind()))
+        return WINDOW + min(exempt, DEFERRED_MAX * WINDOW) - fed(self._ledger, self._queue)
+
+    def _behind(self) -> int:
+        queue = self._ledger.queues.get(self._queue)
+        return 0 if queue is None else queue.row.behind
+
+    async def _wait_for_room(self) -> None:
+        if self._room() > 0:
+            return
+        self._polled, self._overflow = 0, min(self._overflow, 2 * self._behind())
+        self._shared.full[self._queue] = self
+        try:
+            while self._room() < WINDOW // 2:
+                self._wake.clear()
+                await self._wake.wait()
+                if self._room() < WINDOW // 2:
+                    await self._defer_busy_keys()
+                    self._grow_if_stuck()
+                    if self._room() > 0:
+                        return
+        finally:
+            if self._shared.full.get(self._queue) is self:  # its successor may be waiting already
+                del self._shared.full[self._queue]
+
+    def wake_if_room(self) -> None:
+        if self._room() >= WINDOW // 2:
+            self._wake.set()
+
+    def wake_if_stalled(self) -> None:
+        """The window is stalled if it has been full for a whole poll, and yet consumers have almost nothing to take."""
+        queue, before = self._ledger.queues.get(self._queue), self._polled
+        self._polled = fed(self._ledger, self._queue)
+        self._calm = max(self._calm - 1, 0)
+        if queue is None or not before or self._calm:
+            return
+        if queue.listeners and not queue.row.paused and queue.row.waiting < _busy_min() <= queue.row.behind:
+            self._drained = before - self._polled
+            self._wake.set()
+
+    def _grow_if_stuck(self) -> None:
+        """Let other keys pass the stuck ones that could not be deferred. Doubling keeps the number of rounds small."""
+        if self._calm and self._drained < _busy_min() and self._room() < WINDOW // 2:
+            self._overflow = 2 * self._behind()
+            if self._room() > 0:
+                self._calm = 0
+
+    # Deferred keys
+
+    async def _defer_busy_keys(self) -> None:
+        """Defer the keys that have more messages in the queue than the whole group finishes between two polls.
+
+        Each deferred key reads the log once more, so this rule spares the groups that are fast.
+        """
+        store, features = self._server.store, self._server.features
+        await features.prefer_level()
+        self._calm = CALM_POLLS
+        if store.feature_level < schema.LEVEL_DELIVERY:
+            return
+        async with self._proposing:
+            source = self._source
+            counts = Counter([one.order async for one in queued(store, source.name, store.budget()) if one.order])
+            known, least = {key.order for key in source.deferred}, max(self._drained, _busy_min())
+            busy = [order for order, count in counts.most_common() if count >= least and order not in known]
+            del busy[DEFERRED_MAX - len(known) :]
+            if busy:
+                added = [DeferredKey(order=order, place=source.place) for order in busy]
+                await self._propose(source.place, deferred=[*source.deferred, *added])
+                self._calm = 0
+            self._shares = {key.order: counts[key.order] for key in source.deferred}
+        for order in busy:
+            self._tasks.create_task(self._follow_key(order))
+
+    async def _follow_key(self, order: bytes) -> None:
+        """Dispatch the messages of a deferred key, a batch at a time, until it has caught up with the group."""
+        source, bounds = self._source, self._bounds
+        while True:
+            await self._wait_until_finished(order)
+            async with self._proposing:
+                self._check_unchanged()
+                after = next(key.place for key in source.deferred if key.order == order)
+            found, reached = await self._find_of_key(order, bounds, after)
+            if found:
+                bounds = _narrowed(self._bounds, found[0].key)
+            async with self._proposing:
+                if len(found) < FED_MAX:  # the group's offset may have moved during the search, but now it cannot
+                    found += (await self._find_of_key(order, bounds, reached))[0]
+                is_behind, found = len(found) >= FED_MAX, found[:FED_MAX]
+                others = [key for key in source.deferred if key.order != order]
+                own = [DeferredKey(order=order, place=found[-1].place)] if is_behind else []
+                await self._propose(source.place, found, [*others, *own])
+                if not is_behind:
+                    self._shares.pop(order, None)
+                    return
+                self._shares[order] = len(found)
+            self.wake_if_room()
+
+    async def _wait_until_finished(self, order: bytes) -> None:
+        """Wait until the queue has no message with this ordering key."""
+        while (tail := self._ledger.last_in_line(order)) is not None:
+            finished = self._shared.tails[tail] = asyncio.Event()
+            try:
+                await finished.wait()
+            finally:
+                if self._shared.tails.get(tail) is finished:
+                    del self._shared.tails[tail]
+
+    async def _find_of_key(self, order: bytes, bounds: Bounds, after: Place) -> tuple[list[Fed], Place]:
+        """Return a key's messages from `after` to the group's offset, or FED_MAX and more, and the group's offset."""
+        head = Place(revision=self._source.place.revision, sub=self._source.place.sub)
+        found: list[Fed] = []
+        begin, end = row_after(after), row_after(head)
+        while begin < end and len(found) < FED_MAX:
+            changes, begin = await self._find(bounds, after, begin, end)
+            found += [one for one in changes if one.order == order]
+        return found, head
+
+
+def fed(ledger: Ledger, queue: str) -> int:
+    """Return how many changes are in the queue and have not finished."""
+    known = ledger.queues.get(queue)
+    if known is None:
+        return 0
+    return known.row.waiting + known.row.behind + known.row.delayed + known.running
+
+
+def _busy_min() -> int:
+    """Return the fewest messages in the window for which a key is deferred."""
+    return max(WINDOW // DEFERRED_MAX, 2)
+
+
+def _end_of(revision: int) -> Place:
+    return Place(revision=revision, sub=END_OF_REVISION)
+
+
+def _narrowed(bounds: Bounds, key: bytes) -> Bounds:
+    """Return a part of `bounds` that has all keys with the same ordering key as `key`, which may be truncated."""
+    order = order_of(key)
+    if len(key) == KEY_BYTES_MAX:
+        return bounds
+    high = schema.after(order) if order.endswith(b"/") else order + b"\0"  # the events of a stream share its prefix
+    return max(bounds[0], order), high if bounds[1] is None else min(bounds[1], high)
+
+
+def _fed(queue: str, key: bytes) -> bytes:
+    """Return an encoded Fed without its offset."""
+    return Fed(key=key[:KEY_BYTES_MAX], order=order_digest(queue, key)).SerializeToString()
+
+
+def order_digest(queue: str, key: bytes) -> bytes:
+    """Return the `order` of the tasks for this key's changes."""
+    order = order_of(key)
+    return blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest() if order else b""
+
+
+def _placed(fed: bytes, row: bytes) -> Fed:
+    found = Fed.FromString(fed)
+    found.place.revision, found.place.sub = schema.split_event(row)
+    return found

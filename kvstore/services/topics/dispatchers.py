@@ -1,0 +1,101 @@
+"""Starts, restarts and stops the dispatcher of each consumer group (dispatch.py)."""
+
+import asyncio
+from typing import Final, final
+
+import structlog
+
+from kvstore.errors import KvError
+from kvstore.pb.tasks_pb2 import Subscription
+from kvstore.server.background import Background
+from kvstore.server.server import KvServer
+from kvstore.services.topics.dispatch import Dispatcher, Shared
+from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.topics.gaps import row_after
+
+log = structlog.get_logger(__name__)
+
+POLL_SECONDS: Final = 0.25  # whether this member leads, and whether a full window is stalled
+RETRY_SECONDS: Final = 0.2
+RETRY_SECONDS_MAX: Final = 10.0  # as while the cluster has an alarm
+
+
+@final
+class Dispatchers:
+    """Runs a dispatcher for each consumer group while this member leads, and wakes those that wait."""
+
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._shared = Shared(server)
+        self._leads = False  # when `look` was called last
+        self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
+        self._background = Background()
+        server.tasks.on_events.append(self._on_events)
+
+    def start(self) -> None:
+        self._background.start(self._run())
+
+    async def _run(self) -> None:
+        while True:
+            self.look()
+            for dispatcher in self._shared.full.values():
+                dispatcher.wake_if_stalled()
+            await asyncio.sleep(POLL_SECONDS)
+
+    def look(self) -> None:
+        """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""
+        ledger, leads = self._server.tasks.ledger, self._server.leads
+        changed, ledger.changed_sources = ledger.changed_sources, set()
+        if leads != self._leads:
+            self._leads = leads
+            changed = {*ledger.sources, *self._dispatchers}
+        for queue in sorted(changed):
+            source = ledger.sources.get(queue) if leads else None
+            id_, dispatcher = self._dispatchers.get(queue, (0, None))
+            if source is not None and source.is_ordered:
+                source = None  # its subscriber reads the history itself
+            if dispatcher is not None and (source is None or source.id != id_):
+                dispatcher.cancel()
+                del self._dispatchers[queue]
+            if source is not None and queue not in self._dispatchers:
+                self._dispatchers[queue] = (source.id, asyncio.create_task(self._feed(queue, source.id)))
+        self._shared.count = len(self._dispatchers)
+
+    async def stop(self) -> None:
+        await self._background.stop()
+        dispatchers = [dispatcher for _, dispatcher in self._dispatchers.values()]
+        for dispatcher in dispatchers:
+            dispatcher.cancel()
+        await asyncio.gather(*dispatchers, return_exceptions=True)
+
+    def _on_events(self, events: TaskEvents) -> None:
+        if self._dispatchers or self._server.tasks.ledger.sources:
+            self.look()
+        if self._shared.full:
+            for queue in events.queues:
+                if queue in self._shared.full:
+                    self._shared.full[queue].wake_if_room()
+        if self._shared.tails:
+            for id_ in self._shared.tails.keys() & events.ended:
+                self._shared.tails[id_].set()
+
+    async def _feed(self, queue: str, id_: int) -> None:
+        """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
+        wait, retention = RETRY_SECONDS, self._server.history.subscriptions
+        while (source := self._server.tasks.ledger.sources.get(queue)) is not None and source.id == id_:
+            before = _progress(source)
+            try:
+                if retention.is_behind(source):
+                    await retention.catch_up(queue)
+                await Dispatcher(self._shared, queue, source).run()
+            except* KvError as errors:
+                reason = str(errors.exceptions[0])
+                log.info("restarting the dispatcher of a subscription", subscription=queue, reason=reason)
+            except* Exception:  # top of a task
+                log.exception("could not dispatch the changes of a subscription", subscription=queue)
+            wait = min(2 * wait, RETRY_SECONDS_MAX) if _progress(source) == before else RETRY_SECONDS
+            await asyncio.sleep(wait)
+
+
+def _progress(source: Subscription) -> tuple[bytes, int]:
+    return row_after(source.place), source.deferrals

@@ -1,0 +1,131 @@
+"""Measures how far each subscription lags, for the list of subscriptions and for the metrics.
+
+Unread changes have to be counted in the history. A measurement therefore has a time limit, and the next one continues
+where it stopped, so a count may be too low for a while.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from typing import Final, final
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.history.log import StoredEvent, events_of
+from kvstore.mvcc.history.records import Records
+from kvstore.pb.tasks_pb2 import Subscription
+from kvstore.server.server import KvServer
+from kvstore.services.tasks.service import queue_info
+from kvstore.services.topics import dispatch
+from kvstore.state.topics.gaps import resume_revision, row_after
+from kvstore.state.topics.offsets import offset_of, subscribers, unregistered
+from kvstore.state.topics.selection import is_of_kind, is_reclaimed, is_wanted, pattern_of
+
+UNREAD_MAX: Final = 10_000  # changes that are counted
+MEASURE_SECONDS: Final = 1.0
+STRIDE: Final = 50_000  # revisions that are searched between two looks at the clock
+CONSUMER_LENGTH_MAX: Final = 128
+
+
+@dataclass(slots=True)
+class _Count:
+    of: tuple[object, ...]  # what must stay the same for the count to be continued
+    next_row: bytes
+    unread: int = 0
+    time: float = 0.0  # when it was last continued
+
+
+@final
+class LagMeter:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._counts: dict[str, _Count] = {}  # by the name of the subscription
+        self._measuring = asyncio.Lock()
+
+    async def measure(self, after: str = "", limit: int | None = None) -> list[Subscription]:
+        """Return the subscriptions of both kinds in order of their names, with their offset, backlog and consumers."""
+        store, ledger = self._server.store, self._server.tasks.ledger
+        sources = {one.name: one for one in await unregistered(store, ledger)}
+        sources.update({one.name: one for one in ledger.sources.values()})
+        self._counts = {name: count for name, count in self._counts.items() if name in sources}
+        found = [self._copy(sources[name]) for name in sorted([name for name in sources if name > after])[:limit]]
+        budget = store.budget()
+        for one in found:
+            if one.is_ordered:
+                await self._add_subscribers(one)
+                await budget.pause_if_spent()
+        async with self._measuring:
+            await self._add_unread([one for one in found if self._may_have_unread(one)])
+        return found
+
+    def _copy(self, source: Subscription) -> Subscription:
+        one, ledger, queue = Subscription(), self._server.tasks.ledger, SUBSCRIPTION_QUEUE + source.name
+        one.CopyFrom(source)
+        one.place.CopyFrom(offset_of(self._server.store, source))
+        if queue in ledger.queues:
+            one.queue.CopyFrom(queue_info(ledger, queue))
+        return one
+
+    async def _add_subscribers(self, one: Subscription) -> None:
+        locks = await subscribers(self._server.store, one.name)
+        one.queue.workers = len(locks)
+        if locks:
+            text = locks[0].value.decode(errors="replace")[:CONSUMER_LENGTH_MAX]
+            one.active_consumer = text or f"lease {locks[0].lease:x}"
+
+    def _may_have_unread(self, one: Subscription) -> bool:
+        """A group whose queue is not full has all its messages in that queue."""
+        if one.is_ordered:
+            return bool(one.key)
+        queued = dispatch.fed(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + one.name)
+        return queued > dispatch.WINDOW // 2 or bool(one.deferred)
+
+    async def _add_unread(self, found: Sequence[Subscription]) -> None:
+        now = asyncio.get_running_loop().time
+        deadline = now() + MEASURE_SECONDS
+        for one in sorted(found, key=lambda one: self._counts[one.name].time if one.name in self._counts else 0):
+            if now() < deadline:
+                with suppress(KvError):  # the history was pruned meanwhile, so the next measurement starts again
+                    await self._count(one, deadline)
+            if one.name in self._counts:
+                one.unread = min(self._counts[one.name].unread, UNREAD_MAX)
+
+    async def _count(self, source: Subscription, deadline: float) -> None:
+        store, now = self._server.store, asyncio.get_running_loop().time
+        bounds, head = range_bounds(source.key, source.range_end), row_after(source.place)
+        deferred = {key.order: row_after(key.place) for key in source.deferred}
+        start = min([max(head, schema.event_from(resume_revision(source, source.place))), *deferred.values()])
+        first = max(start, schema.event_from(max(store.horizon.highest(*bounds), 1)))
+        count, of = self._counts.get(source.name), (source.id, source.deferrals, head, first)
+        if count is None or count.of != of:
+            count = self._counts[source.name] = _Count(of, first)
+        count.time, end = now(), schema.event_from(store.current_revision + 1)
+        while count.next_row < end and count.unread < UNREAD_MAX and now() < deadline:
+            stop = min(end, schema.event_from(schema.split_event(count.next_row + bytes(4))[0] + STRIDE))
+            async with aclosing(events_of(store, *bounds, count.next_row, stop)) as lists:
+                async for events in lists:
+                    count.unread += _unread_among(events, Records(store), source, head, deferred)
+                    count.next_row = events[-1][0] + b"\0"
+                    if count.unread >= UNREAD_MAX or now() >= deadline:
+                        return
+            count.next_row = stop
+
+
+def _unread_among(
+    events: list[StoredEvent], records: Records, source: Subscription, head: bytes, deferred: dict[bytes, bytes]
+) -> int:
+    """Count the wanted events from the row `head` on. A deferred key has its own first row, by its order."""
+    pattern, queue = pattern_of(source), SUBSCRIPTION_QUEUE + source.name
+    if pattern is not None:
+        events = [one for one in events if not is_reclaimed(records, *one)]
+    keyed = [(row, event_key(event)) for row, event in events if is_of_kind(source.kind, event)]
+    firsts = {
+        key: deferred.get(dispatch.order_digest(queue, key), head) if deferred else head
+        for key in {key for _, key in keyed}
+        if is_wanted(pattern, key)
+    }
+    return sum([key in firsts and row >= firsts[key] for row, key in keyed])

@@ -1,0 +1,270 @@
+"""Creates, changes, deletes and lists subscriptions. The consumers of a group are workers (workers.py)."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, final
+
+from kvstore.auth.table import Identity
+from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.task_ids import message_prefixes
+from kvstore.common.topics import foreign_syntax, pattern_prefix
+from kvstore.errors import FUTURE_REVISION, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.records import pruned_error, revision_since
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.mvcc.watch import EMPTY_RANGE
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.history_pb2 import Change
+from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.members.features import CONSUMER_GROUPS
+from kvstore.server.requests.proposal import Answer, Proposal
+from kvstore.server.server import KvServer
+from kvstore.services.permissions import check
+from kvstore.services.tasks.checks import NAME_BYTES_MAX, bad_request, check_early, check_name, check_size
+from kvstore.services.tasks.service import TaskService
+from kvstore.services.topics import dispatch
+from kvstore.services.topics.dispatchers import Dispatchers
+from kvstore.services.topics.lag import LagMeter
+from kvstore.state.applier import AppliedResult
+from kvstore.state.command import Op
+from kvstore.state.tasks.attempts import ERROR_LENGTH_MAX
+from kvstore.state.tasks.consumer_groups import OPTIONS, updated
+from kvstore.state.tasks.permissions import refuse
+from kvstore.state.tasks.reads import list_tasks
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import SECOND
+from kvstore.state.topics.offsets import stored_offset
+from kvstore.state.topics.subscriptions import NO_KEYS
+
+SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # it is part of the name of a queue
+KEY_BYTES_MAX: Final = 4096  # every member has all subscriptions in memory
+PAGE: Final = 500  # subscriptions in a response, and tasks that are cancelled at a time
+SKEW_SECONDS: Final = 2  # how far a start may lie in the future, because the client's clock may be ahead
+CLEARING_POLL_SECONDS: Final = 0.05
+CLEARING_POLLS: Final = 40  # a response waits this often for the old messages to be removed
+
+_ORDERED: Final = "ordered subscriptions"
+_GIVEN: Final = frozenset(("name", "key", "range_end", "pattern", "kind", "is_ordered", *OPTIONS))  # by a client
+
+
+@final
+class SubscriptionService:
+    def __init__(self, server: KvServer, tasks: TaskService) -> None:
+        self._server = server
+        self._tasks = tasks
+        self._lag = LagMeter(server)
+        self.dispatchers = Dispatchers(server)
+
+    def register(self, rpc: RpcServer) -> None:
+        def add(method: str, message: Any, answer: Callable[[Call, Any], Coroutine[Any, Any, None]]) -> None:
+            rpc.add_calls(f"/kvstore.v1.Tasks/{method}", partial(self._tasks.read, message.FromString, answer))
+
+        add("Subscriptions", pb.TaskSubscriptionsRequest, self._list)
+        add("SetSubscription", pb.TaskSetSubscriptionRequest, self._set)
+        add("SetOrderedSubscription", pb.TaskSetSubscriptionRequest, self._set_ordered)
+        add("AddDeadLetter", pb.TaskAddDeadLetterRequest, self._add_dead_letter)
+        add("DeleteSubscription", pb.TaskDeleteSubscriptionRequest, self._delete)
+
+    async def _propose(self, call: Call, *commands: TaskCommand) -> list[AppliedResult]:
+        """Propose the commands together. Raises the KvError of the first one that is refused."""
+        who = self._tasks.identify(call)
+        answers: list[asyncio.Future[Any]] = [asyncio.get_running_loop().create_future() for _ in commands]
+        self._server.propose(
+            [
+                Proposal(Op.TASK, command.SerializeToString(), Answer(answer), who.user, who.revision)
+                for command, answer in zip(commands, answers, strict=True)
+            ]
+        )
+        results = await asyncio.gather(*answers)
+        for result in results:
+            if isinstance(result, KvError):
+                raise result.fresh()
+        return results
+
+    async def _set_ordered(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        request.subscription.is_ordered = True
+        await self._set(call, request)
+
+    async def _set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        server, wanted = self._server, request.subscription
+        request.DiscardUnknownFields()
+        fill_in(wanted)
+        if wanted.is_ordered and request.keep:
+            await server.features.prefer_level()
+        else:
+            await server.features.require(CONSUMER_GROUPS)
+        if request.from_time or request.from_revision or foreign_syntax(wanted.pattern) or not self._has_level:
+            await server.linearizable()
+            self._check_against_store(call, request)
+        if not self._has_level:
+            if wanted.is_ordered and request.keep:  # the subscriber works unregistered until all members are upgraded
+                self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
+                return
+            if wanted.is_ordered or (not request.keep and self._is_unregistered(wanted.name)):
+                await server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
+            else:
+                self._complete_for_older_members(request)
+        command = TaskCommand(set_subscription=request)
+        check_early(server.store, server.tasks.ledger, command, self._tasks.identify(call))
+        [result] = await self._propose(call, command)
+        await self._wait_cleared(wanted.name)
+        call.reply(server.header(result.revision) + result.body + (self._pause_of(wanted.name) if result.body else b""))
+
+    def _pause_of(self, name: str) -> bytes:
+        """Return the part of a response that keeps a new subscriber from starting while its queue is paused."""
+        queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+        if queue is None or not queue.row.paused:
+            return b""
+        paused = Subscription(queue=pb.TaskQueue(paused=True))
+        return pb.TaskSetSubscriptionResponse(subscription=paused).SerializeToString()
+
+    @property
+    def _has_level(self) -> bool:
+        return self._server.store.feature_level >= schema.LEVEL_DELIVERY
+
+    def _known(self, name: str) -> Subscription | None:
+        return self._server.tasks.ledger.sources.get(SUBSCRIPTION_QUEUE + name)
+
+    def _is_unregistered(self, name: str) -> bool:
+        return self._known(name) is None and stored_offset(self._server.store, name) is not None
+
+    def _check_against_store(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        """Check the pattern and the start, and convert a time to a revision. Raises KvError."""
+        store, wanted, ledger = self._server.store, request.subscription, self._server.tasks.ledger
+        if store.auth.enabled:  # first, because the errors below reveal something about the keys
+            command = TaskCommand(set_subscription=request)
+            check(refuse(store.auth, command, self._tasks.identify(call), TaskRows(store), ledger))
+        known, has_offset = self._known(wanted.name), stored_offset(store, wanted.name) is not None
+        is_new_pattern = not has_offset if known is None else known.pattern != wanted.pattern
+        if is_new_pattern and (error := foreign_syntax(wanted.pattern)) and not self._has_topic(wanted):
+            raise bad_request(error)
+        if request.keep and (has_offset if wanted.is_ordered else known is not None):
+            request.ClearField("from_revision")  # it has started already, so its start may be pruned by now
+            request.from_time = 0
+        if request.from_time:
+            request.from_revision = self._revision_since(request.from_time)
+        if request.from_revision < 0:
+            raise bad_request(f"from_revision cannot be negative, but is {request.from_revision}")
+        if request.from_revision > store.current_revision + 1:
+            raise FUTURE_REVISION.fresh()
+        if request.from_revision and not request.keep and (known is not None or has_offset):
+            source = updated(known, wanted)
+            first = store.horizon.highest(*range_bounds(source.key, source.range_end)) if source.key else 0
+            if max(request.from_revision, 2) < max(first, store.first_revision):
+                raise pruned_error(store, f"revision {request.from_revision}", first)
+
+    def _has_topic(self, wanted: Subscription) -> bool:
+        """Whether there is a topic with exactly the name of the pattern."""
+        if not wanted.key.endswith(wanted.pattern.encode() + b"/"):
+            return False
+        scan = self._server.store.scan_latest(wanted.key, wanted.range_end)
+        return bool(scan.rows(1)) or not scan.done  # keys that were just revoked also show that the name is no mistake
+
+    def _revision_since(self, time: int) -> int:
+        ahead = (time - (self._server.log_time() - read_offset(self._server.store))) / SECOND
+        if ahead > SKEW_SECONDS:
+            raise KvError(FUTURE_REVISION.code, f"kvstore: the start lies {ahead:.0f} s in the future")
+        return revision_since(self._server.store, time)
+
+    def _complete_for_older_members(self, request: pb.TaskSetSubscriptionRequest) -> None:
+        """Below LEVEL_DELIVERY, apply replaces the whole subscription, so add what the request does not name."""
+        source = updated(self._known(request.subscription.name), request.subscription)
+        if not source.key:
+            raise NO_KEYS.fresh()
+        _clear_state(source)
+        request.subscription.CopyFrom(source)
+        request.request_id = 0
+
+    async def _wait_cleared(self, name: str) -> None:
+        """Wait briefly, so that a list right after a seek does not show the old messages."""
+        for _ in range(CLEARING_POLLS):
+            queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+            if queue is None or not queue.row.clearing:
+                return
+            await asyncio.sleep(CLEARING_POLL_SECONDS)
+
+    async def _delete(self, call: Call, request: pb.TaskDeleteSubscriptionRequest) -> None:
+        check_size("the name of a subscription", request.name, NAME_BYTES_MAX)
+        await self._server.features.require(CONSUMER_GROUPS)
+        if self._is_unregistered(request.name):
+            await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
+        # At the level, apply removes the unfinished messages, and the queue may soon have those of a new subscription.
+        state = pb.FAILED if self._has_level else pb.UNKNOWN
+        await self._propose(call, TaskCommand(delete_subscription=request))
+        store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
+        budget = store.budget()
+        for prefix in message_prefixes(request.name):
+            after = ""
+            while page := list_tasks(store, after, PAGE, prefix, state):
+                ids = [status.task.id for status in page if status.task.queue == queue]
+                await self._propose(call, *[TaskCommand(cancel=pb.TaskCancelRequest(id=id_)) for id_ in ids])
+                await budget.pause_if_spent()
+                after = page[-1].task.id
+        await self._wait_cleared(request.name)
+        self._tasks.reply(call, pb.TaskDeleteSubscriptionResponse())
+
+    async def _add_dead_letter(self, call: Call, request: pb.TaskAddDeadLetterRequest) -> None:
+        check_name("the name of a subscription", request.name)
+        if not 0 < request.place.revision < 10**18 or request.place.sub >= 10**9:
+            raise bad_request("a dead letter needs the revision and position of its change")
+        request.DiscardUnknownFields()
+        request.key, request.error = request.key[: dispatch.KEY_BYTES_MAX], request.error[:ERROR_LENGTH_MAX]
+        request.attempts = min(request.attempts, 2**31)
+        await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
+        await self._propose(call, TaskCommand(add_dead_letter=request))
+        self._tasks.reply(call, pb.TaskAddDeadLetterResponse())
+
+    async def _list(self, call: Call, request: pb.TaskSubscriptionsRequest) -> None:
+        await self._server.linearizable()
+        self._may_list(call)
+        found = await self._lag.measure(request.after, PAGE + 1)
+        who, table = self._may_list(call), self._server.store.auth  # again, since counting takes time
+        for one in found:
+            if table.refuse_read(who, one.key, one.range_end) is not None:
+                one.key, one.range_end, one.pattern, one.unread = b"", b"", "", 0
+                one.ClearField("deferred")  # a key can be guessed from its digest
+        self._tasks.reply(call, pb.TaskSubscriptionsResponse(subscriptions=found[:PAGE], more=len(found) > PAGE))
+
+    def _may_list(self, call: Call) -> Identity:
+        who = self._tasks.identify(call)
+        check(self._server.store.auth.refuse_read(who, SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS)))
+        return who
+
+
+def fill_in(wanted: Subscription) -> None:
+    """Validate a client's subscription, and derive the keys of its topics. Raises KvError."""
+    check_name("the name of a subscription", wanted.name)
+    has_slash = "/" in wanted.name and not wanted.is_ordered  # ordered subscriptions have always allowed it
+    if has_slash or len(wanted.name.encode()) > SUBSCRIPTION_NAME_BYTES_MAX:
+        raise bad_request(
+            f"a subscription name can have at most {SUBSCRIPTION_NAME_BYTES_MAX} bytes and no slash: {wanted.name!r}"
+        )
+    for name in ("backoff_ms", "backoff_max_ms", "run_timeout_ms"):
+        if not 0 <= getattr(wanted, name) <= DURATION_MS_MAX:
+            raise bad_request(f"{name} is {getattr(wanted, name)}: it must be from 0 to 100 years")
+    check_size("the key of a subscription", wanted.key, KEY_BYTES_MAX)
+    check_size("the range end of a subscription", wanted.range_end, KEY_BYTES_MAX)
+    _clear_state(wanted)
+    if wanted.pattern:
+        try:
+            wanted.key = pattern_prefix(wanted.pattern)
+        except ValueError as error:
+            raise bad_request(str(error)) from None
+        wanted.range_end = schema.after(wanted.key)
+        wanted.kind = Change.PUT
+    elif wanted.range_end and not wanted.key:
+        raise bad_request("a subscription needs either a topic or a range of keys")
+    if wanted.range_end not in (b"", b"\0") and wanted.key >= wanted.range_end:
+        raise bad_request(EMPTY_RANGE)
+
+
+def _clear_state(source: Subscription) -> None:
+    """Clear the fields that only the cluster may set."""
+    for field, _ in source.ListFields():
+        if field.name not in _GIVEN:
+            source.ClearField(field.name)  # type: ignore[arg-type]

@@ -1,0 +1,1 @@
+"""The replicated state about the cluster itself: members, alarms, the cluster version and the feature level."""

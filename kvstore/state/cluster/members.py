@@ -1,0 +1,295 @@
+"""The member table: who belongs to the cluster. All members create the same first rows, and the log changes them.
+
+Ids are computed as in etcd (api/membership), so the same --initial-cluster gives the same ids in both. A member's id
+comes from its peer URLs and the cluster's token, and the cluster's id from those of its members. The id of a member
+that is added later comes from its URLs and the time, so that no id is used twice.
+
+    configuration entry of raft   carries a MemberChange as its context: add, remove or promote. The table follows only
+                                  the final configuration (C_new), not the joint one
+    MemberUpdateRequest           changes the peer URLs: an ordinary request
+    MemberPublish                 sets the name, client URLs and instance of a started member
+
+A publication may also carry an invitation, which is the hash of a token with which one new member may join, the
+target number of voters, or the name of the timeline under which the log is shipped (backup/complete/timeline.py).
+
+The instance shows whether a member still has its disk. A member that restarts with an empty directory has lost votes
+and entries that it acknowledged, so its MemberPublish is refused. The ids of removed members are kept for ever, and a
+member that presents one is refused.
+
+A member that joins later must begin with the same rows as the others, or the same log would give it another state. So
+the first change saves the rows as they were before it, and `first` returns them for new members.
+"""
+
+from dataclasses import dataclass, replace
+from hashlib import sha1, sha256
+from typing import Final
+
+from kvstore import errors
+from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb import rpc_pb2
+from kvstore.pb.command_pb2 import HistoryState, Invitation, MemberChange, MemberPublish, TimelineChange
+from kvstore.state.command import UnknownRequest
+from kvstore.state.txn import AppliedResult
+
+_ID_ROW: Final = schema.CLUSTER + b"id"
+_FIRST_ROW: Final = schema.CLUSTER + b"first"  # an encoded MemberListResponse; it exists after the first change
+_MEMBERS: Final = schema.CLUSTER + b"member/"  # + id, 8 bytes: instance, 8 bytes, then an encoded Member
+_MEMBERS_END: Final = schema.CLUSTER + b"member0"
+_REMOVED: Final = schema.CLUSTER + b"removed/"  # + id, 8 bytes: empty
+_REMOVED_END: Final = schema.CLUSTER + b"removed0"
+_VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 bytes; missing if it was never set
+_INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
+_INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
+_TIMELINE: Final = schema.CLUSTER + b"timeline"  # its name; missing until a member ships the log
+_LINEAGE: Final = schema.CLUSTER + b"lineage"  # kvstore/backup/complete/lineage.py; no log entry reads or changes it
+
+OTHER_INSTANCE: Final = KvError(
+    Code.FAILED_PRECONDITION, "etcdserver: the member has started from another data directory before"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    id: int
+    peer_urls: tuple[str, ...]
+    name: str = ""  # empty until the member has started
+    client_urls: tuple[str, ...] = ()
+    instance: int = 0  # of its data directory; 0 until it has started
+    is_learner: bool = False
+
+    def message(self) -> rpc_pb2.Member:
+        """The member as MemberList returns it."""
+        return rpc_pb2.Member(
+            ID=self.id,
+            name=self.name,
+            peerURLs=self.peer_urls,
+            clientURLs=self.client_urls,
+            isLearner=self.is_learner,
+        )
+
+    @staticmethod
+    def of(message: rpc_pb2.Member, instance: int = 0) -> "Member":
+        return Member(
+            id=message.ID,
+            name=message.name,
+            peer_urls=tuple(message.peerURLs),
+            client_urls=tuple(message.clientURLs),
+            instance=instance,
+            is_learner=message.isLearner,
+        )
+
+
+def member_id(peer_urls: list[str], token: str) -> int:
+    """The id of one of the first members. For a member that is added later, `token` is the time."""
+    digest = sha1(("".join(sorted(peer_urls)) + token).encode(), usedforsecurity=False).digest()
+    return int.from_bytes(digest[:8], "big")
+
+
+def token_hash(token: str) -> bytes:
+    return sha256(token.encode()).digest()
+
+
+def invited_id(token: str) -> int:
+    """The id of the member that joins with this token. An id is used only once, and so is the token."""
+    return schema.unpack_u64(token_hash(token)[:8])
+
+
+def cluster_id(member_ids: list[int]) -> int:
+    joined = b"".join(schema.pack_u64(one) for one in sorted(member_ids))
+    return int.from_bytes(sha1(joined, usedforsecurity=False).digest()[:8], "big")
+
+
+def _row(id_: int) -> bytes:
+    return _MEMBERS + schema.pack_u64(id_)
+
+
+def _encode(member: Member) -> bytes:
+    return schema.pack_u64(member.instance) + member.message().SerializeToString(deterministic=True)
+
+
+def _decode(row: bytes) -> Member:
+    return Member.of(rpc_pb2.Member.FromString(row[8:]), schema.unpack_u64(row[:8]))
+
+
+def _first_of(members: list[Member]) -> list[Member]:
+    """Return the members as `bootstrap` wrote them, without what the log added later."""
+    return [Member(id=one.id, name=one.name, peer_urls=one.peer_urls) for one in members]
+
+
+class ClusterTable:
+    """The members in a store, as of its applied index. Each call reads the rows, since there are few."""
+
+    def __init__(self, store: MvccStore) -> None:
+        self._store = store
+
+    @property
+    def cluster_id(self) -> int:
+        """The cluster's id, or 0 before `bootstrap`."""
+        row = self._store.get(_ID_ROW)
+        return 0 if row is None else schema.unpack_u64(row)
+
+    def members(self) -> list[Member]:
+        """All members, by id."""
+        rows = self._store.scan(_MEMBERS, _MEMBERS_END).rest()
+        try:
+            return [_decode(row) for _, row in rows]
+        except Exception as error:
+            raise self._store.engine.unreadable(error) from error
+
+    def removed(self) -> list[int]:
+        """The ids of removed members, in ascending order. They are never used again."""
+        rows = self._store.scan(_REMOVED, _REMOVED_END).rest()
+        return [schema.unpack_u64(row[len(_REMOVED) :]) for row, _ in rows]
+
+    def invitations(self) -> dict[bytes, int]:
+        """Return the expiry time of each invitation, in seconds since 1970, by the hash of its token."""
+        rows = self._store.scan(_INVITATIONS, _INVITATIONS_END).rest()
+        return {row[len(_INVITATIONS) :]: schema.unpack_u64(until) for row, until in rows}
+
+    def voters_wanted(self) -> int:
+        """Return the number of voters that the autopilot maintains, or 0 if it was never set."""
+        row = self._store.get(_VOTERS)
+        return 0 if row is None else schema.unpack_u64(row)
+
+    def timeline(self) -> str:
+        """Return the name under which the log is shipped, or "" if there is none yet."""
+        return (self._store.get(_TIMELINE) or b"").decode()
+
+    def lineage(self) -> str:
+        """Return the encoded lineage of a restored or forced cluster, or ""."""
+        return (self._store.get(_LINEAGE) or b"").decode(errors="replace")
+
+    def first(self) -> list[Member]:
+        """The members that the cluster began with."""
+        row = self._store.get(_FIRST_ROW)
+        if row is None:
+            return _first_of(self.members())
+        return [Member.of(message) for message in rpc_pb2.MemberListResponse.FromString(row).members]
+
+    def member(self, id_: int) -> Member | None:
+        row = self._store.get(_row(id_))
+        return None if row is None else _decode(row)
+
+    def bootstrap(self, members: list[Member], *, has_history: bool = True) -> None:
+        """Write the first rows of a new cluster, the same on every member.
+
+        has_history: write a HistoryState. Only clusters that an earlier version bootstrapped lack one.
+
+        These rows cannot come through the log, because they say who takes part in it. They become durable with the next
+        flush. After a crash before that, the store is empty and the member bootstraps again.
+        """
+        assert self._store.applied_index == 0, "only an empty store is bootstrapped"
+        batch = self._store.engine.batch()
+        batch.put(_ID_ROW, schema.pack_u64(cluster_id([member.id for member in members])))
+        for member in members:
+            batch.put(_row(member.id), _encode(member))
+        if has_history:
+            batch.put(schema.HISTORY, HistoryState().SerializeToString())
+        self._store.write(batch)
+        self._store.load_history()
+
+
+def apply_publish(group: WriteGroup, publish: MemberPublish) -> AppliedResult | KvError:
+    row = group.get_cluster_row(_row(publish.member))
+    if row is None:
+        return errors.MEMBER_NOT_FOUND
+    known = _decode(row)
+    if known.instance not in {0, publish.instance}:
+        return OTHER_INSTANCE
+    changed = replace(known, name=publish.name, client_urls=tuple(publish.client_urls), instance=publish.instance)
+    group.put_cluster_row(_row(known.id), _encode(changed))
+    if publish.HasField("invitation"):
+        _invite(group, publish.invitation)
+    if publish.HasField("voters_wanted"):
+        group.put_cluster_row(_VOTERS, schema.pack_u64(publish.voters_wanted))
+    if publish.HasField("timeline") and group.feature_level >= schema.LEVEL_DELIVERY:
+        _change_timeline(group, publish.timeline)
+    return AppliedResult(group.current_revision, b"")
+
+
+def _change_timeline(group: WriteGroup, change: TimelineChange) -> None:
+    if (group.get_cluster_row(_TIMELINE) or b"") == change.replaces.encode():
+        group.put_cluster_row(_TIMELINE, change.name.encode())
+
+
+def _invite(group: WriteGroup, invitation: Invitation) -> None:
+    for row, until in group.cluster_rows(_INVITATIONS, _INVITATIONS_END):
+        if schema.unpack_u64(until) <= invitation.made:
+            group.delete_cluster_row(row)
+    group.put_cluster_row(_INVITATIONS + invitation.hash, schema.pack_u64(invitation.until))
+
+
+def apply_update(group: WriteGroup, request: rpc_pb2.MemberUpdateRequest) -> AppliedResult | KvError:
+    members = _members(group)
+    known = members.get(request.ID)
+    if known is None:
+        return errors.MEMBER_NOT_FOUND
+    taken = {url for member in members.values() if member.id != known.id for url in member.peer_urls}
+    if not taken.isdisjoint(request.peerURLs):
+        return errors.PEER_URL_EXISTS
+    _keep_first(group, members)
+    group.put_cluster_row(_row(known.id), _encode(replace(known, peer_urls=tuple(request.peerURLs))))
+    return AppliedResult(group.current_revision, b"")
+
+
+def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: bool) -> None:
+    """Apply a membership change, which the leader has already validated. The entry's `data` is kept for snapshots."""
+    group.put_cluster_row(schema.META_CONFIGURATION, data)
+    if joint or not context:
+        return
+    change = MemberChange.FromString(context)
+    members = _members(group)
+    _keep_first(group, members)
+    row = _row(change.member.ID)
+    if change.op == MemberChange.ADD:
+        group.put_cluster_row(row, _encode(Member.of(change.member)))
+    elif change.op == MemberChange.PROMOTE:
+        if change.member.ID in members:  # an earlier release could commit the promotion of a removed member
+            group.put_cluster_row(row, _encode(replace(members[change.member.ID], is_learner=False)))
+        if change.replaces in members:
+            unreachable = replace(members[change.replaces], is_learner=True)
+            group.put_cluster_row(_row(unreachable.id), _encode(unreachable))
+    elif change.op == MemberChange.REMOVE:
+        group.delete_cluster_row(row)
+        group.put_cluster_row(_REMOVED + schema.pack_u64(change.member.ID), b"")
+    else:
+        raise UnknownRequest(f"unknown membership change {change.op}: upgrade this member")
+
+
+def replace_members(
+    group: WriteGroup, cluster: int, members: list[Member], lineage: str, *, is_same_cluster: bool
+) -> None:
+    """Make these the only members, outside of the log. Every member must begin with the resulting store.
+
+    is_same_cluster: the members that are left out count as removed. Otherwise nothing about them is kept.
+    """
+    before = _members(group)
+    ranges = [(_MEMBERS, _MEMBERS_END), (_INVITATIONS, _INVITATIONS_END)]
+    rows = [_VOTERS, _TIMELINE, schema.META_CONFIGURATION]
+    if is_same_cluster:
+        _keep_first(group, before)
+        for id_ in before.keys() - {member.id for member in members}:
+            group.put_cluster_row(_REMOVED + schema.pack_u64(id_), b"")
+    else:
+        ranges += [(_REMOVED, _REMOVED_END), (schema.META_SEEN, schema.after(schema.META_SEEN))]
+        rows.append(_FIRST_ROW)
+    for row in rows + [row for low, high in ranges for row, _ in group.cluster_rows(low, high)]:
+        group.delete_cluster_row(row)
+    group.put_cluster_row(_ID_ROW, schema.pack_u64(cluster))
+    group.put_cluster_row(_LINEAGE, lineage.encode())
+    for member in members:
+        group.put_cluster_row(_row(member.id), _encode(member))
+
+
+def _members(group: WriteGroup) -> dict[int, Member]:
+    members = [_decode(row) for _, row in group.cluster_rows(_MEMBERS, _MEMBERS_END)]
+    return {member.id: member for member in members}
+
+
+def _keep_first(group: WriteGroup, members: dict[int, Member]) -> None:
+    if group.get_cluster_row(_FIRST_ROW) is None:
+        first = rpc_pb2.MemberListResponse(members=[one.message() for one in _first_of(list(members.values()))])
+        group.put_cluster_row(_FIRST_ROW, first.SerializeToString(deterministic=True))

@@ -1,0 +1,229 @@
+"""Tasks: the entry point of apply for task queues. It checks each command, routes it, and reports the outcome.
+
+    submission.py   submit, cancel and retry tasks
+    dispatch.py     the messages of consumer groups
+    gaps.py         what retention does to subscriptions
+    staging.py      groups that are submitted in parts
+    attempts.py     the commands of workers
+    fast_path.py    a shorter way for plain submissions and completions
+    timers.py       delays, timeouts and schedules that are due
+    lifecycle.py    the transitions of a task, which these share
+    assignment.py   which worker gets which task
+
+The error texts that these modules store with a task are replicated state. They cannot be reworded, because members of
+different versions must compute the same hashes.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, final
+
+from kvstore.auth.table import Identity
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import Request
+from kvstore.pb.tasks_pb2 import (
+    Delivery,
+    TaskCommand,
+    TaskDeleteScheduleRequest,
+    TaskSetQueueRequest,
+    TaskSetScheduleRequest,
+)
+from kvstore.state.command import UnknownRequest
+from kvstore.state.tasks import attempts, submission, timers
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.limits import check_room
+from kvstore.state.tasks.permissions import refuse, refuse_guarded
+from kvstore.state.tasks.reads import TASKS
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import TIMERS
+from kvstore.state.topics import dispatch, gaps
+from kvstore.state.topics.subscriptions import (
+    add_dead_letter,
+    check_consumer,
+    delete_subscription,
+    set_subscription,
+)
+from kvstore.state.txn import AppliedResult
+
+# From LEVEL_GUARDED on. Tasks beyond these limits wait until the leader proposes again (server/tasks/timers.py).
+STARTS_MAX: Final = 10_000  # attempts that one entry starts
+RUNNING_MAX: Final = 100_000  # attempts at a time; every member has them in memory
+
+
+class TaskEvents(NamedTuple):
+    """What a write group did to tasks, for the services that notify workers and waiting clients."""
+
+    assigned: list[Delivery]
+    cancelled: list[tuple[int, int]]  # (worker, token) of attempts that are no longer wanted
+    ended: list[str]
+    queues: set[str]  # those that have changed
+
+
+@final
+class Tasks:
+    """Only apply changes the tasks. Other code may subscribe to the events and read the ledger."""
+
+    def __init__(self, store: MvccStore) -> None:
+        self._rows = TaskRows(store)
+        self.lifecycle = Lifecycle(self._rows)
+        self.ledger = self.lifecycle.ledger
+        store.quotas.subscriptions = lambda: self.ledger.sources
+        self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
+        self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # called by `announce`; must not raise
+        self._is_announced = False
+        self.mark = 0  # the current entry's mark, which ends the write group; 0 if it has none
+        self.on_mark: list[Callable[[int], None]] = []  # called right after a marked entry's commit; must not raise
+        # No stored timer lies before this row. The leader advances it, so that its scans skip deleted timers.
+        self.timers_from = TIMERS
+        self._store = store
+        self._count()
+        store.on_swap.append(self._reload)
+
+    def _reload(self) -> None:
+        self._rows.reload()
+        self.ledger.load()
+        self.timers_from = TIMERS
+        self._count()
+
+    def _count(self) -> None:
+        self._store.task_bytes = self.ledger.totals.bytes
+
+    def begin_entry(self, group: WriteGroup) -> None:
+        self.lifecycle.is_guarded = group.feature_level >= schema.LEVEL_GUARDED
+        self.lifecycle.has_delivery = group.feature_level >= schema.LEVEL_DELIVERY
+        self.lifecycle.has_transactions = group.feature_level >= schema.LEVEL_TRANSACTIONS
+        self.lifecycle.counts_errors = group.feature_level >= schema.LEVEL_WRITES
+        if self.lifecycle.is_guarded:
+            self.ledger.limit(STARTS_MAX, RUNNING_MAX)
+
+    def definition(self, id_: str) -> bytes:
+        """Return the encoded Task of an unfinished task, which may be one of the current write group."""
+        return self._rows.peek_large(TASKS + id_.encode())
+
+    @property
+    def changed_bytes(self) -> int:
+        return self._rows.size_bytes
+
+    def flush(self) -> dict[bytes, bytes | None]:
+        """Return the rows that the write group has changed."""
+        if not (self._rows.changes or self.ledger.is_changed):
+            return {}
+        self.ledger.flush()
+        return {schema.TASK + row: value for row, value in self._rows.changes.items()}
+
+    def announce(self) -> None:
+        """Pass on the write group's assignments, once. `committed` does so if it has not been done before the write."""
+        if self.ledger.assigned and not self._is_announced:
+            self._is_announced = True
+            # A task that finished in the same write group may have been deleted already.
+            self.ledger.assigned = [one for one in self.ledger.assigned if one.number in self.ledger.held]
+            for notify in self.on_assigned:
+                notify(self.ledger.assigned)
+
+    def committed(self) -> None:
+        """Notify the listeners. Call this once the write group is in the store."""
+        if self.mark:
+            mark, self.mark = self.mark, 0
+            for marked in self.on_mark:
+                marked(mark)
+        if not self._rows.changes:
+            return
+        earlier = [row for row, value in self._rows.changes.items() if value and TIMERS < row < self.timers_from]
+        self.timers_from = min(earlier, default=self.timers_from)
+        self._rows.committed()
+        self._count()
+        self.announce()
+        self._is_announced, assigned = False, self.ledger.assigned
+        events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended, self.ledger.flushed_queues)
+        self.ledger.flushed_queues = set()
+        self.ledger.assigned, self.lifecycle.cancelled, self.lifecycle.ended = [], [], []
+        for notify in self.on_events:
+            notify(events)
+
+    async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:
+        """Apply a request. `answer`: a caller waits on this member. A refusal raises KvError and changes nothing."""
+        tasks, command, now = self.lifecycle, request.task, group.entry_time
+        who = Identity(request.user, request.auth_revision)
+        if request.HasField("ack"):
+            return attempts.acknowledge(tasks, group, request.ack.attempts, who)
+        if request.HasField("time"):
+            return timers.change_time(tasks, group, request.time)
+        kind = command.WhichOneof("command")
+        if kind not in ("due", "mark", "feed", "checked"):
+            self._check(group, command, who)
+        body: bytes | KvError | None = None
+        if kind == "submit":
+            body = await submission.submit(tasks, group, command.submit, answer, who.user)
+        elif kind == "complete":
+            body = await attempts.complete(tasks, group, command.complete, answer)
+        elif kind == "work":
+            if tasks.has_delivery:
+                check_consumer(self.ledger, group, command.work)
+            await attempts.work(tasks, group, command.work, who)
+        elif kind == "set_subscription":
+            body = await set_subscription(tasks, group, command.set_subscription)
+        elif kind == "delete_subscription":
+            await delete_subscription(tasks, group, command.delete_subscription.name)
+        elif kind == "mark":
+            self.mark = command.mark.id
+        elif kind in _STEPS:
+            body = _STEPS[kind](tasks, getattr(command, kind), now)
+        else:
+            raise UnknownRequest("unknown task command: upgrade this member")
+        tasks.match(now)
+        return body if isinstance(body, KvError) else AppliedResult(group.latest_revision, body or b"")
+
+    def _check(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
+        """Check the permissions and the limits for a client's command. Raises KvError."""
+        table = group.auth.table
+        if table.enabled:
+            refused = (refuse_guarded if self.lifecycle.is_guarded else refuse)(
+                table, command, who, self._rows, self.ledger
+            )
+            if refused is not None:
+                raise refused.fresh()
+        if self.lifecycle.is_guarded:
+            check_room(command, self._rows, self.ledger)
+
+
+def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:
+    row = tasks.ledger.touch(wanted.name)
+    if wanted.HasField("paused"):
+        row.paused = wanted.paused
+    if wanted.HasField("concurrency"):
+        row.concurrency = wanted.concurrency
+    if wanted.HasField("rate"):
+        row.rate, row.next = wanted.rate, now
+
+
+def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest, _now: int) -> None:
+    if wanted.if_timer and tasks.has_transactions:
+        tasks.schedules.check_unchanged(wanted.schedule.name, wanted.if_timer)
+    if wanted.owner and tasks.has_transactions:
+        before = tasks.schedules.get_own(wanted.schedule.name, wanted.owner)
+        wanted.schedule.owner = wanted.owner
+        wanted.schedule.paused |= before is not None and before.paused
+    tasks.schedules.set(wanted.schedule, tasks.ledger.totals, tasks.ledger.next_number())
+
+
+def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: int) -> None:
+    if wanted.owner and tasks.has_transactions:
+        tasks.schedules.get_own(wanted.name, wanted.owner)
+    tasks.schedules.delete(wanted.name, tasks.ledger.totals)
+
+
+# Commands that take one synchronous step. The last argument is the entry's time.
+_STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
+    "fail": attempts.fail,
+    "due": timers.fire,
+    "cancel": submission.cancel,
+    "retry": submission.retry,
+    "feed": dispatch.dispatch,
+    "checked": gaps.apply_checks,
+    "set_queue": _set_queue,
+    "set_schedule": _set_schedule,
+    "delete_schedule": _delete_schedule,
+    "add_dead_letter": add_dead_letter,
+}

@@ -1,1 +1,0 @@
-"""The replicated state of task queues, schedules and consumer groups."""

@@ -1,0 +1,193 @@
+"""The commands of workers: register, report progress, and complete, acknowledge or fail an attempt.
+
+A worker is a lease. When the lease expires or is revoked, the worker's attempts are lost (losses.py).
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from kvstore import errors
+from kvstore.auth.table import Identity
+from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import (
+    DELAYED,
+    DONE,
+    WAITING,
+    Delivery,
+    TaskBeat,
+    TaskCompleteRequest,
+    TaskCompleteResponse,
+    TaskFailRequest,
+    TaskFailResponse,
+    TaskState,
+    TaskWorkRequest,
+)
+from kvstore.state.tasks.consumer_groups import (
+    is_subscription,
+)
+from kvstore.state.tasks.ids import isolate
+from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle
+from kvstore.state.tasks.losses import COUNT_MAX, attempt_lost
+from kvstore.state.tasks.permissions import refuse_work, refuse_work_guarded
+from kvstore.state.tasks.reads import TASKS, read_end
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.submission import check_replaced, duplicates, unknown_tasks
+from kvstore.state.tasks.timer_rows import MILLISECOND
+from kvstore.state.tasks.txns import run_txn, with_txn
+from kvstore.state.txn import AppliedResult
+
+ERROR_LENGTH_MAX: Final = 4_000  # characters
+
+STALE_ATTEMPT: Final = KvError(
+    Code.FAILED_PRECONDITION, errors.STALE_ATTEMPT + "the task has finished or was reassigned"
+)
+
+
+async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who: Identity) -> None:
+    if wanted.is_beat:
+        _progress(tasks, wanted.beats)
+        for token in wanted.starting:
+            tasks.ledger.start(token, group.entry_time)
+        if tasks.has_transactions:
+            _stop_run_timeouts(tasks, wanted.stalled)
+        return
+    known = tasks.ledger.workers.get(wanted.worker)
+    if wanted.is_closed:
+        # The worker may have reconnected to another member, whose registration is newer.
+        if known is None or known.row.stream != wanted.stream:
+            return
+        if wanted.is_gone:
+            await worker_gone(tasks, group, wanted.worker)
+            if known.row.user:  # the lease keeps its owner until it expires
+                tasks.ledger.join(wanted.worker, (), 0, wanted.stream, known.row.user)
+        else:
+            tasks.ledger.join(wanted.worker, known.queues, 0, wanted.stream)
+        return
+    if not group.has_lease(wanted.worker):
+        raise errors.LEASE_NOT_FOUND.fresh()
+    queues = dict.fromkeys(wanted.queues) or (known.queues if known is not None else ())
+    tasks.ledger.join(wanted.worker, queues, wanted.capacity, wanted.stream, who.user if tasks.isolates(group) else "")
+    tasks.ledger.workers[wanted.worker].row.reports_starts = wanted.reports_starts and tasks.has_delivery
+
+
+def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
+    for beat in beats:
+        delivery = tasks.ledger.held.get(beat.token)
+        if delivery is not None:
+            delivery.task.progress = beat.progress
+            tasks.ledger.write(delivery)
+
+
+def _stop_run_timeouts(tasks: Lifecycle, tokens: Sequence[int]) -> None:
+    """Waiting for the cluster is not the task's fault. The worker still enforces the timeout on the function."""
+    for token in tokens:
+        delivery = tasks.ledger.held.get(token)
+        if delivery is not None:
+            delivery.at = 0
+            tasks.ledger.write(delivery)
+
+
+async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
+    """End the attempts of a worker whose lease has expired or was revoked. Works in time slices."""
+    if lease in tasks.ledger.workers:
+        budget, reports_starts = group.budget(), tasks.ledger.workers[lease].row.reports_starts
+        for delivery in tasks.ledger.leave(lease):
+            attempt_lost(tasks, delivery, reports_starts, group.entry_time)
+            await budget.pause_if_spent()
+        tasks.match(group.entry_time)
+
+
+def is_completed(rows: TaskRows, wanted: TaskCompleteRequest) -> bool:
+    """Whether this attempt has completed its task, so that the request is a repeat and changes nothing."""
+    end = read_end(rows, wanted.id)
+    return end is not None and end.token == wanted.token and end.state == DONE
+
+
+async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
+    if (held := held_attempt(tasks, wanted.id, wanted.token)) is None:
+        if not is_completed(tasks.rows, wanted):
+            raise STALE_ATTEMPT.fresh()
+        return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
+    if tasks.isolates(group):
+        isolate(tasks.rows, wanted.tasks)
+    check_replaced(tasks, wanted.tasks)
+    tasks.groups.check(wanted.tasks)
+    succeeded, done = await run_txn(group, wanted, answer, held.queue)
+    response = TaskCompleteResponse(completed=succeeded)
+    if succeeded:
+        finish(tasks, wanted, group.entry_time)
+    if succeeded and wanted.tasks:
+        response.duplicates.extend(duplicates(tasks, wanted.tasks, unknown_tasks(tasks.is_duplicate, wanted.tasks)))
+        tasks.create_all(wanted.tasks, group.entry_time)
+    return with_txn(response, done)
+
+
+def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
+    """End a held attempt with its result."""
+    delivery = tasks.ledger.settle(wanted.token)
+    tasks.ledger.queues[delivery.queue].completed += 1
+    tasks.end(delivery, DONE, now, result=wanted.result)
+
+
+def acknowledge(
+    tasks: Lifecycle, group: WriteGroup, attempts: Sequence[TaskCompleteRequest], who: Identity
+) -> AppliedResult:
+    """Complete attempts without a result. Acknowledged messages of a subscription are deleted at once."""
+    now, ledger = group.entry_time, tasks.ledger
+    held = {one.token: found for one in attempts if (found := held_attempt(tasks, one.id, one.token))}
+    if group.auth.table.enabled:
+        rule = refuse_work_guarded if tasks.is_guarded else refuse_work
+        refused = rule(group.auth.table, [one.queue for one in held.values()], who, ledger)
+        if refused is not None:
+            raise refused.fresh()
+    freed = 0
+    for token, delivery in held.items():
+        ledger.settle(token)
+        queue, id_ = delivery.queue, delivery.item
+        ledger.queues[queue].completed += 1
+        if not is_subscription(queue):
+            tasks.end(delivery, DONE, now)
+            continue
+        if delivery.order:
+            tasks.gone.append(delivery)
+        freed += tasks.rows.delete_large(TASKS + id_.encode()) + TASK_BYTES + delivery.error_bytes
+        tasks.ended.append(id_)
+    ledger.totals.bytes -= freed
+    tasks.match(now)
+    return AppliedResult(group.latest_revision, b"")
+
+
+def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
+    if held_attempt(tasks, wanted.id, wanted.token) is None:
+        raise STALE_ATTEMPT.fresh()
+    if wanted.is_leaving:
+        worker = tasks.ledger.workers[tasks.ledger.held[wanted.token].holder]
+        tasks.ledger.join(worker.id, worker.queues, 0, worker.row.stream)
+    delivery = tasks.ledger.settle(wanted.token)
+    error = wanted.error[:ERROR_LENGTH_MAX]
+    delay_ms = min(wanted.delay_ms, DURATION_MS_MAX) if tasks.has_delivery and wanted.HasField("delay_ms") else None
+    if wanted.is_released and not delivery.task.is_cancelled:
+        state = _release(tasks, delivery, error, delay_ms, now)
+    else:
+        state = tasks.attempt_failed(delivery, error, now, is_final=wanted.is_final, delay_ms=delay_ms)
+    return TaskFailResponse(state=state).SerializeToString()
+
+
+def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | None, now: int) -> "TaskState.ValueType":
+    """Return a settled task to its queue without counting the attempt."""
+    delivery.attempt -= 1
+    delivery.at = 0
+    if delay_ms is not None:
+        delivery.at = now + delay_ms * MILLISECOND
+        tasks.set_error(delivery, error)
+        delivery.task.releases = min(delivery.task.releases + 1, COUNT_MAX)
+    tasks.ledger.offer(delivery, now)
+    return DELAYED if delay_ms else WAITING
+
+
+def held_attempt(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:
+    """Return the delivery of a task if this is the fencing token of its current attempt."""
+    delivery = tasks.ledger.held.get(token)
+    return delivery if delivery is not None and delivery.item == id_ else None

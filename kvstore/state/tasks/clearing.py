@@ -1,0 +1,84 @@
+"""Removes the unfinished messages from a subscription's queue after a seek or a deletion. Dead letters stay.
+
+The queue may hold more messages than one entry may remove, so a timer continues the work under whichever member leads.
+Until it is complete, `LedgerQueue.clearing` is set, and the queue neither assigns nor accepts messages.
+"""
+
+from typing import Final
+
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.common.task_ids import message_prefixes
+from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.state.tasks.ledger.assignment import DELIVERIES
+from kvstore.state.tasks.ledger.queue_state import Queue
+from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle
+from kvstore.state.tasks.reads import TASKS
+from kvstore.state.tasks.timer_rows import CLEAR, STEP_BYTES
+
+STEP_MAX: Final = 1000  # messages that one step removes or examines
+_BEGINNING: Final = "\0"  # before every id
+
+
+def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
+    tasks.ledger.touch(name).clearing = _BEGINNING
+    continue_clearing(tasks, name, now)
+
+
+def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
+    """Take one step. Running messages go first, so that their consumers can no longer complete them."""
+    ledger = tasks.ledger
+    tasks.match(now)  # earlier timers of this entry may have ended messages whose successors are not offered yet
+    queue = ledger.queues.get(name)
+    if queue is None or not queue.row.clearing:
+        return
+    row, left = ledger.touch(name), STEP_MAX
+    for token in sorted([token for token, held in ledger.held.items() if held.queue == name])[:left]:
+        tasks.cancelled.append((ledger.held[token].holder, token))
+        _remove(tasks, ledger.settle(token), now)
+        left -= 1
+    is_searched = False
+    while left > 0 and (row.waiting or (row.delayed and not is_searched)):
+        if row.waiting:
+            delivery = ledger.first_waiting(queue)
+            ledger.withdraw(delivery)
+            _remove(tasks, delivery, now)
+            left -= 1
+        else:
+            examined = _remove_delayed(tasks, queue, left, now)
+            left, is_searched = left - examined, not examined
+    tasks.rows.large_bytes += STEP_BYTES * (STEP_MAX - left)
+    if queue.running or row.waiting or (row.delayed and not is_searched):
+        tasks.set_timer(now, CLEAR, name)
+        return
+    row.clearing = ""
+    source = ledger.sources.get(name)
+    if source is not None and not source.is_ordered:
+        source.id = ledger.next_number()  # this restarts the dispatcher, whose feeds were refused meanwhile
+        ledger.changed_sources.add(name)
+
+
+def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int:
+    """Search the next ids for delayed messages, which only their timers index. Returns how many were examined."""
+    for prefix in sorted([one.encode() for one in message_prefixes(queue.name.removeprefix(SUBSCRIPTION_QUEUE))]):
+        low, high = max(queue.row.clearing.encode(), prefix), prefix + b"\xff"
+        rows = tasks.rows.scan(DELIVERIES + low, DELIVERIES + high, count) if low < high else []
+        for _, value in rows:
+            delivery = Delivery.FromString(value)
+            queue.row.clearing = delivery.item + "\0"
+            if delivery.queue == queue.name and delivery.at and not delivery.is_behind:
+                tasks.ledger.withdraw(delivery)
+                _remove(tasks, delivery, now)
+        if rows:
+            return len(rows)
+    return 0
+
+
+def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
+    """Delete a message that has left the ledger. The next message of its key then waits, and is removed in turn."""
+    ledger = tasks.ledger
+    ledger.totals.bytes -= tasks.rows.delete_large(TASKS + delivery.item.encode()) + TASK_BYTES + delivery.error_bytes
+    tasks.ended.append(delivery.item)
+    following = ledger.next_turn(delivery) if delivery.order else None
+    if following is not None:
+        following.at = 0
+        ledger.offer(following, now)

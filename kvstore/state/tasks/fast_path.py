@@ -1,0 +1,60 @@
+"""The fast path of apply for the two most common task commands. It computes the same state as `Tasks.apply`."""
+
+from typing import Final
+
+from kvstore.mvcc.encoding import field
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
+from kvstore.state.prefix_quotas import has_full_queue
+from kvstore.state.tasks.attempts import finish, held_attempt
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.txn import AppliedResult
+
+COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
+
+
+def try_task(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> AppliedResult | None:
+    """Submit or complete one task without a transaction. The caller must know that there is no auth and no alarm.
+
+    Returns None, and changes nothing, for any other command.
+    """
+    kind, now = command.WhichOneof("command"), group.entry_time
+    if kind == "submit" and (group.quotas is None or not has_full_queue(group, command.submit.tasks)):
+        response = _try_submit(tasks, command.submit, now)
+    elif kind == "complete":
+        response = _try_complete(tasks, command.complete, now)
+    else:
+        return None
+    if response is None:
+        return None
+    tasks.match(now)
+    return AppliedResult(group.current_revision, response)
+
+
+def _try_submit(tasks: Lifecycle, wanted: TaskSubmitRequest, now: int) -> bytes | None:
+    listed = wanted.tasks
+    if len(listed) != 1 or wanted.HasField("txn") or wanted.HasField("keys_txn") or wanted.HasField("part"):
+        return None
+    task = listed[0]
+    # A new queue has to be checked against the limit on queues.
+    if (
+        task.then
+        or task.waits_for
+        or task.unique_key
+        or task.queue not in tasks.ledger.queues
+        or tasks.is_known(task.id)
+    ):
+        return None
+    return field(b"\x12", tasks.create(task, now).encode())  # TaskSubmitResponse.ids
+
+
+def _try_complete(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> bytes | None:
+    if (
+        wanted.HasField("txn")
+        or wanted.HasField("keys_txn")
+        or wanted.tasks
+        or held_attempt(tasks, wanted.id, wanted.token) is None
+    ):
+        return None
+    finish(tasks, wanted, now)
+    return COMPLETED

@@ -1,0 +1,427 @@
+"""Assigning tasks to workers. The ledger records which tasks wait and which worker holds which task.
+
+    offer --> waiting for a worker --> held under a fencing token --> settled: removed
+                 ^                             |
+                 +---- delayed until a time <--+ offered again
+
+An *item* (a task id) waits in a queue until a worker of that queue has spare capacity. Each assignment draws a new
+fencing token, and only the newest token can settle the item, so a worker that was presumed dead does no harm when it
+returns. After every request, `match` assigns all items that can be assigned, so workers never poll. If `limit` has
+stopped that early, `opened` names the queues that need another request.
+
+Items may have an ordering key (`order`). Items with the same key are held one at a time, in order of arrival. Each item
+links to the next one, which is offered when its predecessor has finished.
+
+The ledger is deterministic: the caller passes the time as `now`, in nanoseconds, and provides the rows. Queues, workers
+and held items are also kept in memory. Only the first few waiting items of each queue are, so a backlog of millions
+costs no extra memory. Every member must make the same decisions, including one that has just restarted, so no decision
+may depend on what happens to be cached.
+
+    d ITEM                        -> Delivery
+    w QUEUE ~PRIORITY NUMBER      -> item             a waiting item: highest priority first, then oldest first
+    t TIME NUMBER                 -> KIND and item    a timer (timer_rows.py)
+    h ITEM                                            a worker holds the item
+    l ORDER                       -> item             the last item with this ordering key
+    o WORKER                      -> LedgerHolder
+    q QUEUE                       -> LedgerQueue
+    n                             -> LedgerTotals
+"""
+
+from collections.abc import Iterable
+from heapq import heappop, heappush, heapreplace
+from struct import Struct
+from typing import Final, final
+
+from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
+from kvstore.state.tasks.ledger.queue_state import Queue, Worker
+from kvstore.state.tasks.ledger.storage import Rows, all_rows
+from kvstore.state.tasks.timer_rows import DELIVERY, MILLISECOND, timer_row
+
+DELIVERIES: Final = b"d"  # row prefixes
+HELD: Final = b"h"
+SHARE: Final = 10  # how many items of a queue may be held even when the global limit is reached
+
+TOTALS: Final = b"n"
+_LAST: Final = b"l"
+_ID: Final = Struct(">q")
+_NO_LIMIT: Final = 2**60
+_OPENED_MAX: Final = 1000  # the most queues that `opened` returns
+
+
+def _worker_row(worker: int) -> bytes:
+    return b"o" + _ID.pack(worker)
+
+
+def _deadline(delivery: Delivery, now: int) -> int:
+    return now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
+
+
+@final
+class Ledger:
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+        self._starts_left = self._held_max = _NO_LIMIT
+        self.load()
+
+    def limit(self, starts: int, held: int) -> None:
+        """From now on assign at most `starts` items. While `held` or more are held, each queue gets only SHARE."""
+        self._starts_left, self._held_max = starts, held
+
+    def _has_share(self, queue: Queue) -> bool:
+        return len(self.held) < self._held_max or queue.running < SHARE
+
+    def _may_start(self, queue: Queue, now: int) -> bool:
+        if not queue.is_open(now):
+            return False
+        if self._starts_left and self._has_share(queue):
+            return True
+        self._is_behind = True
+        return False
+
+    def load(self) -> None:
+        """Rebuild the state in memory from the rows."""
+        totals = self._rows.get(TOTALS)
+        self.totals = LedgerTotals() if totals is None else LedgerTotals.FromString(totals)
+        self.queues: dict[str, Queue] = {}
+        self.workers: dict[int, Worker] = {}
+        self.held: dict[int, Delivery] = {}
+        self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
+        self.flushed_queues: set[str] = set()  # likewise, the queues whose rows were written
+        self._touched: dict[str, Queue] = {}  # queues that the request has changed
+        self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
+        self._dirty_queues: set[str] = set()  # rows to be written by `flush`
+        self._dirty_workers: set[int] = set()
+        self._is_behind = True  # whether `limit` may have prevented an assignment; used only by `opened`
+        self.sources: dict[str, Subscription] = {}  # by queue
+        for row, value in all_rows(self._rows, b"q"):
+            name = row[1:].decode()
+            self.queues[name] = Queue(name, LedgerQueue.FromString(value))
+            if self.queues[name].row.HasField("source"):
+                self.sources[name] = self.queues[name].row.source
+        # The queues whose source was added, removed or changed since the caller last reset this set.
+        self.changed_sources = set(self.sources)
+        self._limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
+        for row, value in all_rows(self._rows, b"o"):
+            id_ = _ID.unpack(row[1:])[0]
+            self.workers[id_] = Worker(id_, LedgerHolder.FromString(value))
+        for row, _ in all_rows(self._rows, HELD):
+            found = self.read(self._rows, row[1:].decode())
+            assert found is not None, f"a held item has no delivery: {row!r}"
+            self.held[found.number] = self.workers[found.holder].held[found.number] = found
+            self._queue(found.queue).running += 1
+        for worker in self.workers.values():
+            for name in worker.queues:
+                self._queue(name).listeners += 1
+            self._list(worker)
+
+    def _queue(self, name: str) -> Queue:
+        """Return or create a queue. Private, since an untouched queue would exist on some members only."""
+        found = self.queues.get(name)
+        if found is None:
+            found = self.queues[name] = Queue(name, LedgerQueue())
+        return found
+
+    def next_number(self) -> int:
+        number = self.totals.number = self.totals.number + 1
+        return number
+
+    @staticmethod
+    def read(rows: Rows, item: str) -> Delivery | None:
+        """Read an item's delivery from the rows, bypassing the state in memory."""
+        value = rows.get(DELIVERIES + item.encode())
+        return None if value is None else Delivery.FromString(value)
+
+    def find(self, item: str) -> Delivery | None:
+        """Return the delivery of an item, or None if the item is settled or unknown."""
+        found = self.read(self._rows, item)
+        return found if found is None or not found.holder else self.held[found.number]
+
+    def write(self, delivery: Delivery) -> None:
+        """Store a delivery whose fields have changed."""
+        self._rows.put(DELIVERIES + delivery.item.encode(), delivery.SerializeToString())
+
+    # -- waiting items -------------------------------------------------------------------------------
+
+    def offer(self, delivery: Delivery, now: int) -> None:
+        """Assign the item as soon as a worker has capacity, but not before `delivery.at`."""
+        queue = self._touch(delivery.queue)
+        if delivery.is_behind:
+            queue.row.behind -= 1
+            delivery.is_behind = False
+        delivery.holder, delivery.awaits_start = 0, False
+        number = delivery.number = self.next_number()
+        if delivery.at > now:
+            queue.row.delayed += 1
+            self._rows.put(timer_row(delivery.at, number), DELIVERY + delivery.item.encode())
+            self.write(delivery)
+            return
+        delivery.at, delivery.since = 0, now
+        worker = None if queue.row.waiting else self._next_worker(queue)
+        if worker is not None and self._may_start(queue, now):
+            self._assign(delivery, queue, worker, now)
+            return
+        queue.add_waiting(self._rows, delivery)
+        self.write(delivery)
+
+    def line_up(self, delivery: Delivery, now: int) -> None:
+        """Offer the item once all earlier items with the same ordering key have finished."""
+        last = self._rows.get(_LAST + delivery.order)
+        self._rows.put(_LAST + delivery.order, delivery.item.encode())
+        if last is None:
+            self.offer(delivery, now)
+            return
+        before = self.find(last.decode())
+        assert before is not None, f"the last item of an ordering key has no delivery: {last!r}"
+        before.next = delivery.item
+        self.write(before)
+        self._touch(delivery.queue).row.behind += 1
+        delivery.is_behind = True
+        self.write(delivery)
+
+    def last_in_line(self, order: bytes) -> str | None:
+        """Return the last unfinished item with this ordering key, if there is one."""
+        last = self._rows.get(_LAST + order)
+        return None if last is None else last.decode()
+
+    def next_turn(self, gone: Delivery) -> Delivery | None:
+        """Return the successor of a finished item with an ordering key. The caller offers or withdraws it."""
+        if not gone.next:
+            self._rows.put(_LAST + gone.order, None)
+            return None
+        found = self.read(self._rows, gone.next)
+        assert found is not None, f"the next item has no delivery: {gone.next}"
+        return found
+
+    def withdraw(self, delivery: Delivery) -> None:
+        """Remove a waiting or delayed item. An item that is behind another may be withdrawn only on its turn."""
+        queue = self._touch(delivery.queue)
+        if delivery.is_behind:
+            queue.row.behind -= 1
+        elif delivery.at:
+            queue.row.delayed -= 1
+            self._rows.drop(timer_row(delivery.at, delivery.number))
+        else:
+            queue.remove_waiting(self._rows, delivery)
+        self._rows.put(DELIVERIES + delivery.item.encode(), None)
+
+    def due(self, timer: bytes, item: str, now: int) -> None:
+        """Offer a delayed item whose DELIVERY timer has fired. The caller has dropped the timer."""
+        delivery = self.read(self._rows, item)
+        if delivery is None or delivery.holder or timer != timer_row(delivery.at, delivery.number):
+            return
+        self._touch(delivery.queue).row.delayed -= 1
+        self.offer(delivery, now)
+
+    def next_since(self, queue: Queue) -> int:
+        """Return the time since which the queue's next item has waited, or 0 if no item waits."""
+        found = self.read(self._rows, queue.first_waiting(self._rows)) if queue.row.waiting else None
+        return 0 if found is None else found.since
+
+    def first_waiting(self, queue: Queue) -> Delivery:
+        """Return the item that will be assigned next. The queue must have a waiting item."""
+        found = self.read(self._rows, queue.first_waiting(self._rows))
+        assert found is not None, f"a waiting item of {queue.name} has no delivery"
+        return found
+
+    # -- workers -------------------------------------------------------------------------------------
+
+    def join(self, id_: int, queues: Iterable[str], capacity: int, stream: int = 0, user: str = "") -> None:
+        """Register a worker, or update its queues and capacity.
+
+        `stream` identifies the worker's connection. `user` becomes the worker's owner, unless it already has one.
+        """
+        worker = self.workers.get(id_)
+        if worker is None:
+            worker = self.workers[id_] = Worker(id_, LedgerHolder(last=self.next_number()))
+        for name in worker.queues:
+            self._touch(name).listeners -= 1
+        before = worker.row
+        worker.row = LedgerHolder(
+            queues=queues,
+            capacity=capacity,
+            last=before.last,
+            stream=stream,
+            user=before.user or user,
+            reports_starts=before.reports_starts,
+        )
+        worker.queues = tuple(worker.row.queues)
+        for name in worker.queues:
+            self._touch(name).listeners += 1
+        self._free(worker)
+
+    def leave(self, id_: int) -> list[Delivery]:
+        """Remove a worker. Settles and returns the items that it held."""
+        worker = self.workers[id_]
+        held = [self.settle(token) for token in sorted(worker.held)]
+        for name in worker.queues:
+            self._touch(name).listeners -= 1
+        del self.workers[id_]
+        self._freed.pop(id_, None)
+        self._dirty_workers.add(id_)
+        return held
+
+    def start(self, token: int, now: int) -> None:
+        """Note that the worker starts a held item, and start the clock of its run timeout."""
+        delivery = self.held.get(token)
+        if delivery is not None and delivery.awaits_start:
+            delivery.awaits_start, delivery.at = False, _deadline(delivery, now)
+            self.write(delivery)
+
+    def settle(self, token: int) -> Delivery:
+        """Take an item back from its worker. The item leaves the ledger unless it is offered again."""
+        delivery = self.held.pop(token)
+        worker = self.workers[delivery.holder]
+        del worker.held[token]
+        self._free(worker)
+        self._touch(delivery.queue).running -= 1
+        item = delivery.item.encode()
+        self._rows.put(HELD + item, None)
+        self._rows.put(DELIVERIES + item, None)
+        return delivery
+
+    def _free(self, worker: Worker) -> None:
+        self._freed[worker.id] = worker
+        self._dirty_workers.add(worker.id)
+        self._list(worker)
+
+    def overdue(self, now: int) -> list[int]:
+        """Return the tokens of the attempts whose run timeout has expired."""
+        return [token for token, delivery in self.held.items() if 0 < delivery.at <= now]
+
+    def opened(self, now: int) -> list[str]:
+        """Return the queues that a rate limit or `limit` held back, and that can now assign an item."""
+        queues = self.queues if self._is_behind else self._limited
+        waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
+        ready = [queue for queue in waiting if self._next_worker(queue) is not None]
+        self._is_behind = self._is_behind and bool(ready)
+        return [queue.name for queue in ready if self._has_share(queue)][:_OPENED_MAX]
+
+    def _assign(self, delivery: Delivery, queue: Queue, worker: Worker, now: int) -> None:
+        token = delivery.number = self.next_number()
+        self._starts_left -= 1
+        delivery.attempt += 1
+        delivery.holder = worker.id
+        if worker.row.reports_starts:
+            delivery.awaits_start, delivery.at = True, 0
+        else:
+            delivery.at = _deadline(delivery, now)
+        self.held[token] = worker.held[token] = delivery
+        item = delivery.item.encode()
+        self._rows.put(HELD + item, b"")
+        self._rows.put(DELIVERIES + item, delivery.SerializeToString())
+        worker.row.last = queue.row.served = token
+        self._dirty_workers.add(worker.id)
+        queue.running += 1
+        if queue.row.rate:
+            queue.row.next = max(queue.row.next, now) + queue.interval
+        self.assigned.append(delivery)
+
+    # -- assignment ----------------------------------------------------------------------------------
+
+    def touch(self, name: str) -> LedgerQueue:
+        """Mark a queue as changed, so that `match` examines it, and return its row."""
+        return self._touch(name).row
+
+    def set_source(self, name: str, source: Subscription | None) -> None:
+        """Set or remove the subscription that fills a queue. The ledger only stores it."""
+        row = self._touch(name).row
+        self.changed_sources.add(name)
+        if source is None:
+            row.ClearField("source")
+            self.sources.pop(name, None)
+        else:
+            row.source.CopyFrom(source)
+            self.sources[name] = row.source
+
+    def match(self, now: int) -> None:
+        """Assign waiting items to workers with spare capacity. Call this at the end of each request."""
+        for worker in self._freed.values():
+            while worker.has_room:
+                queue = self._next_queue(worker, now)
+                if queue is None:
+                    break
+                self._assign_first(queue, worker, now)
+        for name, queue in self._touched.items():
+            while queue.free and queue.row.waiting:
+                found = self._next_worker(queue)
+                if found is None or not self._may_start(queue, now):
+                    break
+                self._assign_first(queue, found, now)
+            if queue.row.rate:
+                self._limited[name] = queue
+            elif self._limited:
+                self._limited.pop(name, None)
+            if not queue.listeners and queue.is_unused:
+                del self.queues[name]
+            self._dirty_queues.add(name)
+        self._touched, self._freed = {}, {}
+
+    def remove_unused(self) -> None:
+        """Remove the rows of unused queues. Earlier versions left such rows behind, on some members only."""
+        for name in [name for name, queue in self.queues.items() if queue.is_unused]:
+            del self.queues[name]
+            self._dirty_queues.add(name)
+
+    def _assign_first(self, queue: Queue, worker: Worker, now: int) -> None:
+        item = queue.take_waiting(self._rows)
+        delivery = self.read(self._rows, item)
+        assert delivery is not None, f"a waiting item has no delivery: {item}"
+        self._touched[queue.name] = queue
+        self._assign(delivery, queue, worker, now)
+
+    def _next_queue(self, worker: Worker, now: int) -> Queue | None:
+        """Return the least recently served of the worker's queues that can start an item."""
+        found: Queue | None = None
+        for name in worker.queues:
+            queue = self.queues[name]
+            is_earlier = found is None or queue.row.served < found.row.served
+            if queue.row.waiting and is_earlier and self._may_start(queue, now):
+                found = queue
+        return found
+
+    def _list(self, worker: Worker) -> None:
+        """List a worker with spare capacity in its queues. `_next_worker` removes stale entries lazily."""
+        if worker.has_room:
+            for name in worker.queues:
+                queue = self.queues[name]
+                if worker.id not in queue.listed:
+                    queue.listed.add(worker.id)
+                    heappush(queue.free, (worker.row.last, worker.id))
+
+    def _next_worker(self, queue: Queue) -> Worker | None:
+        """Return the least recently served of the queue's workers that have spare capacity."""
+        free = queue.free
+        while free:
+            last, id_ = free[0]
+            worker = self.workers.get(id_)
+            if worker is None or not worker.has_room or queue.name not in worker.queues:
+                heappop(free)
+                queue.listed.discard(id_)
+            elif worker.row.last != last:
+                heapreplace(free, (worker.row.last, id_))
+            else:
+                return worker
+        return None
+
+    def _touch(self, name: str) -> Queue:
+        queue = self._touched[name] = self.queues.get(name) or self._queue(name)
+        return queue
+
+    # -- rows ----------------------------------------------------------------------------------------
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether there is anything to flush, even if no row has been written yet."""
+        return bool(self._dirty_queues or self._dirty_workers)
+
+    def flush(self) -> None:
+        """Write the changes that exist only in memory. Call this before the rows are committed."""
+        self.flushed_queues |= self._dirty_queues
+        for name in sorted(self._dirty_queues):
+            queue = self.queues.get(name)
+            self._rows.put(b"q" + name.encode(), None if queue is None else queue.row.SerializeToString())
+        for id_ in sorted(self._dirty_workers):
+            worker = self.workers.get(id_)
+            self._rows.put(_worker_row(id_), None if worker is None else worker.row.SerializeToString())
+        self._rows.put(TOTALS, self.totals.SerializeToString())
+        self._dirty_queues, self._dirty_workers = set(), set()

@@ -1,0 +1,122 @@
+"""One queue with the order of its waiting items, and one worker. The ledger (assignment.py) loads and changes them."""
+
+from bisect import bisect_left, insort
+from struct import Struct
+from typing import Final, final
+
+from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue
+from kvstore.state.tasks.ledger.storage import Rows
+from kvstore.state.tasks.timer_rows import SECOND
+
+WINDOW: Final = 256  # how many of a queue's waiting items are read into memory at once
+
+_RANK: Final = Struct(">BQ")
+_PRIORITY_MAX: Final = 255
+_RATE_MIN: Final = 1e-9  # logs of earlier versions may hold lower rates, whose intervals must not overflow
+
+
+def _waiting_rows(queue: str) -> bytes:
+    name = queue.encode()
+    return b"w" + bytes((len(name),)) + name
+
+
+@final
+class Queue:
+    """A queue's row, the first of its waiting items, and its available workers."""
+
+    __slots__ = (
+        *("bound", "free", "listed", "listeners", "low", "name", "row", "running", "window"),
+        *("completed", "failed", "submitted"),
+    )
+
+    def __init__(self, name: str, row: LedgerQueue) -> None:
+        self.name = name
+        self.row = row
+        self.running = 0
+        self.listeners = 0  # the number of workers that are registered for this queue
+        self.submitted = self.completed = self.failed = 0  # for this member's metrics; not replicated
+        self.low = _waiting_rows(name)
+        self.window: list[tuple[bytes, bytes]] = []  # the first waiting rows with their items, in order
+        self.bound: bytes | None = self.low if row.waiting else None  # where the window ends; None if it has all rows
+        # A heap of (newest token, worker) with every worker that has spare capacity, and possibly others. Tokens only
+        # grow, so a stale entry surfaces too early and is recognised then.
+        self.free: list[tuple[int, int]] = []
+        self.listed: set[int] = set()  # the workers in `free`
+
+    def add_waiting(self, rows: Rows, delivery: Delivery) -> None:
+        row, item = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number), delivery.item.encode()
+        rows.put(row, item)
+        self.row.waiting += 1
+        if self.bound is None or row < self.bound:
+            insort(self.window, (row, item))
+            if len(self.window) > 2 * WINDOW:
+                self.bound = self.window[WINDOW][0]
+                del self.window[WINDOW:]
+
+    def remove_waiting(self, rows: Rows, delivery: Delivery) -> None:
+        row = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
+        rows.drop(row)
+        self.row.waiting -= 1
+        at = bisect_left(self.window, (row, b""))
+        if at < len(self.window) and self.window[at][0] == row:
+            del self.window[at]
+
+    def first_waiting(self, rows: Rows) -> str:
+        """Return the item that will be assigned next. There must be one."""
+        if not self.window:
+            self._read_window(rows)
+        return self.window[0][1].decode()
+
+    def take_waiting(self, rows: Rows) -> str:
+        """Like `first_waiting`, but also removes the item."""
+        if not self.window:
+            self._read_window(rows)
+        row, item = self.window.pop(0)
+        rows.drop(row)
+        self.row.waiting -= 1
+        return item.decode()
+
+    def _read_window(self, rows: Rows) -> None:
+        assert self.bound is not None, f"queue {self.name} has lost its waiting items"
+        found = self.window = rows.scan(self.bound, self.low + b"\xff" * 10, WINDOW)
+        self.bound = found[-1][0] + b"\0" if len(found) == WINDOW else None
+
+    def is_open(self, now: int) -> bool:
+        """Whether the queue is not paused, and its concurrency and rate limits allow another attempt to start."""
+        row = self.row
+        if row.paused or row.clearing or (row.concurrency and self.running >= row.concurrency):
+            return False
+        return not row.rate or row.next <= now + max(0, SECOND - self.interval)
+
+    @property
+    def interval(self) -> int:
+        """The nanoseconds between two starts under the queue's rate limit."""
+        rate = self.row.rate
+        return int(SECOND / (rate if rate > _RATE_MIN else _RATE_MIN))  # NaN counts as the minimum
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether the queue has no tasks, workers or settings, so that it can be removed."""
+        row = self.row
+        counted = row.waiting or row.delayed or row.dead or self.running or self.listeners or row.clearing
+        return not (counted or row.paused or row.concurrency or row.rate or row.HasField("source"))
+
+
+@final
+class Worker:
+    __slots__ = ("held", "id", "queues", "row")
+
+    def __init__(self, id_: int, row: LedgerHolder) -> None:
+        self.id = id_
+        self.row = row
+        self.queues = tuple(row.queues)
+        self.held: dict[int, Delivery] = {}  # by token
+
+    @property
+    def has_room(self) -> bool:
+        return len(self.held) < self.row.capacity
+
+    @property
+    def all_queues(self) -> list[str]:
+        """The queues that the worker is registered for, and the queues of the items that it holds."""
+        return [*self.queues, *[delivery.queue for delivery in self.held.values()]]

@@ -1,0 +1,316 @@
+"""The life cycle of a task: how it is created, retried after a failed attempt, finished and deleted.
+
+    i ID                  -> Task
+    e ID                  -> TaskEnd           the task has finished, and the ledger no longer has it
+    x ID                                       the task has finished without success: it is dead-lettered or cancelled
+    u QUEUE KEY           -> ID                the unfinished task that has this unique key
+
+submission.py, attempts.py and timers.py build their commands from these steps.
+"""
+
+from collections.abc import Sequence
+from typing import Final, final
+
+from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import (
+    CANCELLED,
+    DELAYED,
+    DONE,
+    FAILED,
+    Delivery,
+    Task,
+    TaskDelivery,
+    TaskEnd,
+    TaskFailure,
+    TaskState,
+)
+from kvstore.state import cluster_time
+from kvstore.state.tasks.consumer_groups import (
+    KEEP_MESSAGE_MS,
+    is_subscription,
+)
+from kvstore.state.tasks.groups import Groups
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.limits import has_room_later
+from kvstore.state.tasks.options import backoff_ms, keep_ms, retries
+from kvstore.state.tasks.reads import DEAD, ENDS, TASKS, queue_of, read_end, read_options, read_task
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import Schedules
+from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, LATE, MILLISECOND, timer_row
+
+TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
+
+_UNIQUE: Final = b"u"
+
+
+@final
+class Lifecycle:
+    """The state that all task commands share, and the transitions of a task."""
+
+    def __init__(self, rows: TaskRows) -> None:
+        self.rows = rows
+        self.ledger = Ledger(rows)
+        self.groups = Groups(rows)
+        self.schedules = Schedules(rows)
+        self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
+        self.has_delivery = False  # likewise for LEVEL_DELIVERY
+        self.has_transactions = False  # likewise for LEVEL_TRANSACTIONS
+        self.counts_errors = False  # from LEVEL_WRITES on, error texts count for the quota
+        self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
+        # The events of the current write group (TaskEvents).
+        self.cancelled: list[tuple[int, int]] = []
+        self.ended: list[str] = []
+
+    def isolates(self, group: WriteGroup) -> bool:
+        """Whether queues may belong to different users, which ids and workers must respect."""
+        return self.is_guarded and group.auth.table.enabled
+
+    def match(self, now: int) -> None:
+        if self.gone:
+            self._release_successors(now)
+        self.ledger.match(now)
+
+    def _release_successors(self, now: int) -> None:
+        for delivery in self.gone:  # the list grows if a successor was cancelled in the meantime
+            following = self.ledger.next_turn(delivery)
+            if following is not None and following.task.is_cancelled:
+                self.ledger.withdraw(following)
+                self.end(following, CANCELLED, now)
+            elif following is not None:
+                self.ledger.offer(following, now)
+        self.gone.clear()
+
+    def is_known(self, id_: str) -> bool:
+        return self.rows.get(TASKS + id_.encode()) is not None
+
+    def is_duplicate(self, task: Task) -> bool:
+        """Whether submitting the task does nothing, because of its id."""
+        return self.is_known(task.id) and not self.replaces(task)
+
+    def replaces(self, task: Task) -> bool:
+        """Whether the task would take over the id of a cancelled one. The tasks of a group keep theirs."""
+        if not self.has_transactions or task.then or task.waits_for or not self.is_known(task.id):
+            return False
+        delivery = self.ledger.find(task.id)
+        end = None if self.rows.get(DEAD + task.id.encode()) is None else read_end(self.rows, task.id)
+        if not ((delivery is not None and delivery.task.is_cancelled) or (end is not None and end.state == CANCELLED)):
+            return False
+        old = read_options(self.rows, task.id)
+        return old.queue == task.queue and not (old.then or old.waits_for)
+
+    def _create_once(self, task: Task, now: int) -> str:
+        if self.is_known(task.id):
+            if not self.replaces(task):
+                return task.id
+            running = self.ledger.find(task.id)
+            if running is not None:
+                self.end(self.ledger.settle(running.number), CANCELLED, now)
+            end = read_end(self.rows, task.id)
+            assert end is not None, f"the cancelled task {task.id} has no end"
+            self.remove(read_task(self.rows, task.id), end)
+        return self.create(task, now)
+
+    def unique_key_owner(self, task: Task) -> bytes | None:
+        """Return the id of the task that currently owns this task's unique key, if any."""
+        return self.rows.get(unique_row(task.queue, task.unique_key)) if task.unique_key else None
+
+    def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
+        joining = [task for task in tasks if task.then and self.is_guarded and not self.is_known(task.id)]
+        ids = [self._create_once(task, now) for task in tasks]
+        for task in joining:
+            self.groups.bind(task.id, queue_of(self.rows, task.then) or "")
+        return ids
+
+    def create(self, task: Task, now: int) -> str:
+        """Create a task whose id is new. Returns that id, or the id of the existing task that owns its unique key."""
+        id_ = task.id
+        if task.unique_key:
+            other = self.unique_key_owner(task)
+            if other is not None:
+                return other.decode()
+            self.rows.put(unique_row(task.queue, task.unique_key), id_.encode())
+        definition = task.SerializeToString()
+        self.rows.put_large(TASKS + id_.encode(), definition)
+        self.ledger.totals.bytes += len(definition) + TASK_BYTES
+        if not has_options(task):
+            self.ledger.offer(Delivery(queue=task.queue, item=id_), now)
+        elif task.waits_for:
+            self.groups.open(task)
+        elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
+            self._begin(task, now)
+        if task.queue in self.ledger.queues:  # a task that waits for its group is in no queue yet
+            self.ledger.queues[task.queue].submitted += 1
+        return id_
+
+    def _begin(self, task: Task, now: int) -> None:
+        start = task.start_time_ms and task.start_time_ms * MILLISECOND + cluster_time.time_offset(self.rows)
+        self.offer(task, now, max(now + task.delay_ms * MILLISECOND, start))
+
+    def offer(self, task: Task, now: int, at: int) -> None:
+        delivery = new_delivery(task)
+        if task.start_timeout_ms:
+            latest = max(now, at) + task.start_timeout_ms * MILLISECOND
+            delivery.task.late = self.set_timer(latest, LATE, task.id)
+        if task.deadline_ms and self.has_transactions:
+            deadline = max(now, at) + task.deadline_ms * MILLISECOND
+            delivery.task.deadline = timer_row(deadline, self.set_timer(deadline, DEADLINE, task.id))
+        delivery.at = at
+        self.enter(delivery, now)
+
+    def enter(self, delivery: Delivery, now: int) -> None:
+        if delivery.order:
+            self.ledger.line_up(delivery, now)
+        else:
+            self.ledger.offer(delivery, now)
+
+    def set_timer(self, time: int, kind: bytes, id_: str) -> int:
+        number = self.ledger.next_number()
+        self.rows.put(timer_row(time, number), kind + id_.encode())
+        return number
+
+    def attempt_failed(
+        self, delivery: Delivery, error: str, now: int, *, is_final: bool = False, delay_ms: int | None = None
+    ) -> "TaskState.ValueType":
+        """Schedule a retry of a failed attempt, or finish the task. The delivery must already be settled."""
+        task = read_options(self.rows, delivery.item)
+        if delivery.task.is_cancelled:
+            return self.end(delivery, CANCELLED, now, error=error)
+        self.ledger.queues[delivery.queue].failed += 1
+        counted = delivery.attempt - delivery.excused
+        if is_final or counted > retries(task):
+            return self.end(delivery, FAILED, now, error=error)
+        self.set_error(delivery, error)
+        delivery.at = now + (backoff_ms(task, counted) if delay_ms is None else delay_ms) * MILLISECOND
+        self.ledger.offer(delivery, now)
+        return DELAYED
+
+    def set_error(self, delivery: Delivery, error: str) -> None:
+        """Note the error of a task that will run again."""
+        delivery.task.error = error
+        if self.counts_errors:
+            size = len(error.encode())
+            self.ledger.totals.bytes += size - delivery.error_bytes
+            delivery.error_bytes = size
+
+    def end(
+        self, delivery: Delivery, state: "TaskState.ValueType", now: int, *, result: bytes = b"", error: str = ""
+    ) -> "TaskState.ValueType":
+        note, id_ = delivery.task, delivery.item
+        keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(delivery.queue) else keep_ms(note, state)
+        if delivery.order:
+            self.gone.append(delivery)
+        if note.unique_key:
+            self.rows.put(unique_row(delivery.queue, note.unique_key), None)
+        if note.deadline:
+            self.rows.drop(note.deadline)
+        timer = self.set_timer(now + keep * MILLISECOND, DELETE, id_)
+        end = TaskEnd(
+            state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
+        )
+        if result or error or delivery.error_bytes:
+            end.result, end.error = result, error
+            end.error_bytes = len(error.encode()) if self.counts_errors else 0
+            self.ledger.totals.bytes += len(result) + end.error_bytes - delivery.error_bytes
+        self.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
+        if state == FAILED:
+            self.ledger.touch(delivery.queue).dead += 1
+        if state != DONE:
+            self.rows.put(DEAD + id_.encode(), b"")
+        self.ended.append(id_)
+        if note.then and self._is_same_group(id_, note.then):
+            self._one_ended(id_, note.then, state, now)
+        if state == FAILED and self.has_transactions and not is_subscription(delivery.queue):
+            self._submit_handler(read_options(self.rows, id_), end)
+        return state
+
+    def _submit_handler(self, task: Task, end: TaskEnd) -> None:
+        if task.HasField("on_failure"):
+            handler = task.on_failure
+            handler.id = f"{QUALIFIED_ID}failure/{end.timer}"  # no client can take this id beforehand
+            handler.failure.CopyFrom(
+                TaskFailure(id=task.id, queue=task.queue, name=task.name, error=end.error, attempts=end.attempt)
+            )
+            self._create_once(handler, end.time)
+
+    def counts_failure(self, id_: str, then: str) -> bool:
+        """Whether the group `then` is waiting, and takes the task as finished even if it has not succeeded."""
+        is_waiting = self.has_transactions and self.groups.left(then) is not None
+        return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
+
+    def _is_same_group(self, id_: str, then: str) -> bool:
+        """False if the group's last task is gone, and a task of another queue has its id now."""
+        bound = self.groups.bound_queue(id_)
+        return bound is None or bound == queue_of(self.rows, then)
+
+    def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
+        """Update a group after one of the tasks that its last task waits for has finished."""
+        if state != DONE and not self.counts_failure(id_, then):
+            # Use a timer: the last task may belong to another group in turn, and that recursion has no bound.
+            # A last task that allows failures is in no other group.
+            self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
+        elif self.groups.one_done(then):
+            task, end = read_options(self.rows, then), read_end(self.rows, then)
+            if end is None or end.state == FAILED:
+                if end is not None:
+                    self.delete_end(task, end)
+                if not self._cancel_if_no_room(task, now):
+                    self._begin(task, now)
+
+    def fail_group(self, then: str, id_: str, now: int) -> None:
+        end = read_end(self.rows, id_)
+        is_dead = end is not None and end.state != DONE
+        if not is_dead or self.groups.left(then) is None or read_end(self.rows, then) is not None:
+            return
+        dead, last = read_options(self.rows, id_), read_options(self.rows, then)
+        if self.is_guarded and not (dead.then == then and self._is_same_group(id_, then)):
+            return  # one of the ids was taken by another task before this timer came
+        if not self._cancel_if_no_room(last, now):
+            error = f"the task {id_} of its group is dead; retry that one, and this one follows"
+            self.end(new_delivery(last), FAILED, now, error=error)
+
+    def _cancel_if_no_room(self, last: Task, now: int) -> bool:
+        """Cancel a group's last task or a failure handler if its queue would exceed the limit. Returns True if so."""
+        if not self.is_guarded or has_room_later(self.ledger, last.queue):
+            return False
+        self.end(new_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")
+        return True
+
+    def delete_end(self, task: Task, end: TaskEnd) -> None:
+        self.rows.delete_large(ENDS + task.id.encode(), end.ByteSize())
+        self.ledger.totals.bytes -= len(end.result) + end.error_bytes
+        if end.state == FAILED:
+            self.ledger.touch(task.queue).dead -= 1
+        if end.state != DONE:
+            self.rows.put(DEAD + task.id.encode(), None)
+
+    def remove(self, task: Task, end: TaskEnd) -> None:
+        self.delete_end(task, end)
+        if task.waits_for:
+            self.groups.remove(task.id)
+        if task.then:
+            self.groups.unbind(task.id)
+        size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
+        self.ledger.totals.bytes -= size + TASK_BYTES
+
+
+def has_options(task: Task) -> bool:
+    """Whether the task has more than an id, a queue, a name and a payload. This is cheaper than reading each option."""
+    fields = task.ListFields()  # in the order of their numbers
+    return bool(fields) and fields[-1][0].number > Task.PAYLOAD_FIELD_NUMBER
+
+
+def new_delivery(task: Task) -> Delivery:
+    delivery = Delivery(
+        queue=task.queue, item=task.id, priority=task.priority, hold_ms=task.run_timeout_ms, order=task.order
+    )
+    if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
+        note = TaskDelivery(
+            heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
+        )
+        delivery.task.CopyFrom(note)
+    return delivery
+
+
+def unique_row(queue: str, key: str) -> bytes:
+    return _UNIQUE + queue.encode() + b"\0" + key.encode()

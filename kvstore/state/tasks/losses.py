@@ -1,0 +1,44 @@
+"""What a lost worker costs the tasks that it held.
+
+A worker is usually lost for reasons that have nothing to do with its tasks, and if one task does kill it, the others
+are innocent. So a lost attempt is excused, until the task has been on so many lost workers that it is a *suspect*.
+A worker runs one suspect at a time, and reports its start first. Only the loss of a started suspect counts. A task that
+kills workers is therefore dead-lettered after a bounded number of attempts, and its neighbours are not.
+"""
+
+from typing import Final
+
+from kvstore.common.starts import needs_start, runs_at_most_once
+from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.reads import read_options
+
+WORKER_GONE: Final = "the worker is gone"
+COUNT_MAX: Final = 2**32 - 1
+MESSAGE_LOSSES: Final = 1  # that make a suspect; a consumer handles one message at a time anyway
+TASK_LOSSES: Final = 2  # higher, so that a single crash does not make a worker run its long tasks one after another
+
+
+def is_suspect(delivery: Delivery) -> bool:
+    losses = delivery.losses
+    return losses > 0 and losses >= (MESSAGE_LOSSES if is_subscription(delivery.queue) else TASK_LOSSES)
+
+
+def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now: int) -> None:
+    """Offer a settled task again, or fail its attempt. Nothing is known about a worker that does not report starts."""
+    if not reports_starts or delivery.task.is_cancelled:
+        tasks.attempt_failed(delivery, WORKER_GONE, now)
+        return
+    task, was_suspect = read_options(tasks.rows, delivery.item), is_suspect(delivery)
+    if delivery.awaits_start and needs_start(task, was_suspect):
+        delivery.attempt -= 1  # it has certainly not run
+    elif was_suspect or runs_at_most_once(task):
+        tasks.attempt_failed(delivery, WORKER_GONE, now)
+        return
+    else:
+        delivery.losses += 1
+        delivery.excused += 1
+        tasks.set_error(delivery, WORKER_GONE)
+    delivery.at = 0
+    tasks.ledger.offer(delivery, now)

@@ -1,0 +1,135 @@
+"""Reading tasks and their status from the rows of lifecycle.py and assignment.py."""
+
+from typing import Final
+
+from kvstore.mvcc.store import EngineReader
+from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
+from kvstore.state.cluster_time import time_offset
+from kvstore.state.tasks.groups import GROUPS, Groups
+from kvstore.state.tasks.ledger.assignment import DELIVERIES, HELD, Ledger
+from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
+from kvstore.state.tasks.timer_rows import MILLISECOND
+from raft.varint import varint_at
+
+TASKS: Final = b"i"  # row prefixes; the task id follows
+ENDS: Final = b"e"
+DEAD: Final = b"x"
+PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends with the item that brings it to this size
+
+_ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
+_FIELD_HEAD_BYTES: Final = 6  # a tag and a length
+
+# For each state, the rows that cover all tasks in that state and few others. Other states need a scan of all tasks.
+_LISTED: Final = {
+    TaskState.WAITING: DELIVERIES,
+    TaskState.DELAYED: DELIVERIES,
+    TaskState.RUNNING: HELD,
+    TaskState.BLOCKED: GROUPS,
+    TaskState.FAILED: DEAD,
+    TaskState.CANCELLED: DEAD,
+}
+
+
+def read_task(rows: TaskRows, id_: str) -> Task:
+    """Read a task that is known to exist."""
+    return Task.FromString(_definition(rows, id_))
+
+
+def read_options(rows: TaskRows, id_: str) -> Task:
+    """Read an existing task, without its name and payload if these are large, so that the cost is bounded."""
+    row = TASKS + id_.encode()
+    first = rows.get(row)
+    assert first is not None, f"task {id_} has no definition"
+    if len(first) < PIECE_BYTES:
+        return Task.FromString(first)
+    kept, at = b"", 0
+    while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
+        size, start = varint_at(head, 1)
+        if head[0] in (_ID, _QUEUE) or (head[0] == _NAME and size < PIECE_BYTES):
+            kept += rows.get_part(row, at, start + size)
+        at += start + size
+    return Task.FromString(kept + rows.get_part(row, at))
+
+
+def queue_of(rows: TaskRows, id_: str) -> str | None:
+    """Return the queue of a task, or None if there is no such task."""
+    return None if rows.get(TASKS + id_.encode()) is None else read_options(rows, id_).queue
+
+
+def read_end(rows: TaskRows, id_: str) -> TaskEnd | None:
+    """Return the outcome of a task, or None if the task has not finished."""
+    found = rows.get_large(ENDS + id_.encode())
+    return None if found is None else TaskEnd.FromString(found)
+
+
+def is_needed(rows: TaskRows, then: str) -> bool:
+    """Whether the last task of a group may still read the results of the others."""
+    end = read_end(rows, then)
+    return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != TaskState.DONE)
+
+
+def read_raw_task(store: EngineReader, id_: str) -> bytes:
+    """Return the encoded Task of a task that is known to exist."""
+    return _definition(TaskRows(store), id_)
+
+
+def _definition(rows: TaskRows, id_: str) -> bytes:
+    found = rows.get_large(TASKS + id_.encode())
+    assert found is not None, f"task {id_} has no definition"
+    return found
+
+
+def read_status(store: EngineReader, id_: str) -> TaskStatus | None:
+    rows = TaskRows(store)
+    return None if rows.get(TASKS + id_.encode()) is None else _status(rows, id_)
+
+
+def list_tasks(
+    store: EngineReader, after: str, count: int, prefix: str = "", state: "TaskState.ValueType" = TaskState.UNKNOWN
+) -> list[TaskStatus]:
+    """Return the next tasks in id order: at most `count`, and about PAGE_BYTES. The list is empty only at the end.
+
+    `state` is a hint: the result skips no task in that state, but may include others.
+    """
+    rows, kind = TaskRows(store), _LISTED.get(state, TASKS)
+    low = max(after.encode() + b"\0", prefix.encode())
+    found: list[TaskStatus] = []
+    for row, _ in rows.scan(kind + low, kind + prefix.encode() + b"\xff", count):
+        found.append(_status(rows, row[1:].decode()))
+        if rows.large_bytes >= PAGE_BYTES:
+            break
+    return found
+
+
+def _status(rows: TaskRows, id_: str) -> TaskStatus:
+    task, end = read_task(rows, id_), read_end(rows, id_)
+    if end is not None:
+        return TaskStatus(
+            task=task,
+            state=end.state,
+            attempt=end.attempt,
+            worker=end.worker,
+            error=end.error,
+            result=end.result,
+            time_ms=(end.time - time_offset(rows)) // MILLISECOND,
+        )
+    delivery = Ledger.read(rows, id_)
+    if delivery is None:
+        left = Groups(rows).left(id_)
+        assert left is not None, f"task {id_} has neither a delivery nor an end"
+        return TaskStatus(task=task, state=TaskState.BLOCKED, progress=f"{task.waits_for - left}/{task.waits_for}")
+    return TaskStatus(
+        task=task,
+        state=_state(delivery),
+        attempt=delivery.attempt,
+        worker=delivery.holder,
+        progress=delivery.task.progress,
+        error=delivery.task.error,
+        time_ms=delivery.at and (delivery.at - time_offset(rows)) // MILLISECOND,
+    )
+
+
+def _state(delivery: Delivery) -> "TaskState.ValueType":
+    if delivery.holder:
+        return TaskState.RUNNING
+    return TaskState.DELAYED if delivery.at and not delivery.is_behind else TaskState.WAITING

@@ -1,0 +1,125 @@
+"""Schedules: recurring tasks.
+
+    s NAME                -> TaskSchedule
+
+Apply does not evaluate cron expressions, because members may have different time zone data. The member that proposes a
+schedule, or proposes that it is due, includes the next run time (server/tasks/cron.py).
+"""
+
+from datetime import UTC, datetime
+from typing import Final, final
+
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.store import EngineReader
+from kvstore.pb.tasks_pb2 import LedgerTotals, Task, TaskSchedule
+from kvstore.state.cluster_time import time_offset
+from kvstore.state.tasks.reads import PAGE_BYTES
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row, timer_time
+
+NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")
+TIMER: Final = b"s"  # the timer kind of schedules
+SCHEDULES: Final = b"s"
+_COUNT_MAX: Final = 2**64 - 1  # earlier versions let a client choose where `skipped` begins
+
+
+def _row(name: str) -> bytes:
+    return SCHEDULES + name.encode()
+
+
+def read_schedule(rows: TaskRows, name: str) -> TaskSchedule | None:
+    raw = rows.get_large(_row(name))
+    return None if raw is None else TaskSchedule.FromString(raw)
+
+
+def has_schedule(rows: TaskRows, name: str) -> bool:
+    return rows.get(_row(name)) is not None
+
+
+def list_schedules(store: EngineReader, after: str, count: int) -> list[TaskSchedule]:
+    """Return the next schedules in name order: at most `count`, and about PAGE_BYTES."""
+    rows = TaskRows(store)
+    found: list[TaskSchedule] = []
+    for row, _ in rows.scan(_row(after) + b"\0", SCHEDULES + b"\xff", count):
+        found.append(TaskSchedule.FromString(rows.get_large(row) or b""))
+        if rows.large_bytes >= PAGE_BYTES:
+            break
+    return found
+
+
+@final
+class Schedules:
+    def __init__(self, rows: TaskRows) -> None:
+        self._rows = rows
+
+    def get(self, name: str) -> TaskSchedule | None:
+        return read_schedule(self._rows, name)
+
+    def get_own(self, name: str, owner: str) -> TaskSchedule | None:
+        """Like `get`, but raises KvError if the schedule was made by hand or by another app."""
+        found = self.get(name)
+        if found is not None and found.owner != owner:
+            origin = f"belongs to the app {found.owner}" if found.owner else "was not declared by an app"
+            raise KvError(
+                Code.FAILED_PRECONDITION, f"kvstore: the schedule {name} {origin}; delete it, or choose another name"
+            )
+        return found
+
+    def check_unchanged(self, name: str, timer: int) -> None:
+        found = self.get(name)
+        if found is None or found.timer != timer:
+            raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the schedule {name} has changed since it was read")
+
+    def set(self, wanted: TaskSchedule, totals: LedgerTotals, number: int) -> None:
+        """Create or replace a schedule. `number` identifies its timer."""
+        before = self.get(wanted.name)
+        if before is not None:
+            self._remove(before, totals)
+            wanted.last_id, wanted.skipped, wanted.owner = before.last_id, before.skipped, before.owner
+        totals.schedules += 1
+        self._write(wanted, totals, number)
+
+    def delete(self, name: str, totals: LedgerTotals) -> None:
+        before = self.get(name)
+        if before is None:
+            raise NO_SCHEDULE.fresh()
+        self._remove(before, totals)
+
+    def due(self, timer: bytes, name: str, next_ms: int) -> tuple[TaskSchedule, Task] | None:
+        """Handle a fired timer. Returns the schedule and the task to create; the caller then calls `made`."""
+        schedule = self.get(name)
+        if schedule is None or timer != timer_row(schedule.next_ms * MILLISECOND, schedule.timer):
+            return None
+        at = datetime.fromtimestamp((timer_time(timer) - time_offset(self._rows)) // 1_000_000_000, UTC)
+        task = Task()
+        task.CopyFrom(schedule.task)
+        task.id = f"{name}@{at:%Y-%m-%dT%H:%M:%SZ}"
+        if not schedule.may_overlap:
+            task.unique_key = f"schedule {name}"
+        schedule.next_ms = next_ms
+        return schedule, task
+
+    def made(self, schedule: TaskSchedule, id_: str, task: Task, totals: LedgerTotals, number: int) -> None:
+        """Record a run, which was skipped unless `id_` is the id of `task`. `number` identifies the next timer."""
+        if id_ == task.id:
+            schedule.last_id = id_
+        else:
+            schedule.skipped = min(schedule.skipped + 1, _COUNT_MAX)
+        totals.bytes -= self._rows.delete_large(_row(schedule.name))
+        self._write(schedule, totals, number)
+
+    def _write(self, schedule: TaskSchedule, totals: LedgerTotals, number: int) -> None:
+        schedule.timer = number
+        if schedule.paused:
+            schedule.next_ms = 0
+        if schedule.next_ms:
+            self._rows.put(timer_row(schedule.next_ms * MILLISECOND, number), TIMER + schedule.name.encode())
+        raw = schedule.SerializeToString()
+        self._rows.put_large(_row(schedule.name), raw)
+        totals.bytes += len(raw)
+
+    def _remove(self, schedule: TaskSchedule, totals: LedgerTotals) -> None:
+        if schedule.next_ms:
+            self._rows.drop(timer_row(schedule.next_ms * MILLISECOND, schedule.timer))
+        totals.bytes -= self._rows.delete_large(_row(schedule.name))
+        totals.schedules -= 1

@@ -1,0 +1,241 @@
+"""The commands that add tasks to a queue or take them back: submit, cancel, dismiss and retry.
+
+r DIGEST                                   a receipt: a request with these task ids has run its transaction
+"""
+
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from typing import Final
+
+from kvstore.common.transactions import txn_of
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import (
+    CANCELLED,
+    DONE,
+    FAILED,
+    RUNNING,
+    Task,
+    TaskCancelRequest,
+    TaskCancelResponse,
+    TaskRetryRequest,
+    TaskSubmitRequest,
+    TaskSubmitResponse,
+)
+from kvstore.state.draining import advanced_queue
+from kvstore.state.prefix_quotas import check_tasks
+from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.groups import GROUP_TAKEN
+from kvstore.state.tasks.ids import isolate
+from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery, unique_row
+from kvstore.state.tasks.reads import ENDS, TASKS, is_needed, read_end, read_options, read_task
+from kvstore.state.tasks.rows import PIECE_BYTES
+from kvstore.state.tasks.staging import PART_LOST, submit_part
+from kvstore.state.tasks.timer_rows import MILLISECOND, RECEIPT
+from kvstore.state.tasks.txns import run_txn, txn_field, with_txn
+
+NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
+NOT_RETRYABLE: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"
+)
+IS_CLEARING: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: the subscription is still removing its old messages; try again in a moment"
+)
+NOT_DISMISSIBLE: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be dismissed"
+)
+REPLACED_MAX: Final = 16  # large cancelled tasks whose ids one request takes over
+RECEIPT_MS: Final = 600_000  # longer than clients retry a request
+
+_RECEIPTS: Final = b"r"
+
+
+async def submit(
+    tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, answer: bool, user: str
+) -> bytes | KvError:
+    isolates, now = tasks.isolates(group), group.entry_time
+    if tasks.has_delivery and wanted.HasField("part"):
+        check_tasks(group, () if wanted.part.offset else wanted.tasks)  # a group that has begun may finish
+        staged = submit_part(tasks, wanted, user, isolates, now)
+        if staged is not None:
+            return staged
+        if not tasks.is_known(wanted.tasks[0].then):  # otherwise the group was begun at a lower feature level
+            raise PART_LOST.fresh()
+    if isolates:
+        isolate(tasks.rows, wanted.tasks)
+    check_replaced(tasks, wanted.tasks)
+    new = _new_tasks(tasks, wanted)
+    response = TaskSubmitResponse(duplicates=duplicates(tasks, wanted.tasks, new))
+    if not (tasks.has_transactions and wanted.skip_duplicates):
+        if wanted.tasks and not new:
+            response.MergeFrom(TaskSubmitResponse(ids=_repeated_ids(tasks, wanted.tasks), repeated=True))
+            return response.SerializeToString()
+        if txn_of(wanted) is not None and any(map(tasks.unique_key_owner, new)):
+            # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
+            return with_txn(response, txn_field(wanted, b""))
+    if group.quotas is not None and not _moves_offset(group, wanted):
+        check_tasks(group, [task for task in new if not tasks.unique_key_owner(task)])
+    tasks.groups.check(new)
+    if len(new) < len(wanted.tasks):
+        finals = {task.id for task in new if task.waits_for}
+        if any(task.then in finals and tasks.is_known(task.id) for task in wanted.tasks):
+            raise GROUP_TAKEN.fresh()
+    succeeded, done = await run_txn(group, wanted, answer)
+    response.ids.extend(_create(tasks, wanted.tasks, now) if succeeded else [])
+    if succeeded and tasks.has_delivery and (receipt := _receipt(tasks, wanted)):
+        tasks.rows.put(_RECEIPTS + receipt.encode(), b"")
+        tasks.set_timer(now + RECEIPT_MS * MILLISECOND, RECEIPT, receipt)
+    return with_txn(response, done)
+
+
+def _moves_offset(group: WriteGroup, wanted: TaskSubmitRequest) -> bool:
+    """Whether this is the `done` of an ordered subscriber, which a full queue must not keep from draining."""
+    txn = txn_of(wanted)
+    return txn is not None and bool(advanced_queue(group, [*txn.success[:1]]))
+
+
+def duplicates(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task]) -> list[int]:
+    """Return the positions of the tasks that will not be created. `new` has those whose ids are free."""
+    if not tasks.has_transactions:
+        return []
+    created = {task.id for task in new if not tasks.unique_key_owner(task)}
+    return [at for at, task in enumerate(wanted) if task.id not in created]
+
+
+def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
+    """Return the tasks that the request adds. There are none if it is a retry of a request that was applied."""
+    if not tasks.has_delivery:
+        return [] if wanted.tasks and tasks.is_known(wanted.tasks[0].id) else wanted.tasks
+    new = unknown_tasks(tasks.is_duplicate, _without_known_groups(tasks, wanted.tasks))
+    receipt = _receipt(tasks, wanted)
+    has_receipt = receipt and tasks.rows.get(_RECEIPTS + receipt.encode()) is not None
+    return [] if has_receipt and any(map(tasks.is_duplicate, wanted.tasks)) else new
+
+
+def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[Task]:
+    """A group is identified by its final task. If that exists, other members would be counted in place of its own."""
+    known = {task.id for task in wanted if task.waits_for and tasks.is_known(task.id)}
+    return [task for task in wanted if task.then not in known] if known and tasks.has_delivery else wanted
+
+
+def _create(tasks: Lifecycle, wanted: Sequence[Task], now: int) -> list[str]:
+    """Create the new tasks, and return an id for each one that is wanted."""
+    kept = _without_known_groups(tasks, wanted)
+    ids = tasks.create_all(kept, now)
+    if kept is wanted:
+        return ids
+    created = {task.id: id_ for task, id_ in zip(kept, ids, strict=True)}
+    return [created.get(task.id, task.id) for task in wanted]
+
+
+def unknown_tasks(is_duplicate: Callable[[Task], bool], wanted: Sequence[Task]) -> list[Task]:
+    """Return the tasks whose ids are new, except those that share a unique key with an earlier one of `wanted`."""
+    firsts = _first_by_unique_key(wanted)
+    return [
+        task
+        for task in wanted
+        if not is_duplicate(task) and firsts.get((task.queue, task.unique_key), task.id) == task.id
+    ]
+
+
+def _first_by_unique_key(wanted: Sequence[Task]) -> dict[tuple[str, str], str]:
+    return {(task.queue, task.unique_key): task.id for task in reversed(wanted) if task.unique_key}
+
+
+def _repeated_ids(tasks: Lifecycle, wanted: Sequence[Task]) -> list[str]:
+    firsts = _first_by_unique_key(wanted) if tasks.has_delivery else {}
+    return [one.id if tasks.is_known(one.id) else firsts.get((one.queue, one.unique_key), one.id) for one in wanted]
+
+
+def _receipt(tasks: Lifecycle, wanted: TaskSubmitRequest) -> str:
+    """Return the name of the request's receipt, or "" if it needs none.
+
+    If one of its tasks is deleted soon, a retry looks like a new request with some known ids. Only a receipt then keeps
+    the transaction from running twice.
+    """
+    has_txn = txn_of(wanted) is not None and not (tasks.has_transactions and wanted.skip_duplicates)
+    if len(wanted.tasks) > 1 and has_txn and any(0 < one.keep_ms < RECEIPT_MS for one in wanted.tasks):
+        return blake2b("\0".join([task.id for task in wanted.tasks]).encode(), digest_size=16).hexdigest()
+    return ""
+
+
+def delete_receipt(tasks: Lifecycle, receipt: str, _now: int) -> None:
+    tasks.rows.put(_RECEIPTS + receipt.encode(), None)
+
+
+def check_replaced(tasks: Lifecycle, wanted: Sequence[Task]) -> None:
+    """Raise KvError if a request, however small, would have to delete too many large payloads."""
+    if len(wanted) > REPLACED_MAX:
+        rows = [tasks.rows.get(TASKS + task.id.encode()) or b"" for task in wanted if tasks.replaces(task)]
+        if (count := sum([len(row) == PIECE_BYTES for row in rows])) > REPLACED_MAX:
+            text = f"kvstore: the request replaces {count} large cancelled tasks; at most {REPLACED_MAX} are allowed"
+            raise KvError(Code.INVALID_ARGUMENT, text)
+
+
+def _dismiss(tasks: Lifecycle, id_: str) -> bytes:
+    end = read_end(tasks.rows, id_)
+    if end is None or end.state == DONE:
+        raise (NOT_DISMISSIBLE if tasks.is_known(id_) else NO_TASK).fresh()
+    task = read_task(tasks.rows, id_)
+    if not (task.then and is_needed(tasks.rows, task.then)):
+        tasks.remove(task, end)
+    elif end.state == FAILED:  # its group still needs the task, which only stops being a dead letter
+        end.state = CANCELLED
+        tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
+        tasks.ledger.touch(task.queue).dead -= 1
+    return TaskCancelResponse(state=CANCELLED).SerializeToString()
+
+
+def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:
+    id_ = wanted.id
+    if wanted.dismiss and tasks.has_transactions:
+        return _dismiss(tasks, id_)
+    delivery = tasks.ledger.find(id_)
+    if delivery is None:
+        end = read_end(tasks.rows, id_)
+        if end is not None:
+            if end.state == FAILED and is_subscription(read_options(tasks.rows, id_).queue):
+                tasks.remove(read_task(tasks.rows, id_), end)
+                end.state = CANCELLED
+            return TaskCancelResponse(state=end.state).SerializeToString()
+        if tasks.groups.left(id_) is None:
+            raise NO_TASK.fresh()
+        state = tasks.end(new_delivery(read_options(tasks.rows, id_)), CANCELLED, now)
+        return TaskCancelResponse(state=state).SerializeToString()
+    if delivery.holder or delivery.is_behind:
+        delivery.task.is_cancelled = True
+        if delivery.task.unique_key and tasks.has_transactions:  # or a new task would be merged into this one
+            tasks.rows.put(unique_row(delivery.queue, delivery.task.unique_key), None)
+            delivery.task.unique_key = ""
+        tasks.ledger.write(delivery)
+        if delivery.is_behind:
+            return TaskCancelResponse(state=CANCELLED).SerializeToString()
+        tasks.cancelled.append((delivery.holder, delivery.number))
+        return TaskCancelResponse(state=RUNNING).SerializeToString()
+    tasks.ledger.withdraw(delivery)
+    return TaskCancelResponse(state=tasks.end(delivery, CANCELLED, now)).SerializeToString()
+
+
+def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int) -> None:
+    id_ = wanted.id
+    end = read_end(tasks.rows, id_)
+    if end is None:
+        if tasks.is_known(id_):
+            return  # the task has already been retried
+        raise NO_TASK.fresh()
+    if end.state == DONE:
+        raise NOT_RETRYABLE.fresh()
+    task = read_options(tasks.rows, id_)
+    queue = tasks.ledger.queues.get(task.queue)
+    if queue is not None and queue.row.clearing:  # the message would be removed with the old ones
+        raise IS_CLEARING.fresh()
+    tasks.delete_end(task, end)
+    if task.then and tasks.counts_failure(id_, task.then):
+        tasks.groups.one_retried(task.then)
+    if task.unique_key:
+        if tasks.unique_key_owner(task) is None:
+            tasks.rows.put(unique_row(task.queue, task.unique_key), id_.encode())
+        else:
+            task.unique_key = ""  # another task owns the key now, and keeps it
+    if tasks.groups.left(id_) is None:
+        tasks.offer(task, now, now)

@@ -1,0 +1,170 @@
+"""Firing timers: delayed tasks, schedules, timeouts, and the deletion of finished tasks.
+
+Apply has no clock. The leader finds the timers that are due and proposes them (server/tasks/timers.py).
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import TimeCommand
+from kvstore.pb.tasks_pb2 import (
+    FAILED,
+    TasksDue,
+)
+from kvstore.state import cluster_time
+from kvstore.state.tasks import schedules, staging, submission
+from kvstore.state.tasks.attempts import ERROR_LENGTH_MAX
+from kvstore.state.tasks.clearing import continue_clearing
+from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.ids import id_in_queue
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.permissions import is_job_queue
+from kvstore.state.tasks.reads import DEAD, ENDS, is_needed, read_end, read_options, read_task
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import (
+    CLEAR,
+    DEADLINE,
+    DELETE,
+    DELIVERY,
+    GROUP_FAILED,
+    LATE,
+    MILLISECOND,
+    RECEIPT,
+    STAGED,
+    timer_number,
+    timer_row,
+    timer_time,
+)
+from kvstore.state.txn import AppliedResult
+
+KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
+# From LEVEL_GUARDED on. Timers beyond this limit wait until the leader proposes them again.
+DUE_BYTES_MAX: Final = 16 << 20  # of payloads and results that the timers of one request read and write
+
+
+def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
+    if command.HasField("correct_to"):
+        cluster_time.correct(tasks.rows, group.current_revision, group.entry_time, command.correct_to)
+    else:
+        moved = command.move_schedule
+        schedule = tasks.schedules.get(moved.name)
+        if schedule is not None and schedule.timer == moved.timer:
+            schedule.next_ms = moved.next_ms
+            tasks.schedules.set(schedule, tasks.ledger.totals, tasks.ledger.next_number())
+    return AppliedResult(group.latest_revision, b"")
+
+
+def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
+    enough = tasks.rows.large_bytes + DUE_BYTES_MAX
+    for timer in found.timers:
+        if tasks.is_guarded and tasks.rows.large_bytes >= enough:
+            break
+        value = tasks.rows.get(timer)
+        if value is None or timer_time(timer) > now:
+            continue
+        tasks.rows.drop(timer)
+        kind, id_ = value[:1], value[1:].decode()
+        if kind == DELIVERY:
+            tasks.ledger.due(timer, id_, now)
+        elif kind == DELETE:
+            _delete_finished(tasks, id_, timer, now)
+        elif kind == LATE:
+            _start_timed_out(tasks, id_, timer_number(timer), now)
+        elif kind == schedules.TIMER:
+            _scheduled(tasks, timer, id_, found.next[id_], found.is_full, now)
+        elif kind in _BY_NAME:
+            _BY_NAME[kind](tasks, id_, now)
+    if tasks.has_delivery:
+        _expire_early(tasks, found.early, enough, now)
+    for token in found.tokens:
+        delivery = tasks.ledger.held.get(token)
+        if delivery is not None and 0 < delivery.at <= now:
+            tasks.cancelled.append((delivery.holder, token))
+            limit = delivery.hold_ms / 1000
+            tasks.attempt_failed(tasks.ledger.settle(token), f"the attempt took longer than {limit:g} s", now)
+    for queue in found.queues:
+        tasks.ledger.touch(queue)
+
+
+def _expire_early(tasks: Lifecycle, timers: Sequence[bytes], enough: int, now: int) -> None:
+    for timer in timers:
+        value = tasks.rows.get(timer)
+        if tasks.rows.large_bytes < enough and value is not None and may_expire_early(tasks.rows, value):
+            tasks.rows.drop(timer)
+            _delete_finished(tasks, value[1:].decode(), timer, now)
+
+
+def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
+    then, _, dead = ids.partition("\0")
+    tasks.fail_group(then, dead, now)
+
+
+def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
+    """Whether the timer deletes a task that has succeeded, has the default retention, and that no group needs."""
+    if not timer_value.startswith(DELETE):
+        return False
+    id_ = timer_value[1:].decode()
+    if rows.get(ENDS + id_.encode()) is None or rows.get(DEAD + id_.encode()) is not None:
+        return False
+    task = read_options(rows, id_)
+    return not (task.keep_ms or is_subscription(task.queue) or (task.then and is_needed(rows, task.then)))
+
+
+def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full: bool, now: int) -> None:
+    found = tasks.schedules.due(timer, name, next_ms)
+    if found is not None:
+        schedule, task = found
+        if tasks.is_guarded:
+            task.id = id_in_queue(tasks.rows, task.queue, task.id)
+        # A lagging member may reset a schedule to the run that just happened, whose task may be deleted by now.
+        is_repeated = tasks.is_guarded and task.id == schedule.last_id
+        if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # backups go on in a full store
+            id_ = ""
+        else:
+            id_ = task.id if is_repeated else tasks.create_all([task], now)[0]
+        tasks.schedules.made(schedule, id_, task, tasks.ledger.totals, tasks.ledger.next_number())
+
+
+def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:
+    end = read_end(tasks.rows, id_)
+    if end is None or timer != timer_row(timer_time(timer), end.timer):
+        return  # the task was retried in the meantime
+    task = read_task(tasks.rows, id_)
+    if task.then and is_needed(tasks.rows, task.then):
+        end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, DELETE, id_)
+        tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
+        return
+    tasks.remove(task, end)
+
+
+def _start_timed_out(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
+    delivery = tasks.ledger.find(id_)
+    if delivery is not None and not (delivery.holder or delivery.attempt) and delivery.task.late == number:
+        tasks.ledger.withdraw(delivery)
+        tasks.end(delivery, FAILED, now, error="no worker has taken it in time")
+
+
+def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
+    delivery = tasks.ledger.find(id_)
+    assert delivery is not None, f"the deadline of the task {id_} has outlived it"
+    delivery.task.deadline = b""
+    seconds = read_options(tasks.rows, id_).deadline_ms / 1000
+    error = delivery.task.error.removesuffix("\n") + "\n" if delivery.task.error else ""
+    error = f"{error}the task was not done within its deadline of {seconds:g} s"[-ERROR_LENGTH_MAX:]
+    if delivery.holder:
+        tasks.cancelled.append((delivery.holder, delivery.number))
+        tasks.attempt_failed(tasks.ledger.settle(delivery.number), error, now, is_final=True)
+    else:
+        tasks.ledger.withdraw(delivery)
+        tasks.end(delivery, FAILED, now, error=error)
+
+
+# The kinds of timers that need only the timer's name and the entry's time.
+_BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
+    CLEAR: continue_clearing,
+    DEADLINE: _deadline_passed,
+    GROUP_FAILED: _group_failed,
+    RECEIPT: submission.delete_receipt,
+    STAGED: staging.timer_fired,
+}

@@ -1,0 +1,28 @@
+"""Computes from the rows of tasks the totals that apply keeps up to date, so that a restore need not trust them."""
+
+from collections.abc import Iterator
+
+from kvstore.pb.tasks_pb2 import Delivery, LedgerTotals, TaskEnd, TaskSubmitRequest
+from kvstore.state.tasks.ledger.assignment import DELIVERIES
+from kvstore.state.tasks.ledger.storage import all_rows
+from kvstore.state.tasks.lifecycle import TASK_BYTES
+from kvstore.state.tasks.reads import ENDS, TASKS
+from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
+from kvstore.state.tasks.schedules import SCHEDULES
+from kvstore.state.tasks.staging import PARTS
+
+
+def count_totals(rows: TaskRows, number: int) -> LedgerTotals:
+    """Read all tasks, so never call this in apply. `number` is the newest fencing token, which no other row keeps."""
+    schedules = [len(schedule) for schedule in _values(rows, SCHEDULES)]
+    size = sum(schedules)
+    size += sum(len(task) + TASK_BYTES for task in _values(rows, TASKS))
+    size += sum(len(part) + TASK_BYTES * len(TaskSubmitRequest.FromString(part).tasks) for part in _values(rows, PARTS))
+    size += sum(len(end.result) + end.error_bytes for end in map(TaskEnd.FromString, _values(rows, ENDS)))
+    size += sum(Delivery.FromString(delivery).error_bytes for _, delivery in all_rows(rows, DELIVERIES))
+    return LedgerTotals(number=number, bytes=size, schedules=len(schedules))
+
+
+def _values(rows: TaskRows, kind: bytes) -> Iterator[bytes]:
+    for row, piece in all_rows(rows, kind):
+        yield piece if len(piece) < PIECE_BYTES else rows.get_part(row, 0)

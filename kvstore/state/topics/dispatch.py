@@ -1,0 +1,42 @@
+"""Applies the leader's dispatches, which turn the changes that a consumer group subscribes to into tasks."""
+
+from kvstore.pb.tasks_pb2 import Delivery, TasksFeed
+from kvstore.state.tasks.consumer_groups import OFFSET_ADVANCED, advance_offset
+from kvstore.state.tasks.ids import id_in_queue
+from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle, new_delivery
+from kvstore.state.tasks.reads import TASKS
+
+
+def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
+    """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
+    source = tasks.ledger.sources.get(found.queue)
+    # Below the level, a subscription may have fields that an older member has forwarded and does not obey.
+    if source is not None and tasks.has_delivery:
+        is_closed = source.is_ordered or tasks.ledger.queues[found.queue].row.clearing
+        if is_closed or source.deferrals != found.deferrals:
+            raise OFFSET_ADVANCED.fresh()
+    task = advance_offset(tasks.ledger, found)
+    if source is not None and tasks.has_delivery and found.HasField("deferred"):
+        del source.deferred[:]
+        source.deferred.extend(found.deferred.keys)
+        source.deferrals += 1
+    prefix, common = task.id, new_delivery(task).SerializeToString()
+    count = size = 0
+    for change in found.changes:
+        offset, order = change.place, change.order
+        id_ = f"{prefix}{offset.revision}.{offset.sub}"
+        if tasks.is_known(id_):
+            id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.is_guarded else id_
+            if tasks.is_known(id_):
+                continue
+        task.id, task.payload, task.order = id_, change.key, order
+        definition = task.SerializeToString()
+        tasks.rows.put_large(TASKS + id_.encode(), definition)
+        count, size = count + 1, size + len(definition)
+        delivery = Delivery.FromString(common)
+        delivery.item = id_
+        if order:
+            delivery.order, delivery.at = order, now
+        tasks.enter(delivery, now)
+    tasks.ledger.totals.bytes += size + count * TASK_BYTES
+    tasks.ledger.queues[found.queue].submitted += count

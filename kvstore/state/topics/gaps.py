@@ -1,0 +1,112 @@
+"""Applies what retention has found out about subscriptions (server/topics/retention.py).
+
+Before history is pruned, every subscription whose offset lies in it is checked. The check moves the subscription over
+the changes that it does not want, and records a gap if changes that it wants must go. An ordered subscriber learns of
+its gap when it asks (`SkipPruned`). A consumer group gets a task without a change, which one of its consumers reports.
+"""
+
+from typing import Final
+
+from kvstore.common.offsets import END_OF_REVISION
+from kvstore.mvcc import schema
+from kvstore.pb.history_pb2 import Place
+from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, TaskCancelRequest, TasksChecked
+from kvstore.state.tasks.consumer_groups import message_offset, next_revision
+from kvstore.state.tasks.ids import id_in_queue
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.submission import cancel
+
+# The id of a gap's task ends in an offset that no change has, so older clients treat it as a pruned message.
+_GAP_SUB: Final = 999_999_999
+_GAP_PRIORITY: Final = 255
+
+
+def message_revision(id_: str) -> int | None:
+    """Return the revision of the message with this task id, or None if the task is not a message."""
+    found = message_offset(id_)
+    return None if found is None or found[1] == _GAP_SUB else found[0]
+
+
+def row_after(offset: Place) -> bytes:
+    """Return the lowest event row that can follow an offset."""
+    return schema.event_row(next_revision(offset), 0 if offset.sub == END_OF_REVISION else offset.sub + 1)
+
+
+def is_checked(source: Subscription, offset: Place) -> bool:
+    """Whether the last check holds for this offset. It does not if the offset was moved back."""
+    return source.HasField("checked") and row_after(source.checked.after) <= row_after(offset)
+
+
+def resume_revision(source: Subscription, offset: Place) -> int:
+    """Return the first revision that can have an unread change, or 0 if reading starts where the history does."""
+    checked = source.checked.before_revision if is_checked(source, offset) else 0
+    return max(next_revision(offset) if offset.revision else 0, checked)
+
+
+def has_open_gap(source: Subscription, offset: Place) -> bool:
+    """Whether an ordered subscriber at this offset has yet to be told of the subscription's gap."""
+    return source.HasField("gap") and is_checked(source, offset) and next_revision(offset) <= source.gap.last_revision
+
+
+def apply_checks(tasks: Lifecycle, found: TasksChecked, now: int) -> None:
+    """Skip the checks of subscriptions that have changed in the meantime. The leader then checks them again."""
+    for check in found.checks:
+        source = tasks.ledger.sources.get(check.queue)
+        if source is None or (source.id, source.gaps) != (check.id, check.gaps):
+            continue
+        if tasks.ledger.touch(check.queue).clearing:
+            continue
+        if check.HasField("checked"):
+            _advance(tasks, source, check, now)
+        for id_ in check.pruned:
+            delivery = tasks.ledger.find(id_)
+            if delivery is not None and delivery.queue == check.queue:
+                cancel(tasks, TaskCancelRequest(id=id_), now)
+
+
+def _advance(tasks: Lifecycle, source: Subscription, check: SubscriptionCheck, now: int) -> None:
+    after = check.checked.after
+    if source.is_ordered and not has_open_gap(source, after):
+        source.ClearField("gap")
+    source.checked.CopyFrom(check.checked)
+    if not source.is_ordered:
+        for offset in (source.place, *[key.place for key in source.deferred]):
+            is_covered = row_after(after) <= row_after(offset)
+            _move_past(offset, check.checked.before_revision - 1 if is_covered else check.gap.last_revision)
+    if not check.HasField("gap"):
+        return
+    gap = Gap(first_revision=check.gap.first_revision, last_revision=check.gap.last_revision)
+    if source.HasField("gap") and (source.is_ordered or _withdraw_report(tasks, check.queue, source.gap.task, now)):
+        gap.first_revision = min(gap.first_revision, source.gap.first_revision)
+    if not source.is_ordered:
+        gap.task = _report(tasks, source, check.queue, gap, now)
+    source.gap.CopyFrom(gap)
+    source.gaps += 1
+    source.missed_revision = gap.last_revision + 1
+
+
+def _move_past(offset: Place, revision: int) -> None:
+    if revision >= offset.revision:
+        offset.revision, offset.sub = revision, END_OF_REVISION
+
+
+def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:
+    """Cancel the task of a gap if no consumer has it, so that an absent group finds one gap when it returns."""
+    delivery = tasks.ledger.find(id_)
+    if delivery is None or delivery.holder or delivery.queue != queue:
+        return False
+    cancel(tasks, TaskCancelRequest(id=id_), now)
+    return True
+
+
+def _report(tasks: Lifecycle, source: Subscription, queue: str, gap: Gap, now: int) -> str:
+    """Create the task that tells a group of its gap. The payload is a key, on which permissions are checked."""
+    id_ = f"{source.name}/{source.id}/gap{source.gaps}/{gap.last_revision}.{_GAP_SUB}"
+    task = Task(
+        id=id_in_queue(tasks.rows, queue, id_),
+        queue=queue,
+        name=f"gap {gap.first_revision} {gap.last_revision}",
+        payload=source.key,
+        priority=_GAP_PRIORITY,
+    )
+    return tasks.create_all([task], now)[0]

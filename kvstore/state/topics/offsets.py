@@ -1,0 +1,63 @@
+"""Reads the offsets of subscriptions, and the locks of ordered ones. kvstore/common/offsets.py names their keys."""
+
+from typing import Final
+
+from kvstore.common.offsets import END_OF_REVISION, decode_offset, lock_prefix, offset_key
+from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import Reader
+from kvstore.pb.history_pb2 import Place
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.tasks_pb2 import Subscription
+from kvstore.state.tasks.ledger.assignment import Ledger
+
+SUBSCRIBERS_MAX: Final = 1000  # the keys of one lock that are read
+UNREGISTERED_MAX: Final = 30_000  # the keys that are searched for unregistered subscriptions
+_CHUNK: Final = 100
+
+
+def stored_offset(reader: Reader, name: str) -> Place | None:
+    """Return the offset in the key of an ordered subscription, or None if it has none."""
+    kv = reader.get_latest(offset_key(name))
+    return None if kv is None else _offset_in(KeyValue.FromString(kv))
+
+
+def _offset_in(kv: KeyValue) -> Place | None:
+    found = None if kv.lease else decode_offset(kv.value)
+    return None if found is None else Place(revision=found[0], sub=found[1])
+
+
+def offset_of(reader: Reader, source: Subscription) -> Place:
+    """Return the offset up to which changes are processed or in a group's queue. Revision 0 is the beginning."""
+    if not source.is_ordered:
+        return source.place
+    found = stored_offset(reader, source.name)
+    return Place(sub=END_OF_REVISION) if found is None else found
+
+
+async def subscribers(reader: Reader, name: str) -> list[KeyValue]:
+    """Return the lock keys of an ordered subscription. The first is that of the active subscriber."""
+    prefix = lock_prefix(name)
+    found = [kv for kv in await _read(reader, prefix, SUBSCRIBERS_MAX) if kv.key == b"%b%x" % (prefix, kv.lease)]
+    return sorted(found, key=lambda kv: kv.create_revision)
+
+
+async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
+    """Return the ordered subscriptions of which only the offset is known, because older clients created them."""
+    found: list[Subscription] = []
+    for kv in await _read(reader, SUBSCRIPTION_KEYS, UNREGISTERED_MAX):
+        offset, suffix = _offset_in(kv), kv.key.removeprefix(SUBSCRIPTION_KEYS)
+        name = suffix.decode(errors="replace")
+        if offset is not None and name and name.encode() == suffix and SUBSCRIPTION_QUEUE + name not in ledger.sources:
+            found.append(Subscription(name=name, is_ordered=True, place=offset))
+    return found
+
+
+async def _read(reader: Reader, prefix: bytes, count: int) -> list[KeyValue]:
+    """Return the first keys with a prefix."""
+    scan, budget = reader.scan_latest(prefix, schema.after(prefix)), reader.budget()
+    found: list[KeyValue] = []
+    while not scan.done and len(found) < count:
+        found += [KeyValue.FromString(kv) for _, kv in scan.rows(min(_CHUNK, count - len(found)))]
+        await budget.pause_if_spent()
+    return found

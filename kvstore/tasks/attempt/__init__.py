@@ -1,0 +1,1 @@
+"""Calling a task function for one attempt, which a worker and its child processes do alike."""

@@ -1,0 +1,64 @@
+"""Calls a task function inside its hooks. This code runs where the function does: on a loop, in a thread or a child."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+from kvstore.client.calls.context import on_rate_limit
+from kvstore.tasks.app import App
+from kvstore.tasks.attempt.group_results import GroupResult
+from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
+from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.django import check_async_connections, fresh_connections
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.hooks import around, around_async
+
+
+@dataclass(slots=True)
+class Call:
+    """One call of a task function. Running it never raises: any exception, even `SystemExit`, becomes a `Failure`."""
+
+    app: App
+    function: TaskFunction[..., Any]
+    attempt: Attempt
+    payload: bytes
+    results: Sequence[GroupResult]
+
+    def run(self) -> Outcome:
+        """Call an ordinary function."""
+        running.set(self.attempt)
+        on_rate_limit.set(self.attempt._on_outage)
+        hooks = self.app.hooks.task
+        try:
+            with fresh_connections(), around(hooks, self.function, self.attempt) if hooks else nullcontext():
+                args, kwargs = self._decode()
+                result = self.function.function(*args, **kwargs)
+                if asyncio.iscoroutine(result):  # a decorator has hidden that the function is asynchronous
+                    result = asyncio.run(result)
+                encoded = self.function.encode_result(result)
+            return Success(encoded, self.attempt.request(), self.attempt.tasks)
+        except BaseException as error:
+            return Failure.of(error)
+
+    async def run_async(self) -> Outcome:
+        """Call a coroutine function."""
+        running.set(self.attempt)
+        on_rate_limit.set(self.attempt._on_outage)
+        hooks = self.app.hooks.task
+        try:
+            check_async_connections()
+            async with around_async(hooks, self.function, self.attempt) if hooks else nullcontext():
+                args, kwargs = self._decode()
+                encoded = self.function.encode_result(await self.function.function(*args, **kwargs))
+            return Success(encoded, self.attempt.request(), self.attempt.tasks)
+        except BaseException as error:
+            return Failure.of(error)
+
+    def _decode(self) -> tuple[list[Any], dict[str, Any]]:
+        if self.results:
+            self.attempt.results = [
+                self.app.decode_result(*one) if isinstance(one, tuple) else one for one in self.results
+            ]
+        return self.function.decode_arguments(self.payload)

@@ -1,0 +1,89 @@
+"""How an attempt ended, and the text of its error."""
+
+import traceback
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from kvstore.client.errors import NoSpace, RateLimited, RequestTooLarge
+from kvstore.client.topics.failures import ERROR_LENGTH_MAX
+from kvstore.common.transactions import AnyTxn
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.errors import NonRetryable, Retry
+
+MESSAGE_LENGTH_MAX: Final = 2000  # of each exception's message within them
+LOGGED_LENGTH_MAX: Final = 100_000
+
+
+@dataclass(slots=True)
+class Success:
+    """The function returned. This is what its completion commits."""
+
+    result: bytes
+    txn: AnyTxn | None
+    tasks: Sequence[Task]
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """The attempt ended without a result. The flags and the delay are those of `client.tasks.fail`."""
+
+    error: str
+    traceback: str = ""  # the long form of `error`, for the log
+    is_final: bool = False
+    is_released: bool = False
+    is_leaving: bool = False
+    delay: float | None = None
+    is_requested: bool = False  # the task raised `Retry`
+    is_throttled: bool = False  # the cluster has refused a call of the task for now
+
+    @staticmethod
+    def of(error: BaseException) -> "Failure":
+        """Describe any exception, whatever its class and text."""
+        parts = _format(error)
+        short = "".join([_shorten(part, MESSAGE_LENGTH_MAX) for part in parts])
+        long = "".join([_shorten(part, LOGGED_LENGTH_MAX // 2) for part in parts])
+        leaves = _leaves(error)
+        delays = [getattr(one, "after", None) for one in leaves if isinstance(one, Retry)]
+        is_throttled = all(isinstance(one, RateLimited | NoSpace) for one in leaves)
+        return Failure(
+            _shorten(short, ERROR_LENGTH_MAX, head=ERROR_LENGTH_MAX // 5),
+            _shorten(long, LOGGED_LENGTH_MAX),
+            is_final=any(isinstance(one, NonRetryable | RequestTooLarge) for one in leaves),
+            is_released=is_throttled,
+            is_throttled=is_throttled,
+            delay=max([one for one in delays if isinstance(one, int | float)], default=None),
+            is_requested=len(delays) == len(leaves),
+        )
+
+
+Outcome: TypeAlias = Success | Failure
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    """Return the exception, or those that it groups, as `asyncio.TaskGroup` does with the errors of its tasks."""
+    leaves, left = [], [error]
+    while left:
+        one = left.pop()
+        if isinstance(one, BaseExceptionGroup) and not isinstance(one, NonRetryable | Retry):
+            left += one.exceptions
+        else:
+            leaves.append(one)
+    return leaves
+
+
+def _format(error: BaseException) -> list[str]:
+    """Return the parts of the traceback as valid Unicode without NUL characters."""
+    try:
+        parts = traceback.format_exception(error)
+    except BaseException:  # formatting runs the exception's own code
+        parts = [*traceback.format_tb(error.__traceback__), f"{type(error).__name__}: <cannot be formatted>\n"]
+    return [part.encode(errors="backslashreplace").decode().replace("\0", "\\x00") for part in parts]
+
+
+def _shorten(text: str, length: int, head: int = 0) -> str:
+    """Cut out the middle of a long text, after `head` characters or else after half of `length`."""
+    if len(text) <= length:
+        return text
+    start = text[: head or length // 2] + " [...] "
+    return start + text[len(start) - length :]

@@ -1,0 +1,198 @@
+"""The worker's pool of child processes, in which a hung task can be killed and a crash affects no other task."""
+
+import asyncio
+import multiprocessing.spawn
+import os
+import pickle
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any, Final, final
+
+from kvstore.common.transactions import txn_of
+from kvstore.pb.tasks_pb2 import TaskCompleteRequest
+from kvstore.tasks.app import App
+from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.processes import guard
+from kvstore.tasks.processes.child_main import LENGTH, Finished, Load, Outage, Run, Setup, encode
+from kvstore.tasks.processes.child_output import ChildOutput
+
+LOAD_SECONDS: Final = 600.0  # for a child to import the app and run the process hooks
+EXIT_SECONDS: Final = 5.0  # for an idle child to run the rest of its hooks and exit
+POLL_SECONDS: Final = 0.01
+
+
+@final
+class Child:
+    """A child process that runs one attempt at a time."""
+
+    def __init__(self, setup: Setup) -> None:
+        self.attempts = 0
+        self.memory = 0
+        self.is_ready = False  # it has answered the last request, and can take another one
+        self._socket, theirs = socket.socketpair()
+        self._socket.setblocking(False)
+        self._unsent = encode(setup)
+        arguments = [str(os.getpid()), str(theirs.fileno()), *map(str, sys.path)]
+        self._output = ChildOutput()
+        with theirs, closing(self._output):
+            self._output.open()
+            self._guard = subprocess.Popen(
+                [sys.executable, "-P", guard.__file__, *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=self._output.stdout,
+                stderr=self._output.stderr,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,  # a signal to the worker's process group must not end the attempt
+            )
+
+    async def load(self, function: TaskFunction[..., Any]) -> Failure | None:
+        """Prepare the child for `run`. This also proves that it is alive."""
+        inner = function.function
+        module, qualified_name = inner.__module__, getattr(inner, "__qualname__", function.name)
+        if isinstance(inner, partial) and module == "functools":  # only its app has it, so look beside its function
+            module, qualified_name = getattr(inner.func, "__module__", None) or module, f"app with {function.name!r}"
+        try:
+            async with asyncio.timeout(LOAD_SECONDS):
+                await self._send(Load(function.name, module, qualified_name))
+                failure: Failure | None = await self._receive()
+                return failure
+        except TimeoutError:
+            return Failure(f"the task's child process did not load the app within {LOAD_SECONDS:g} s")
+        except (EOFError, ConnectionError):
+            return await self._died()
+
+    async def run(self, call: Call, on_outage: Callable[[], None]) -> Outcome:
+        attempt = call.attempt
+        try:
+            await self._send(
+                Run(
+                    attempt.id,
+                    attempt.number,
+                    attempt.token,
+                    call.payload,
+                    call.results,
+                    attempt._limits,
+                    attempt.failure,
+                )
+            )
+            while not isinstance(message := await self._receive(), Finished):
+                if isinstance(message, Outage):
+                    on_outage()
+                else:
+                    attempt.progress(message)
+        except (EOFError, ConnectionError):
+            return await self._died()
+        self.attempts, self.memory, self.is_ready = self.attempts + 1, message.memory, True
+        if isinstance(message.outcome, Failure):
+            return message.outcome
+        request = TaskCompleteRequest.FromString(message.outcome)
+        return Success(request.result, txn_of(request), request.tasks)
+
+    async def end(self) -> None:
+        """Wait until the child and all that it started are gone. Only an idle child gets time to exit by itself."""
+        try:
+            if self.is_ready:
+                with suppress(OSError):  # TimeoutError is one
+                    self._socket.shutdown(socket.SHUT_WR)
+                    await asyncio.wait_for(self._exit_code(), EXIT_SECONDS)
+        finally:
+            self.kill()
+            self._socket.close()
+        await self._exit_code()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(EXIT_SECONDS):
+                while not self._output.is_drained:  # noqa: ASYNC110 (asyncio cannot wait for a thread)
+                    await asyncio.sleep(POLL_SECONDS)
+
+    def kill(self) -> None:
+        self._guard.send_signal(guard.KILL_SIGNAL)
+
+    async def _exit_code(self) -> int:
+        while (code := self._guard.poll()) is None:  # noqa: ASYNC110 (asyncio cannot wait for a Popen)
+            await asyncio.sleep(POLL_SECONDS)
+        return code
+
+    async def _died(self) -> Failure:
+        code = await self._exit_code()
+        number = -code if code < 0 else code - guard.SIGNALLED
+        cause = f"signal {signal.Signals(number).name}" if number in list(signal.Signals) else f"exit code {code}"
+        return Failure(f"the task's child process exited unexpectedly, with {cause}")
+
+    async def _send(self, message: object) -> None:
+        data, self._unsent, self.is_ready = self._unsent + encode(message), b"", False
+        await asyncio.get_running_loop().sock_sendall(self._socket, data)
+
+    async def _receive(self) -> Any:
+        (length,) = LENGTH.unpack(await self._read(LENGTH.size))
+        data = await self._read(length)
+        await asyncio.sleep(0)  # a flood of progress reports must not starve the loop
+        return pickle.loads(data)
+
+    async def _read(self, length: int) -> bytearray:
+        data = bytearray()
+        while len(data) < length:
+            part = await asyncio.get_running_loop().sock_recv(self._socket, min(length - len(data), 1 << 20))
+            if not part:
+                raise EOFError
+            data += part
+        return data
+
+
+@final
+class Children:
+    """Starts child processes on demand, reuses them, and replaces those that have died or reached a limit."""
+
+    def __init__(self, app: App, max_tasks: int, max_memory: int, initializer: Callable[[], object] | None) -> None:
+        self._app = app
+        self._max_tasks = max_tasks
+        self._max_memory = max_memory
+        self._initializer = pickle.dumps(initializer)
+        self._idle: list[Child] = []
+        self._ending: set[asyncio.Task[None]] = set()
+
+    async def take(self, function: TaskFunction[..., Any]) -> Child | Failure:
+        """Return a child that has loaded the function, or the reason why a new child could not load it."""
+        while True:
+            is_new = not self._idle
+            child = Child(self._setup()) if is_new else self._idle.pop()
+            try:
+                failure = await child.load(function)
+            except BaseException:
+                self._end(child)
+                raise
+            if failure is None:
+                return child
+            self._end(child)
+            if is_new:
+                return failure
+
+    def give_back(self, child: Child) -> None:
+        is_spent = 0 < self._max_tasks <= child.attempts or 0 < self._max_memory <= child.memory
+        if child.is_ready and not is_spent:
+            self._idle.append(child)
+        else:
+            self._end(child)
+
+    async def close(self) -> None:
+        while self._idle:
+            self._end(self._idle.pop())
+        await asyncio.gather(*self._ending)
+
+    def _end(self, child: Child) -> None:
+        if not child.is_ready:
+            child.kill()  # before the attempt's failure is reported, so that the next attempt does not overlap it
+        ending = asyncio.create_task(child.end())
+        self._ending.add(ending)
+        ending.add_done_callback(self._ending.discard)
+
+    def _setup(self) -> Setup:
+        preparation = multiprocessing.spawn.get_preparation_data("task")
+        preparation["authkey"] = bytes(preparation["authkey"])
+        return Setup(preparation, self._initializer, self._app.hooks.modules, self._app.endpoints)

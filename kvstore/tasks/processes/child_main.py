@@ -1,0 +1,195 @@
+"""The main loop of a child process, and the messages that it exchanges with its worker.
+
+The worker sends a `Setup`. For each attempt it then sends a `Load`, which the child answers with None or a `Failure`,
+and a `Run`, which the child answers with any number of progress texts and `Outage`s, and a `Finished`.
+"""
+
+import asyncio
+import importlib
+import inspect
+import multiprocessing
+import multiprocessing.spawn
+import os
+import pickle
+import resource
+import socket
+import struct
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import Any, Final, final
+
+from kvstore.client.calls.idempotency import Limits
+from kvstore.client.commits import txn_field
+from kvstore.pb.tasks_pb2 import TaskCompleteRequest
+from kvstore.tasks.app import App
+from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.group_results import GroupResult
+from kvstore.tasks.attempt.log_context import label_records
+from kvstore.tasks.attempt.outcome import Failure, Outcome
+from kvstore.tasks.attempt.signals import on_stop_signals
+from kvstore.tasks.change import Attempt
+from kvstore.tasks.errors import FailedTask
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.hooks import around
+
+LENGTH: Final = struct.Struct("!Q")  # precedes each message
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    preparation: dict[str, Any]  # makes the main module and the arguments those of the worker, as in multiprocessing
+    initializer: bytes  # a pickled function or None
+    hook_modules: Sequence[str]
+    endpoints: str | Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    name: str
+    module: str
+    qualified_name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    id: str
+    number: int
+    token: int
+    payload: bytes
+    results: Sequence[GroupResult]
+    limits: Limits
+    failure: FailedTask | None
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """A read of the function has to wait for the cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    outcome: bytes | Failure  # a success is an encoded TaskCompleteRequest
+    memory: int  # the child's resident bytes
+
+
+def encode(message: object) -> bytes:
+    data = pickle.dumps(message)
+    return LENGTH.pack(len(data)) + data
+
+
+def serve(descriptor: int) -> None:
+    """Run attempts until the worker closes the socket."""
+    on_stop_signals(lambda: None)
+    os.set_inheritable(descriptor, False)
+    with suppress(EOFError, ConnectionError), socket.socket(fileno=descriptor) as connection:
+        _Server(connection).serve()
+
+
+@final
+class _Server:
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._reader = connection.makefile("rb")
+        self._sending = threading.Lock()  # a task may report progress from several threads
+        self._pid = os.getpid()
+        self._setup: Setup = self._receive()
+        self._app: App | None = None
+        self._functions: dict[str, TaskFunction[..., Any]] = {}
+        self._stack = ExitStack()
+        self._loop = asyncio.Runner()  # shared by the attempts, so that their connections stay usable
+
+    def serve(self) -> None:
+        with self._stack:
+            try:
+                while True:
+                    self._serve_one(self._receive())
+            except EOFError:
+                self._loop.close()
+
+    def _serve_one(self, load: Load) -> None:
+        try:
+            app, function = self._load(load)
+        except BaseException as error:
+            self._send(Failure.of(error))
+            return
+        self._send(None)
+        run: Run = self._receive()
+        attempt = Attempt(
+            run.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
+        )
+        attempt._limits = run.limits
+        attempt.name, attempt.failure = load.name, run.failure
+        outcome = self._run(Call(app, function, attempt, run.payload, run.results))
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(Exception):
+                stream.flush()
+        if os.getpid() != self._pid:  # the task has forked, and this is the copy
+            os._exit(int(isinstance(outcome, Failure)))
+        if isinstance(outcome, Failure):
+            self._send(Finished(outcome, _resident_bytes()))
+        else:
+            request = TaskCompleteRequest(result=outcome.result, tasks=outcome.tasks, **txn_field(outcome.txn))
+            self._send(Finished(request.SerializeToString(), _resident_bytes()))
+
+    def _run(self, call: Call) -> Outcome:
+        if inspect.iscoroutinefunction(call.function.function):
+            return self._loop.run(call.run_async(), context=copy_context())
+        return copy_context().run(call.run)
+
+    def _load(self, load: Load) -> tuple[App, TaskFunction[..., Any]]:
+        if self._app is None:
+            self._prepare()
+        if load.name not in self._functions:
+            self._functions[load.name] = _find(load, self._setup.hook_modules)
+        function = self._functions[load.name]
+        if self._app is None:
+            self._app = function.app or App()
+            self._app.endpoints = self._setup.endpoints
+            self._stack.enter_context(around(self._app.hooks.process))
+        return self._app, function
+
+    def _prepare(self) -> None:
+        label_records()
+        if initializer := pickle.loads(self._setup.initializer):
+            initializer()
+        process: Any = multiprocessing.current_process()
+        process._inheriting = True  # makes a main module that starts a worker on import fail, instead of recursing
+        multiprocessing.spawn.prepare(self._setup.preparation)
+        del process._inheriting
+
+    def _receive(self) -> Any:
+        header = self._reader.read(LENGTH.size)
+        if len(header) < LENGTH.size:
+            raise EOFError
+        return pickle.loads(self._reader.read(LENGTH.unpack(header)[0]))
+
+    def _send(self, message: object) -> None:
+        with self._sending:
+            self._connection.sendall(encode(message))
+
+
+def _find(load: Load, hook_modules: Sequence[str]) -> TaskFunction[..., Any]:
+    """Import a task function, with the app that has registered it if one of the modules refers to that app."""
+    modules = [importlib.import_module(name) for name in (load.module, *hook_modules)]
+    found: Any = modules[0]
+    for name in load.qualified_name.split("."):
+        found = getattr(found, name, None)
+    if isinstance(found, TaskFunction):
+        return found.app.functions.get(load.name, found) if found.app else found
+    for value in [value for module in modules for value in vars(module).values()]:
+        if type(value) is App and load.name in value.functions:
+            return value.functions[load.name]
+    if found is None:
+        raise LookupError(f"an isolated task must be importable, but {load.module} has no {load.qualified_name}")
+    return TaskFunction(found, load.name, options={})
+
+
+def _resident_bytes() -> int:
+    if sys.platform != "linux":
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # the peak, which macOS reports in bytes
+    with open("/proc/self/statm") as file:
+        return int(file.read().split()[1]) * resource.getpagesize()

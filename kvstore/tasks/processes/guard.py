@@ -1,0 +1,84 @@
+"""The program that starts a child process, and later kills it together with everything that it started.
+
+    worker -> guard -> child -> the processes that tasks start
+
+The guard runs none of the user's code, so it can act while the child hangs or holds the GIL. It kills the child when
+the worker sends KILL_SIGNAL or dies. It forks before kvstore is imported, which keeps it small and free of threads.
+"""
+
+import ctypes
+import importlib
+import os
+import signal
+import sys
+from contextlib import suppress
+from typing import Final, NoReturn
+
+KILL_SIGNAL: Final = signal.SIGUSR1
+POLL_SECONDS: Final = 0.2  # how often the guard checks that the worker is alive
+SIGNALLED: Final = 128  # plus the signal's number is the exit code, as in a shell
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
+
+
+def main(worker: int, socket: int) -> None:
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans become our children, even those that start a session of their own
+    for number in (signal.SIGTERM, signal.SIGINT):  # systemd signals every process, but the worker decides when we stop
+        signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL])
+    if child := os.fork():
+        _guard(worker, child)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [KILL_SIGNAL])
+    os.setpgid(0, 0)
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    importlib.import_module("kvstore.tasks.processes.child_main").serve(socket)
+
+
+def _guard(worker: int, child: int) -> NoReturn:
+    def check(number: int, _: object) -> None:
+        if number == KILL_SIGNAL or os.getppid() != worker:
+            with suppress(OSError):
+                os.kill(child, signal.SIGKILL)
+
+    signal.signal(KILL_SIGNAL, check)
+    signal.signal(signal.SIGALRM, check)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [KILL_SIGNAL])
+    signal.setitimer(signal.ITIMER_REAL, POLL_SECONDS, POLL_SECONDS)
+    exited = status = 0
+    while exited != child:
+        exited, status = os.wait()
+    signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL, signal.SIGALRM])
+    with suppress(OSError):
+        os.killpg(child, signal.SIGKILL)
+    while killed := [orphan for orphan in _children() if _kill(orphan)]:
+        for orphan in killed:
+            os.waitpid(orphan, 0)  # its own children are ours now
+    code = os.waitstatus_to_exitcode(status)
+    os._exit(code if code >= 0 else SIGNALLED - code)
+
+
+def _kill(process: int) -> bool:
+    try:
+        os.kill(process, signal.SIGKILL)
+    except OSError:  # it runs as another user
+        return False
+    return True
+
+
+def _children() -> list[int]:
+    found = []
+    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else ()):
+        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
+            if int(file.read().rpartition(b")")[2].split()[1]) == os.getpid():
+                found.append(int(name))
+    return found
+
+
+def _prctl(option: int, value: int) -> None:
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value), 0, 0, 0)
+
+
+if __name__ == "__main__":
+    sys.path[:] = sys.argv[3:]
+    main(int(sys.argv[1]), int(sys.argv[2]))

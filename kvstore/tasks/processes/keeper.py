@@ -1,0 +1,69 @@
+"""The worker's side of its keeper process, which keeper_main.py describes."""
+
+import math
+import os
+import pickle
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from typing import Final, final
+
+from kvstore.client.logs import Logger
+from kvstore.tasks.app import App
+from kvstore.tasks.processes import keeper_main
+
+log = Logger("kvstore.tasks.keeper")
+
+RESTART_SECONDS: Final = 5.0  # at least, between two starts of the process
+
+
+@final
+class Keeper:
+    def __init__(self, app: App, queues: Sequence[str]) -> None:
+        self.lease = 0
+        self._app = app
+        self._queues = queues
+        self._process: subprocess.Popen[bytes] | None = None
+        self._pipe = -1
+        self._started_at = -math.inf
+        self._deadline = math.inf
+        self._needs_heartbeats = False
+
+    def pulse(self, deadline: float) -> None:
+        """Show that the loop runs. `deadline` is the earliest one among the attempts on the loop."""
+        self._deadline = deadline
+        try:
+            if self._process is None and time.monotonic() - self._started_at > RESTART_SECONDS:
+                self._start()
+            if self._process is not None:
+                os.write(self._pipe, keeper_main.PULSE.pack(self.lease, deadline, self._needs_heartbeats))
+        except BlockingIOError:  # the keeper has been stopped for a long time
+            pass
+        except OSError as error:
+            log.warning("keeper process is not running; restarting it", reason=str(error))
+            self.close()
+
+    def announce(self, deadline: float, needs_heartbeats: bool) -> None:
+        """Tell the keeper about an attempt before it starts, since it may block the next pulse."""
+        if deadline < self._deadline or needs_heartbeats > self._needs_heartbeats:
+            self._needs_heartbeats |= needs_heartbeats
+            self.pulse(min(deadline, self._deadline))
+
+    def close(self) -> None:
+        process, self._process = self._process, None
+        if process is not None:
+            with process:
+                process.kill()
+
+    def _start(self) -> None:
+        self._started_at = time.monotonic()
+        # The settings go through the pipe because they may contain a password.
+        settings = pickle.dumps((self._app.endpoints, self._app._options, self._queues))
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", keeper_main.__file__], bufsize=0, stdin=subprocess.PIPE, start_new_session=True
+        )
+        assert self._process.stdin is not None
+        self._pipe = self._process.stdin.fileno()
+        os.write(self._pipe, pickle.dumps((os.getpid(), sys.path, settings)))
+        os.set_blocking(self._pipe, False)

@@ -1,0 +1,85 @@
+"""The keeper: a small process that stands in for its worker while a task holds the GIL or blocks the event loop.
+
+The worker's loop sends it pulses. When they stop although the worker is neither dead nor stopped, the keeper renews the
+lease, and takes over the worker's stream with a capacity of zero, to send the heartbeats. The worker takes the stream
+back by reconnecting. The keeper imports the client only when it is needed, since most workers never block.
+"""
+
+import importlib
+import math
+import os
+import pickle
+import signal
+import struct
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from typing import Any, BinaryIO, Final, final
+
+# The lease, the earliest deadline of an attempt on the loop, and whether an attempt has a heartbeat timeout.
+PULSE: Final = struct.Struct("!qd?")
+BLOCKED_SECONDS: Final = 0.9  # without a pulse
+BLOCKED_SECONDS_MAX: Final = 300.0  # after that, the worker counts as hung and loses its tasks
+POLL_SECONDS: Final = 0.2
+INTERRUPT_SIGNAL: Final = signal.SIGURG  # ignored by default, and hardly used
+
+
+@final
+class Watched:
+    """What the keeper knows about its worker."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self.lease = 0
+        self.deadline = math.inf
+        self.needs_heartbeats = False
+        self.pulsed_at = time.monotonic()
+
+    def read_pulses(self, pipe: BinaryIO) -> None:
+        while len(pulse := pipe.read(PULSE.size)) == PULSE.size:
+            self.lease, self.deadline, self.needs_heartbeats = PULSE.unpack(pulse)
+            self.pulsed_at = time.monotonic()
+        os._exit(0)
+
+    @property
+    def is_silent(self) -> bool:
+        return time.monotonic() - self.pulsed_at > BLOCKED_SECONDS
+
+    def is_blocked(self) -> bool:
+        """Whether the keeper should stand in. Exits if the worker is dead."""
+        if os.getppid() != self.pid:  # a process that a task has forked may keep the pipe open
+            os._exit(0)
+        is_hung = time.monotonic() - self.pulsed_at > BLOCKED_SECONDS_MAX
+        return bool(self.lease) and self.is_silent and not is_hung and not self._is_stopped()
+
+    def interrupt_overdue(self) -> None:
+        """Have the worker interrupt the task that blocks its loop, if that task may be past its `run_timeout`."""
+        if self.is_silent and time.monotonic() > self.deadline:
+            os.kill(self.pid, INTERRUPT_SIGNAL)
+
+    def _is_stopped(self) -> bool:
+        with suppress(OSError):
+            if sys.platform != "linux":
+                return b"T" in subprocess.run(["ps", "-ostate=", f"-p{self.pid}"], capture_output=True).stdout  # noqa: PLW1510
+            with open(f"/proc/{self.pid}/stat", "rb") as file:
+                return file.read().rpartition(b")")[2].split()[0] in b"Tt"
+        return False
+
+
+def main() -> None:
+    for number in (signal.SIGTERM, signal.SIGINT):  # the worker still needs its keeper during the grace period
+        signal.signal(number, signal.SIG_IGN)
+    pid, sys.path[:], settings = pickle.load(sys.stdin.buffer)
+    worker = Watched(pid)
+    threading.Thread(target=worker.read_pulses, args=(sys.stdin.buffer,), daemon=True).start()
+    while not (worker.is_blocked() or worker.needs_heartbeats):
+        time.sleep(POLL_SECONDS)
+    module: Any = importlib.import_module("kvstore.tasks.processes.stand_in")
+    module.run(worker, *pickle.loads(settings))
+
+
+if __name__ == "__main__":
+    with suppress(EOFError):
+        main()

@@ -1,0 +1,61 @@
+"""What the keeper process tells the cluster on behalf of a blocked worker."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from kvstore.client.client import Client
+from kvstore.client.errors import ClientError
+from kvstore.client.tasks.work import WorkStream
+from kvstore.tasks.processes.keeper_main import POLL_SECONDS, Watched
+
+RENEW_SECONDS: Final = 1.0
+HANDOVER_POLLS: Final = 25  # for which the keeper's stream stays open while the worker reconnects
+
+
+def run(worker: Watched, endpoints: str | Sequence[str], options: dict[str, Any], queues: Sequence[str]) -> None:
+    async def watch() -> None:
+        async with Client(endpoints, **options) as client:
+            await asyncio.gather(_renew_lease(client, worker), _hold_stream(client, worker, queues))
+
+    asyncio.run(watch())
+
+
+async def _renew_lease(client: Client, worker: Watched) -> None:
+    while True:
+        if worker.is_blocked():
+            with suppress(ClientError):
+                await client.lease_keep_alive_once(worker.lease, timeout=3 * RENEW_SECONDS)
+                await asyncio.sleep(RENEW_SECONDS - POLL_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+async def _hold_stream(client: Client, worker: Watched, queues: Sequence[str]) -> None:
+    while True:
+        if worker.is_blocked():
+            stream = client.tasks.work(worker.lease, queues, 0, reports_starts=True)
+            stream.reconnects = False  # or it would take the stream from the worker again
+            await _send_heartbeats(stream, worker)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+async def _send_heartbeats(stream: WorkStream, worker: Watched) -> None:
+    """Return when the stream has closed, which it does when the worker reconnects, or when it is no longer needed."""
+    held: dict[int, str] = {}
+
+    async def read() -> None:
+        with suppress(ClientError):
+            async for message in stream:
+                held.update({attempt.token: "" for attempt in message.attempts})
+                for token in message.cancelled:
+                    held.pop(token, None)
+
+    reading, polls_left = asyncio.create_task(read()), HANDOVER_POLLS
+    while polls_left and not reading.done():
+        worker.interrupt_overdue()
+        if held:
+            stream.beat(held)
+        await asyncio.wait([reading], timeout=POLL_SECONDS)
+        polls_left = HANDOVER_POLLS if worker.is_blocked() else polls_left - 1
+    reading.cancel()

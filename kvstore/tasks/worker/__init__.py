@@ -1,0 +1,313 @@
+"""The worker, which runs assigned tasks and completes each one atomically with its writes.
+
+A worker is identified by a lease, which it keeps through any outage. Only when the cluster says that the lease is gone
+have its tasks been reassigned. The worker then stops them and starts again with a new lease.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, final
+
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
+from kvstore.client.errors import NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
+from kvstore.client.logs import Logger
+from kvstore.client.recipes.session import Session
+from kvstore.client.tasks.work import WorkStream, must_confirm
+from kvstore.pb.tasks_pb2 import TaskWorkResponse
+from kvstore.tasks.app import App
+from kvstore.tasks.attempt.log_context import label_records
+from kvstore.tasks.attempt.outcome import Outcome
+from kvstore.tasks.hooks import around, around_async
+from kvstore.tasks.processes.child import Children
+from kvstore.tasks.processes.keeper import Keeper
+from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, STOPPED, Job
+from kvstore.tasks.worker.linger import ReportLinger
+from kvstore.tasks.worker.reporter import Reporter, put_back
+from kvstore.tasks.worker.runner import CANCEL_SECONDS, Runner
+from kvstore.tasks.worker.task_log import TaskLog
+
+log = Logger(__name__)
+
+CONCURRENCY: Final = 8
+TTL_SECONDS: Final = 10  # until the tasks of an unreachable worker are reassigned
+GRACE_SECONDS: Final = 30.0  # for running tasks to finish after `stop`
+GIVE_BACK_SECONDS: Final = CANCEL_SECONDS + 2  # after the grace period, for the other tasks to be put back
+HEARTBEAT_SECONDS: Final = 0.5
+HEARTBEAT_SECONDS_MIN: Final = 0.02
+HEARTBEATS_PER_TIMEOUT: Final = 4
+BLOCKED_WARNING_SECONDS: Final = 2.0
+STALL_SECONDS: Final = 0.05  # a report that takes longer must not count towards the attempt's `run_timeout`
+POLL_SECONDS: Final = 0.1  # with `until_empty`
+EMPTY_POLLS: Final = 3  # in a row, because the failure of a group reaches its final task through a timer
+RETRY_SECONDS: Final = 1.0
+ABANDONED_MAX: Final = 100  # functions that could not be stopped; with so many, the worker takes no tasks
+
+
+@final
+class Worker:
+    """Runs an app's tasks. `kvstore worker` is its command-line form.
+
+    queues: the queues to take tasks from. The default is the queues of the app's functions.
+    concurrency: the maximum number of tasks that run at the same time.
+    ttl: the seconds after which the tasks of an unreachable worker are reassigned.
+    grace: the seconds that running tasks have to finish after `stop`.
+    prefetch: the number of extra tasks to hold, so that the next one can start while a completion is being committed.
+    max_tasks_per_child, max_memory_per_child: replace a child process after it has run this many attempts, or when it
+        has this many resident bytes after an attempt. 0 means no limit.
+    child_initializer: a picklable function that each child process calls before it imports the app.
+    task_logger: the structlog logger for the start and the success of each attempt.
+    until_empty: stop when the queues have no running task, and no waiting or delayed one unless they are paused.
+    sync_schedules: call `App.sync_schedules` at the start, if the app has a name.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        queues: Sequence[str] = (),
+        *,
+        concurrency: int = CONCURRENCY,
+        ttl: Duration = TTL_SECONDS,
+        grace: Duration = GRACE_SECONDS,
+        prefetch: int = 0,
+        max_tasks_per_child: int = 0,
+        max_memory_per_child: int = 0,
+        child_initializer: Callable[[], object] | None = None,
+        task_logger: Any = None,
+        until_empty: bool = False,
+        sync_schedules: bool = True,
+    ) -> None:
+        for option, count, least in (("concurrency", concurrency, 1), ("prefetch", prefetch, 0)):
+            if not isinstance(count, int) or count < least:
+                raise InvalidOption(f"{option} must be a whole number of at least {least}, not {count!r}")
+        if isinstance(queues, str):  # or each letter would be a queue
+            queues = [name.strip() for name in queues.split(",") if name.strip()]
+        self._app = app
+        self._queues = list(queues) or sorted({one.queue for one in app.functions.values()}) or ["default"]
+        self._concurrency = concurrency
+        self._prefetch = prefetch
+        self._ttl = math.ceil(duration_ms("ttl", ttl) / 1000)
+        self._grace = grace.total_seconds() if isinstance(grace, timedelta) else grace
+        self._until_empty = until_empty
+        self._must_sync = sync_schedules and bool(app.name)
+        self._stopping = asyncio.Event()
+        self._jobs: dict[int, Job] = {}  # by token
+        self._tasks: set[asyncio.Task[None]] = set()  # one for each job
+        self._beaten_at = 0.0  # the monotonic time of the last heartbeat
+        task_log = TaskLog(task_logger)
+        children = Children(app, max_tasks_per_child, max_memory_per_child, child_initializer)
+        self._keeper = Keeper(app, self._queues)
+        self._runner = Runner(app, concurrency, children, self._keeper, task_log)
+        self._reporter = Reporter(app, task_log)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `stop` was called."""
+        return self._stopping.is_set()
+
+    @property
+    def has_running_threads(self) -> bool:
+        """Whether task functions are still running in threads. Python waits for them before it exits."""
+        return bool(self._runner.in_threads)
+
+    has_given_up = has_running_threads  # the former name
+
+    @property
+    def abandoned(self) -> int:
+        """The number of threads and coroutines that are still running although their attempt is over."""
+        return len(self._runner.abandoned)
+
+    def stop(self) -> None:
+        """Stop taking tasks. `run` returns when the running tasks have finished or the grace period is over."""
+        self._stopping.set()
+
+    async def run(self) -> None:
+        """Run tasks until `stop` is called. Raises `ClientError` if the cluster rejects the worker."""
+        label_records()
+        with around(self._app.hooks.process), self._runner.interrupting():
+            async with around_async(self._app.hooks.worker):
+                log.info("worker started", queues=self._queues, concurrency=self._concurrency)
+                try:
+                    while not self.is_stopping:
+                        await self._run_session()
+                finally:
+                    self._keeper.close()
+                    await self._runner.close()
+
+    async def _run_session(self) -> None:
+        try:
+            if self._must_sync:
+                await self._sync_schedules()
+            async with Session(self._app.client, self._ttl, outlasts_outages=True) as session:
+                await self._serve(session)
+        except (SessionExpired, NotFound):
+            log.warning("worker lease expired; its tasks were reassigned")
+        except (Unavailable, Overloaded) as error:
+            log.warning("cluster is unreachable; retrying", reason=error.message)
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _sync_schedules(self) -> None:
+        try:
+            log.info("schedules synchronized", app=self._app.name, deleted=await self._app.sync_schedules())
+            self._must_sync = False
+        except (NoSpace, QuotaExceeded) as error:  # the worker is needed to free the space
+            log.error("could not store the app's schedules", reason=error.message)
+
+    async def _serve(self, session: Session) -> None:
+        """Run tasks under the session's lease, until it is lost or the worker has stopped."""
+        self._keeper.lease = session.lease
+        stream = self._app.client.tasks.work(session.lease, self._queues, self._capacity(), reports_starts=True)
+        stream.set_prefetch(self._prefetch)
+        duties = [self._send_heartbeats(stream), self._read(session, stream), self._drain(stream), _expire(session)]
+        tasks = [asyncio.create_task(duty) for duty in duties]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            self._keeper.lease = 0
+            for job in self._jobs.values():
+                job.stopped = None  # tells `_execute` that this cancellation is not to be reported
+            await _cancel([*tasks, *self._tasks])
+            self._jobs.clear()
+
+    def _capacity(self) -> int:
+        return 0 if self.is_stopping or self.abandoned >= ABANDONED_MAX else self._concurrency + self._prefetch
+
+    async def _send_heartbeats(self, stream: WorkStream) -> None:
+        capacity = self._capacity()
+        while True:
+            self._keeper.pulse(self._runner.loop_deadline)
+            if self._jobs:
+                self._beat(stream)
+            if capacity != self._capacity() and not self.is_stopping:
+                stream.set_capacity(capacity := self._capacity())
+                if not capacity:
+                    log.error("too many task functions hang; taking no tasks until some return", count=self.abandoned)
+            due = time.monotonic() + HEARTBEAT_SECONDS
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+            if (late := time.monotonic() - due) > BLOCKED_WARNING_SECONDS:
+                log.warning("worker was blocked; run CPU-bound or blocking tasks isolated", seconds=round(late, 1))
+
+    def _beat(self, stream: WorkStream) -> None:
+        progress = {}
+        for token, job in self._jobs.items():
+            progress[token], job.progress = job.progress, ""
+        timed = [(token, job) for token, job in self._jobs.items() if job.deadline < math.inf]
+        stream.beat(progress, [token for token, job in timed if job.is_reporting or job.has_met_outage])
+        self._beaten_at = time.monotonic()
+
+    def _beat_faster(self, stream: WorkStream, job: Job) -> None:
+        """Send additional heartbeats while the worker holds a job whose `heartbeat_timeout` needs them."""
+        seconds = job.task.heartbeat_timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
+        if 0 < seconds < HEARTBEAT_SECONDS and self._jobs.get(job.assigned.token) is job:
+            seconds = max(seconds, HEARTBEAT_SECONDS_MIN)
+            if time.monotonic() - self._beaten_at > seconds / 2:  # one heartbeat serves all jobs
+                self._beat(stream)
+            asyncio.get_running_loop().call_later(seconds, self._beat_faster, stream, job)
+
+    async def _drain(self, stream: WorkStream) -> None:
+        """Wait for `stop`, let the running attempts finish, and put the others back."""
+        if self._until_empty:
+            await self._stop_when_empty()
+        await self._stopping.wait()
+        stream.set_capacity(0)
+        for job in self._jobs.values():
+            if not job.started_at:
+                job.stop(GIVEN_BACK)
+        if self._tasks:
+            log.info("waiting for running tasks to finish", tasks=len(self._tasks))
+            await asyncio.wait(self._tasks, timeout=self._grace)
+        for job in self._jobs.values():
+            job.stop(GIVEN_BACK)
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=GIVE_BACK_SECONDS)
+
+    async def _stop_when_empty(self) -> None:
+        empty_polls = 0
+        while empty_polls < EMPTY_POLLS and not self.is_stopping:
+            await asyncio.sleep(POLL_SECONDS)
+            empty_polls = 0 if self._jobs or await self._has_backlog() else empty_polls + 1
+        self.stop()
+
+    async def _has_backlog(self) -> bool:
+        try:
+            queues = await self._app.client.tasks.queues(*self._queues)
+        except (Unavailable, Overloaded):
+            return True
+        return any(one.running or ((one.waiting or one.delayed) and not one.paused) for one in queues)
+
+    async def _read(self, session: Session, stream: WorkStream) -> None:
+        async for message in stream:
+            self._dispatch(session, stream, message)
+
+    def _dispatch(self, session: Session, stream: WorkStream, message: TaskWorkResponse) -> None:
+        create_task, stopped = asyncio.get_running_loop().create_task, GIVEN_BACK if self.is_stopping else None
+        linger = ReportLinger()
+        for assigned in message.attempts:
+            token = assigned.token
+            if token not in self._jobs:  # assignments are resent after a reconnect
+                job = self._jobs[token] = Job(assigned, assigned.task, must_confirm(assigned), stopped=stopped)
+                if not job.must_confirm:  # otherwise a late report could cost the task an attempt
+                    job.linger = linger
+                    linger.running += 1
+                task = create_task(self._handle(session, stream, job))
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+                if job.task.heartbeat_timeout_ms:
+                    self._beat_faster(stream, job)
+        for token in message.cancelled:
+            if held := self._jobs.get(token):
+                is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS  # the cluster's clock starts earlier
+                held.stop(held.timeout_failure() if is_late else STOPPED if held.started_at else NOT_STARTED)
+
+    async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
+        stall = None
+        if job.task.run_timeout_ms:
+            job.report_stall = partial(
+                asyncio.get_running_loop().call_soon_threadsafe, stream.beat, {}, [job.assigned.token]
+            )
+        try:
+            outcome = job.stopped or await self._execute(session, stream, job)
+            if job.linger is not None:
+                await job.linger.finished()
+            if job.deadline < math.inf:
+                job.is_reporting = True
+                stall = asyncio.get_running_loop().call_later(STALL_SECONDS, job.report_stall)
+            await self._reporter.report(session, job, outcome)
+        finally:
+            if stall is not None:
+                stall.cancel()
+            del self._jobs[job.assigned.token]
+
+    async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
+        name, functions = job.task.name, self._app.functions
+        if name not in functions:
+            known = ", ".join(sorted(functions))
+            return put_back(job, f"this worker has no task named {name!r}; registered tasks: {known}")
+        task = job.runs_in = asyncio.current_task()
+        assert task is not None
+        try:
+            return await self._runner.run(job, functions[name], session, stream)
+        except asyncio.CancelledError:
+            if job.stopped is None:
+                raise
+            return job.stopped
+        except Exception as error:  # for example, the system has no thread or process to spare
+            return put_back(job, f"the worker could not run the attempt: {error!r}")
+        finally:
+            job.runs_in = None
+            task.uncancel()
+
+
+async def _expire(session: Session) -> None:
+    await session.lost()
+    raise SessionExpired("the worker's lease has expired")
+
+
+async def _cancel(tasks: "list[asyncio.Task[Any]]") -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

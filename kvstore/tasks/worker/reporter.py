@@ -1,0 +1,135 @@
+"""Reports the outcome of an attempt to the cluster, and decides whether a failure counts against its task."""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar, final
+
+from kvstore.client.errors import (
+    ClientError,
+    DataLoss,
+    DuplicateKey,
+    Overloaded,
+    PreconditionFailed,
+    RequestTooLarge,
+    ResponseDropped,
+    SessionExpired,
+    TooManyOperations,
+)
+from kvstore.client.recipes.session import Session
+from kvstore.client.topics.failures import ERROR_LENGTH_MAX
+from kvstore.common.transactions import TASKS_MAX, AnyTxn
+from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.tasks.app import App
+from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
+from kvstore.tasks.worker.job import Job
+from kvstore.tasks.worker.task_log import TaskLog
+
+T = TypeVar("T")
+
+RETRY_SECONDS: Final = 1.0
+PUT_BACK_SECONDS: Final = 0.5  # the first delay of a task that this worker cannot run
+CONFLICT_SECONDS: Final = 0.02  # the delay after a task's second conflict; there is none after the first
+DELAY_SECONDS_MAX: Final = 10.0
+CONFLICTS_MAX: Final = 100  # of one task on one worker; further ones count as failures
+REMEMBERED_MAX: Final = 10_000  # tasks with conflicts
+CONDITION_FALSE: Final = "a condition of the task's transaction was false"
+
+
+def put_back(job: Job, reason: str) -> Failure:
+    """Return the outcome of an attempt that this worker cannot run, although another worker may be able to."""
+    delay = _backoff(PUT_BACK_SECONDS, job.assigned.releases)
+    return Failure(reason[:ERROR_LENGTH_MAX], is_released=True, delay=delay)
+
+
+@final
+class Reporter:
+    def __init__(self, app: App, log: TaskLog) -> None:
+        self._app = app
+        self._log = log
+        self._conflicts: dict[str, tuple[int, int]] = {}  # by task id: their count, and the last conditions' hash
+        self._ignores_delays = False  # the cluster has a member of an older version
+
+    async def report(self, session: Session, job: Job, outcome: Outcome) -> None:
+        """Return when the cluster has the outcome, or the attempt is no longer this worker's. Outlasts outages."""
+        try:
+            failure = await self._complete(session, job, outcome) if isinstance(outcome, Success) else outcome
+            if failure is None:
+                self._log.succeeded(job)
+            else:
+                await self._fail(session, job, put_back(job, failure.error) if failure.is_throttled else failure)
+        except (PreconditionFailed, SessionExpired):
+            pass
+
+    async def _complete(self, session: Session, job: Job, success: Success) -> Failure | None:
+        id_, tasks = job.task.id, self._app.client.tasks
+        call = partial(tasks.complete, id_, job.assigned.token, success.result, success.txn, success.tasks)
+        try:
+            response = await self._insist(session, job, call, (Overloaded, DataLoss, ResponseDropped))
+        except ClientError as refused:
+            is_final = isinstance(refused, RequestTooLarge | TooManyOperations | DuplicateKey)
+            text = f"the cluster rejected the task's completion: {refused.message}"
+            return Failure(text[:ERROR_LENGTH_MAX], is_final=is_final or len(success.tasks) > TASKS_MAX)
+        except Exception as error:  # the task has put something into `current()` that cannot be encoded
+            return Failure.of(error)
+        if not response.completed:
+            return self._conflict(job, success.txn or TxnRequest())
+        self._conflicts.pop(id_, None)
+        return None
+
+    def _conflict(self, job: Job, txn: AnyTxn) -> Failure:
+        """A task that has lost a race reads newer values next time. If its conditions stay the same, it has not."""
+        id_ = job.task.id
+        conditions = hash(frozenset(compare.SerializeToString() for compare in txn.compare))
+        count, before = self._conflicts.pop(id_, (0, None))
+        self._conflicts[id_] = (count + 1, conditions)
+        if len(self._conflicts) > REMEMBERED_MAX:
+            del self._conflicts[next(iter(self._conflicts))]
+        if conditions == before or count >= CONFLICTS_MAX:
+            return Failure(CONDITION_FALSE)
+        earlier = max(count, job.assigned.releases)
+        delay = _backoff(CONFLICT_SECONDS, earlier - 1) if earlier else 0.0
+        return Failure(CONDITION_FALSE, is_released=True, delay=delay)
+
+    async def _fail(self, session: Session, job: Job, failure: Failure) -> None:
+        if failure.is_released and failure.error == CONDITION_FALSE:
+            self._log.conflicted(job)
+        else:
+            self._log.failed(job, failure)
+        delay = failure.delay if failure.is_released else None
+        if delay and self._ignores_delays:
+            await asyncio.sleep(min(delay, RETRY_SECONDS))  # the task comes straight back, so wait here
+        state = await self._insist(
+            session,
+            job,
+            lambda: self._app.client.tasks.fail(
+                job.task.id,
+                job.assigned.token,
+                failure.error,
+                is_final=failure.is_final,
+                is_released=failure.is_released,
+                is_leaving=failure.is_leaving,
+                delay=failure.delay,
+            ),
+            (ClientError,),
+        )
+        if delay:
+            self._ignores_delays = state == "waiting"
+
+    async def _insist(
+        self, session: Session, job: Job, call: Callable[[], Awaitable[T]], passing: tuple[type[ClientError], ...]
+    ) -> T:
+        """Repeat a call while the cluster is unreachable or raises one of the `passing` errors, as during an alarm."""
+        while True:
+            try:
+                return await session.retry(call)
+            except passing as refused:
+                if isinstance(refused, PreconditionFailed | SessionExpired):
+                    raise
+                self._log.not_reported(job, refused.message)
+            await asyncio.sleep(RETRY_SECONDS)
+
+
+def _backoff(first: float, earlier: int) -> float:
+    return min(first * 2.0 ** min(earlier, 30), DELAY_SECONDS_MAX) * random.uniform(0.5, 1)

@@ -1,0 +1,191 @@
+"""Runs a worker's attempts in a limited number of slots: on its event loop, in threads or in child processes."""
+
+import asyncio
+import inspect
+import math
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import copy_context
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, final
+
+from kvstore.client.errors import ClientError
+from kvstore.client.recipes.session import Session
+from kvstore.client.tasks.work import WorkStream
+from kvstore.tasks.app import App
+from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.group_results import group_results
+from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
+from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.errors import FailedTask
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.processes.child import Child, Children
+from kvstore.tasks.processes.keeper import Keeper
+from kvstore.tasks.processes.keeper_main import INTERRUPT_SIGNAL
+from kvstore.tasks.worker.job import NOT_STARTED, Job
+from kvstore.tasks.worker.task_log import TaskLog
+from kvstore.tasks.worker.threads import Threads
+
+CANCEL_SECONDS: Final = 3.0  # for a cancelled coroutine to return, before it is abandoned
+
+
+@final
+class Runner:
+    """A function that cannot be stopped is *abandoned*: it goes on without a slot, and its outcome is discarded."""
+
+    def __init__(self, app: App, concurrency: int, children: Children, keeper: Keeper, log: TaskLog) -> None:
+        self._app = app
+        self._children = children
+        self._keeper = keeper
+        self._log = log
+        self._slots = asyncio.Semaphore(concurrency)
+        self._suspect = asyncio.Lock()  # one at a time, so that the cluster can tell which one kills the worker
+        self._threads = Threads()
+        self._on_loop: dict[Attempt, Job] = {}
+        self.in_threads: set[Attempt] = set()
+        self.abandoned: set[Attempt] = set()
+
+    @property
+    def loop_deadline(self) -> float:
+        """The earliest deadline of the attempts on the event loop."""
+        return min([job.deadline for job in self._on_loop.values()], default=math.inf)
+
+    async def run(self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream) -> Outcome:
+        """Wait for a slot, and run the attempt. Cancelling this call stops the attempt."""
+        if not job.assigned.is_suspect:
+            async with self._slots:
+                return await self._prepare_and_run(job, function, session, stream)
+        async with self._suspect, self._slots:
+            return await self._prepare_and_run(job, function, session, stream)
+
+    async def close(self) -> None:
+        self._threads.close()
+        await self._children.close()
+
+    async def _prepare_and_run(
+        self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream
+    ) -> Outcome:
+        assigned, task = job.assigned, job.task
+        attempt = Attempt(
+            task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
+        )
+        attempt._limits = self._app.client._calls.limits
+        attempt.name = function.name
+        if task.HasField("failure"):
+            failed = task.failure
+            attempt.failure = FailedTask(failed.id, failed.queue, failed.name, failed.error, failed.attempts)
+        call = Call(self._app, function, attempt, task.payload, ())
+        if task.waits_for:
+            try:
+                call.results = await session.retry(lambda: group_results(self._app.client.tasks, task))
+            except (ClientError, PermissionError) as error:
+                return Failure.of(error)
+        child = await self._children.take(function) if function.isolated else None
+        if isinstance(child, Failure):
+            return child
+        try:
+            if job.must_confirm and not await stream.start(assigned):
+                return NOT_STARTED
+            return await self._run_timed(job, call, child)
+        finally:
+            if child is not None:
+                self._children.give_back(child)
+
+    async def _run_timed(self, job: Job, call: Call, child: Child | None) -> Outcome:
+        task, timer = job.task, None
+        self._log.started(job)
+        job.started_at = time.monotonic()
+        if task.run_timeout_ms:  # the cluster enforces it too, but may be unreachable
+            job.deadline = job.started_at + task.run_timeout_ms / 1000
+            timer = asyncio.get_running_loop().call_later(task.run_timeout_ms / 1000, job.time_out)
+        if task.heartbeat_timeout_ms:
+            self._keeper.announce(math.inf, True)
+        try:
+            if child is not None:
+                return await child.run(call, job.note_outage)
+            if inspect.iscoroutinefunction(call.function.function):
+                return await self._run_on_loop(job, call)
+            return await self._run_in_thread(call)
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def _run_on_loop(self, job: Job, call: Call) -> Outcome:
+        def forget(_: object) -> None:
+            del self._on_loop[call.attempt]
+            self.abandoned.discard(call.attempt)
+
+        self._keeper.announce(job.deadline, False)
+        self._on_loop[call.attempt] = job
+        calling = asyncio.create_task(call.run_async())
+        calling.add_done_callback(forget)
+        try:
+            return await asyncio.shield(calling)
+        except asyncio.CancelledError:
+            call.attempt.is_cancelled = True
+            if calling.cancel():
+                self.abandoned.add(call.attempt)
+                await asyncio.wait([calling], timeout=CANCEL_SECONDS)
+            if job.stopped is None or not calling.done() or calling.cancelled():
+                raise
+            found = calling.result()  # its traceback shows where the function was when it was stopped
+            return found if isinstance(found, Success) else replace(job.stopped, traceback=found.traceback)
+
+    async def _run_in_thread(self, call: Call) -> Outcome:
+        loop, attempt, context = asyncio.get_running_loop(), call.attempt, copy_context()
+        outcome: asyncio.Future[Outcome] = loop.create_future()
+
+        def run() -> Callable[[], None]:
+            found = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
+            self.in_threads.discard(attempt)
+            return partial(_call_on_loop, loop, finish, found)
+
+        def finish(found: Outcome) -> None:
+            self.abandoned.discard(attempt)
+            if not outcome.cancelled():
+                outcome.set_result(found)
+
+        self.in_threads.add(attempt)
+        try:
+            self._threads.start(run)
+        except BaseException:
+            self.in_threads.discard(attempt)
+            raise
+        try:
+            return await outcome
+        except BaseException:
+            attempt.is_cancelled = True
+            if attempt in self.in_threads:
+                self.abandoned.add(attempt)
+            raise
+
+    @contextmanager
+    def interrupting(self) -> Iterator[None]:
+        """Let the keeper's signal interrupt a coroutine that blocks the loop beyond its `run_timeout`."""
+
+        def interrupt(*_: object) -> None:
+            attempt = running.get(None)
+            job = self._on_loop.get(attempt) if attempt is not None and asyncio.current_task() else None
+            if job is not None and time.monotonic() > job.deadline:
+                raise asyncio.CancelledError(f"{job.timeout_failure().error}, and blocked the event loop")
+
+        is_free = signal.getsignal(INTERRUPT_SIGNAL) == signal.SIG_DFL
+        if not is_free or threading.current_thread() is not threading.main_thread():
+            yield
+            return
+        signal.signal(INTERRUPT_SIGNAL, interrupt)
+        try:
+            yield
+        finally:
+            signal.signal(INTERRUPT_SIGNAL, signal.SIG_DFL)
+
+
+def _call_on_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[Outcome], None], outcome: Outcome) -> None:
+    try:  # noqa: SIM105 -- `suppress` would take three more calls for each task
+        loop.call_soon_threadsafe(callback, outcome)
+    except RuntimeError:  # the loop is closed
+        pass
