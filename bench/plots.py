@@ -1,4 +1,4 @@
-"""Plots of results, as SVG in build/bench: ratios as bars, latencies as curves, series over a quantity."""
+"""Draws results as PNG files, by default in build/bench: ratios as bars, and latencies and series as curves."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 COLORS: Final = {"kvstore": "#1f6fb4", "etcd": "#d9822b", "pysyncobj": "#7a7a7a"}
 LATENCY_ROWS: Final = ("put-1", "put-50", "put-1000", "put-1m", "put-latency", "get-lin-50", "get-ser-50", "mix-50")
 CURVE_PERCENTS: Final = [*range(1, 100), 99.5, 99.9, 99.95, 99.99]
+DOTS_PER_INCH: Final = 80  # keeps the pictures of the manual small
 
 
 def figure(width: float, height: float, *, rows: int = 1, columns: int = 1) -> tuple["Figure", list[Any]]:
@@ -22,7 +23,7 @@ def figure(width: float, height: float, *, rows: int = 1, columns: int = 1) -> t
     import matplotlib as mpl
 
     mpl.use("Agg")
-    mpl.rcParams.update({"svg.hashsalt": "kvstore", "axes.grid": True, "grid.alpha": 0.3, "font.size": 9})
+    mpl.rcParams.update({"axes.grid": True, "grid.alpha": 0.3, "font.size": 9})
     from matplotlib.figure import Figure
 
     made = Figure(figsize=(width, height), layout="constrained")
@@ -32,12 +33,12 @@ def figure(width: float, height: float, *, rows: int = 1, columns: int = 1) -> t
 def save(made: "Figure", name: str, folder: Path | None = None) -> list[Path]:
     folder = folder or RESULTS
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{name}.svg"
-    made.savefig(path, metadata={"Date": None})  # the same results make the same file
+    path = folder / f"{name}.png"
+    made.savefig(path, dpi=DOTS_PER_INCH)
     return [path]
 
 
-def ratios(lines: list[Line], folder: Path | None = None) -> list[Path]:
+def ratios(lines: list[Line]) -> list[Path]:
     """Plot our figures divided by the other system's, or the inverse where less is better."""
     drawn = [line for line in lines if line.ratio and line.row.must is not None]
     if not drawn:
@@ -54,14 +55,14 @@ def ratios(lines: list[Line], folder: Path | None = None) -> list[Path]:
     axes.set_xscale("log")
     axes.set_xticks([0.25, 0.5, 1, 2, 4, 8, 16], ["1/4", "1/2", "1", "2", "4", "8", "16"])
     axes.set_xlabel("kvstore relative to the other system (log scale; further right is better)")
-    return save(made, "ratios", folder)
+    return save(made, "ratios")
 
 
 def _better(ratio: float, row: Row) -> float:
     return 1 / ratio if row.lower else ratio
 
 
-def latencies(results: list[Result], rows: list[Row], folder: Path | None = None) -> list[Path]:
+def latencies(results: list[Result], rows: list[Row]) -> list[Path]:
     """The percentiles of some rows as curves, over all rounds."""
     names = [name for name in LATENCY_ROWS if name in {row.measure for row in rows}]
     found = {name: _merged(results, name) for name in names}
@@ -81,7 +82,7 @@ def latencies(results: list[Result], rows: list[Row], folder: Path | None = None
         axes[place].legend()
     for unused in axes[len(drawn) :]:
         unused.axis("off")
-    return save(made, "latency", folder)
+    return save(made, "latency")
 
 
 def _merged(results: Iterable[Result], name: str) -> dict[str, Histogram]:

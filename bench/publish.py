@@ -7,7 +7,7 @@ both sides of a ratio always come from the same run.
 import json
 from typing import Final
 
-from bench import plots, report
+from bench import report
 from bench.report import Line, Result
 from bench.rows import ROWS
 from bench.runner import wanted
@@ -37,9 +37,6 @@ def publish(results: list[Result]) -> None:
     runs = published()
     PAGE.write_text(filled(PAGE, "bench", "\n\n".join(section(build, found) for build, found in runs.items())))
     README.write_text(filled(README, "bench", headline(runs)))
-    lines = measured(runs[build])
-    for path in [*plots.ratios(lines, FOLDER), *plots.latencies(runs[build], [line.row for line in lines], FOLDER)]:
-        path.replace(path.with_stem(f"{build}-{path.stem}"))
 
 
 def published() -> Runs:
@@ -56,12 +53,10 @@ def measured(results: list[Result]) -> list[Line]:
 def section(build: str, results: list[Result]) -> str:
     rounds = max(one["round"] for one in results) + 1
     windows = _listed([f"{one['effort']['seconds']:g} s" for one in results])
-    folder = "../../bench/results"
     return (
         f"### {build.capitalize()} build\n\n"
         f"Measured at {_commits(results)} against etcd {report.release(results)}, on {_machines(results)}.\n"
-        f"Figures are medians of up to {rounds} rounds, with windows of {windows}.\n"
-        f"Plots: [ratios]({folder}/{build}-ratios.svg),\n[latency percentiles]({folder}/{build}-latency.svg).\n\n"
+        f"Figures are medians of up to {rounds} rounds, with windows of {windows}.\n\n"
         f"{report.table(measured(results), targets=False)}"
     )
 

@@ -194,14 +194,14 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
         raise RefusedError("the log was not shipped")
 
 
-def draw(samples: list[Sample]) -> list[Path]:
+def draw(samples: list[Sample], folder: Path | None = None) -> list[Path]:
     loaded = [one for one in samples if one["phase"] == "load"]
     titles = {name: resource.title for name, resource in RESOURCES.items()} | {"p99_ms": "p99, ms"}
     found = []
     for name, title in titles.items():
         curve = {"kvstore": [(one["minute"], one[name]) for one in loaded]}
         found.append(plots.Panel(title, "minutes", title, curve, logarithmic=False))
-    return plots.panels(found, "soak", columns=3) if loaded else []
+    return plots.panels(found, "soak", columns=3, folder=folder) if loaded else []
 
 
 def main() -> int:

@@ -122,8 +122,8 @@ def test_exit_code_is_1_only_if_a_row_is_refused(
     assert ("gRPC status 14" in printed.err) == bool(code)
     [kept] = tmp_path.glob("*.jsonl")
     assert len(report.read(kept)) == 2
-    assert (tmp_path / "ratios.svg").exists() != bool(code)
-    assert (tmp_path / "latency.svg").exists()
+    assert (tmp_path / "ratios.png").exists() != bool(code)
+    assert (tmp_path / "latency.png").exists()
 
 
 async def test_systems_alternate_for_each_row(monkeypatch: pytest.MonkeyPatch) -> None:

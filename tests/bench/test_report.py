@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from bench import plots, publish, report
+from bench import pictures, plots, publish, report
 from bench.__main__ import conclude
 from bench.rows import ROWS, Row
 
@@ -134,3 +134,9 @@ def test_row_without_a_target_shows_the_tools_own_verdict() -> None:
     found = results("etcd", "check-perf-l", {"rate": 8000.0, "passed": True})
     found += results("kvstore", "check-perf-l", {"rate": 7000.0, "passed": False})
     assert line(found, row).met == "PASS / FAIL"
+
+
+def test_the_pictures_of_the_manual_can_be_drawn_from_the_published_results(tmp_path: Path) -> None:
+    names = [path.name for path in pictures.draw(tmp_path)]
+    assert names == ["growth.png", "soak.png"]
+    assert all((pictures.IMAGES / name).stat().st_size < 100_000 for name in names)

@@ -60,7 +60,7 @@ def test_growth_table_shows_both_systems_side_by_side() -> None:
 def test_plots_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plots, "RESULTS", tmp_path)
     drawn = [*growth.draw(points()), *soak.draw(samples())]
-    assert [path.name for path in drawn] == ["growth.svg", "soak.svg"]
+    assert [path.name for path in drawn] == ["growth.png", "soak.png"]
     assert all(path.stat().st_size > 1000 for path in drawn)
 
 

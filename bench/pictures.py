@@ -1,0 +1,25 @@
+"""`python -m bench.pictures`: redraws the manual's pictures from the growth run and the soak run in bench/results."""
+
+from pathlib import Path
+from typing import Final
+
+from PIL import Image  # matplotlib depends on it
+
+from bench import growth, publish, report, soak
+
+IMAGES: Final = report.CHECKOUT / "docs/images"
+PALETTE_COLORS: Final = 64  # a palette makes the files several times smaller
+
+
+def draw(folder: Path = IMAGES) -> list[Path]:
+    [growth_run], [soak_run] = publish.FOLDER.glob("*-growth.jsonl"), publish.FOLDER.glob("*-soak.jsonl")
+    paths = [*growth.draw(report.read(growth_run), folder), *soak.draw(report.read(soak_run), folder)]
+    for path in paths:
+        with Image.open(path) as image:
+            reduced = image.convert("RGB").quantize(PALETTE_COLORS, Image.Quantize.MAXCOVERAGE)
+        reduced.save(path, optimize=True)
+    return paths
+
+
+if __name__ == "__main__":
+    print(*draw(), sep="\n")
