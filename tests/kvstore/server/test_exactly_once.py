@@ -24,7 +24,7 @@ from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_fr
 from tests.kvstore.gateway.test_json import post
 from tests.kvstore.server.erasing_support import files_with
 from tests.kvstore.server.live import Live, LiveMember, refused
-from tests.kvstore.server.test_features import levels, report_without, start
+from tests.kvstore.server.test_features import connected, levels, report_without, start
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
@@ -207,17 +207,12 @@ async def test_idempotency_keys_need_the_feature_level_and_the_features_call_doe
         for member in (first, second):
             report_without(member, "feature_level")
         await start(first, second)
-
-        async def final_refusal() -> KvError | None:
-            """Return None while the members are not connected, since the first cannot query the second's version."""
-            error = await refused(caller(first)("KV/Put", PUT, "k"))
-            return None if error.code is Code.UNAVAILABLE else error
-
-        error = await until(final_refusal)
+        error = await refused(caller(first)("KV/Put", PUT, "k"))
         assert (error.code, "idempotency keys" in error.message) == (Code.FAILED_PRECONDITION, True)
         await second.stop()
         second.prepare = lambda _: None
         await start(second)
+        await connected(first, second)
         assert ((await features(first)).retention_ms, levels(live)) == (0, {0})
         assert [(await caller(first)("KV/Put", PUT, "k")).header.revision for _ in range(2)] == [2, 2]
         told = await features(first)

@@ -19,7 +19,7 @@ from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.server.data.directory import FEATURES_FILE, open_member
 from kvstore.server.data.restore import restore
 from kvstore.server.members import auto_join
-from kvstore.server.members.features import FeatureGate
+from kvstore.server.members.features import FeatureGate, query_members
 from kvstore.server.members.leader_calls import MEMBERS
 from kvstore.server.server import KvServer
 from tests.kvstore.server.live import Live, LiveMember, refused
@@ -43,6 +43,18 @@ async def live(tmp_path: Path) -> AsyncIterator[Live]:
 async def start(*members: LiveMember) -> None:
     await asyncio.gather(*[member.start() for member in members])
     await asyncio.gather(*[member.server.published.wait() for member in members])
+    await connected(*members)
+
+
+async def connected(*members: LiveMember) -> None:
+    """Wait for the channels of version queries, which reconnect later than Raft's. Until then, the gate refuses."""
+
+    async def all_respond() -> bool:
+        ids = [member.id for member in members]
+        views = [await query_members(one.server.leader_calls, one.server.peers, set(ids) - {one.id}) for one in members]
+        return all(None not in one.values() for one in views)
+
+    await until(all_respond, "the members' channels")
 
 
 def levels(live: Live) -> set[int]:
