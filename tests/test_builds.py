@@ -95,7 +95,9 @@ def test_a_timeout_may_be_any_number(client: SyncClient, timeout: Any) -> None:
         ({"revision": 2**63 - 1}, ClientError),
     ],
 )
-def test_bad_arguments_raise_the_same_errors(client: SyncClient, arguments: Any, error: type[Exception]) -> None:
+def test_invalid_client_arguments_raise_the_same_errors_in_both_builds(
+    client: SyncClient, arguments: Any, error: type[Exception]
+) -> None:
     with pytest.raises(error):
         client.get(**{"key": "key"} | arguments)
 
@@ -187,7 +189,7 @@ def test_value_types_accept_any_bytes_like_object_and_any_collection(kind: Any) 
     assert raft.SnapshotMeta(1, 1, ALONE, kind(b"x")).context == b"x"
 
 
-def test_bad_values_raise_the_same_errors() -> None:
+def test_invalid_raft_values_raise_the_same_errors_in_both_builds() -> None:
     for make in (
         lambda: Entry(1, 1, "text"),
         lambda: Entry(1, 1, None),

@@ -232,7 +232,7 @@ def test_repeated_jobs_on_one_day_do_not_expire_the_backups_of_earlier_days(volu
 
 
 @pytest.mark.parametrize("other", [{"revision": 1}, {"index": 1}, {"term": 1}, {"cluster_id": 2}, {"timeline": "b"}])
-def test_another_cluster_expires_only_its_own_backups(other: dict[str, object]) -> None:
+def test_backups_of_a_new_cluster_do_not_expire_those_of_the_previous_one(other: dict[str, object]) -> None:
     old = [backup(day, timeline="a") for day in (1, 2)]
     new = [backup(day, timeline="a") | other for day in range(3, 9)]
     assert remaining(old + new, 2) == old + new[-2:]

@@ -41,7 +41,7 @@ def test_failed_load_sensitive_test_is_listed_for_a_retry(tmp_path: Path, argume
 
 
 @pytest.mark.parametrize("other", ["def test_other(): assert False", "def test_other(no_such_fixture): pass"])
-def test_nothing_is_retried_if_an_unmarked_test_fails(tmp_path: Path, other: str) -> None:
+def test_nothing_is_retried_if_a_test_that_is_not_load_sensitive_fails(tmp_path: Path, other: str) -> None:
     assert run(tmp_path, MARKED + other).returncode == pytest.ExitCode.TESTS_FAILED
     assert not (tmp_path / "retry").exists()
 

@@ -1,4 +1,4 @@
-"""The two distributions, each installed in a fresh environment with the oldest dependencies that it allows."""
+"""Tests both distributions, each installed in a fresh environment with the oldest dependencies that it allows."""
 
 import json
 import re

@@ -151,8 +151,10 @@ def _no_secret_in_logs(cluster: Cluster, tokens: list[str]) -> int:
     return lines
 
 
-async def test_a_jwt_outlives_the_member_that_signed_it(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """S-63: a JWT stays valid across a failover, but any change of permissions makes it stale for key requests."""
+async def test_jwt_stays_valid_after_the_member_that_signed_it_dies(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """Scenario S-63: a JWT stays valid across a failover, but any change of permissions makes it stale for key
+    requests.
+    """
     secret = tmp_path / "secret"
     secret.write_bytes(b"canary-key that is long enough for HS256")
     cluster = make_cluster(3, flags=[f"--auth-token=jwt,priv-key={secret},sign-method=HS256,ttl=5m"])
@@ -299,7 +301,9 @@ def test_invalid_auth_settings_prevent_startup(tmp_path: Path, flag: str, text: 
 
 @pytest.mark.parametrize("metadata", ["token", "authorization"])
 async def test_json_gateway_enforces_authentication_and_permissions(make_cluster: MakeCluster, metadata: str) -> None:
-    """S-62: the gateway rejects the same requests as gRPC does. The token is sent in the Authorization header."""
+    """Scenario S-62: the gateway rejects the same requests as gRPC does. The token is sent in the
+    Authorization header.
+    """
     cluster = make_cluster(1)
     cluster.start()
     member = cluster.members[0]

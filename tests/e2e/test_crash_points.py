@@ -323,7 +323,9 @@ def check_all(children: Children, jobs: list[Job], hashes: list[int]) -> set[str
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_kill_at_every_step_of_flush_log_compaction_and_segment_change(children: Children, tmp_path: Path) -> None:
+def test_member_recovers_from_a_kill_at_every_step_of_a_flush_compaction_or_segment_rollover(
+    children: Children, tmp_path: Path
+) -> None:
     hashes = asyncio.run(reference(tmp_path / "reference"))
     names = recorded(children)
     steps = points(names)
@@ -364,7 +366,7 @@ def left_behind(names: list[str]) -> list[Point]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_kill_at_every_step_of_a_start_after_a_kill(children: Children, tmp_path: Path) -> None:
+def test_member_recovers_from_a_second_kill_at_every_step_of_its_recovery(children: Children, tmp_path: Path) -> None:
     hashes = asyncio.run(reference(tmp_path / "reference"))
     left = list(children.run([(None, point) for point in left_behind(recorded(children))]))
     jobs: list[Job] = []
@@ -390,7 +392,7 @@ MANIFEST_CALLS = [(MANIFEST, "write", 7), (MANIFEST, "write", 8), (MANIFEST, "fd
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
-def test_kill_at_every_call_of_a_flush_inside_rocksdb(tmp_path: Path) -> None:
+def test_member_recovers_from_a_kill_at_every_system_call_of_a_rocksdb_flush(tmp_path: Path) -> None:
     hashes = asyncio.run(reference(tmp_path / "reference"))
     for file, call, when in TABLE_CALLS + MANIFEST_CALLS:
         folder = tmp_path / f"{file}-{call}-{when}"

@@ -1,4 +1,4 @@
-"""`kvctl history erase` on real processes, which crash at each of its steps."""
+"""Tests `kvctl history erase` on real members that crash at each of its steps."""
 
 import json
 import secrets

@@ -211,7 +211,9 @@ def test_member_recovers_from_a_crash_during_its_first_start(make_cluster: Calla
 
 
 def test_s08_a_leader_whose_save_hangs_loses_leadership(make_cluster: Callable[..., Cluster]) -> None:
-    """S-08: the event loop runs, but the disk hangs. Another member is elected, and the old leader follows it."""
+    """Scenario S-08: the event loop runs, but the disk hangs. Another member is elected, and the old leader
+    follows it.
+    """
     cluster = make_cluster(3, admin=True)
     traces = [member.log_path.with_suffix(".jsonl") for member in cluster.members]
     for member, trace in zip(cluster.members, traces, strict=True):
@@ -245,7 +247,9 @@ def _follows(member: Member, leader: Member) -> bool:
 
 
 def test_a_leader_whose_process_stalls_loses_leadership(make_cluster: Callable[..., Cluster]) -> None:
-    """S-08, S-39: after the whole process has stalled, the old leader serves no stale read and becomes a follower."""
+    """Scenarios S-08, S-39: after the whole process has stalled, the old leader serves no stale read and becomes a
+    follower.
+    """
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
         leader.arm("walBeforeSync", "1*sleep(3000)")  # the fsync runs on the event loop, so everything stalls
@@ -267,7 +271,9 @@ def test_a_leader_whose_process_stalls_loses_leadership(make_cluster: Callable[.
     ],
 )
 def test_disk_error_makes_the_member_exit(make_cluster: Callable[..., Cluster], name: str) -> None:
-    """S-50: a failed fsync is never retried. The other members continue, and acknowledged writes survive a restart."""
+    """Scenario S-50: a failed fsync is never retried. The other members continue, and acknowledged writes survive a
+    restart.
+    """
     with make_cluster(3, flags=FLAGS, admin=True) as cluster:
         member = cluster.wait_leader()
         revision = write(cluster)
@@ -312,7 +318,9 @@ def test_a_slow_apply_delays_its_member_only(make_cluster: Callable[..., Cluster
 
 @pytest.mark.long
 def test_s53_watchers_that_catch_up_slowly_skip_no_event(make_cluster: Callable[..., Cluster]) -> None:
-    """S-53: watches catch up slowly during writes and compactions. Each gets every event or a compaction error."""
+    """Scenario S-53: watches catch up slowly during writes and compactions. Each gets every event or a compaction
+    error.
+    """
     with make_cluster(3, admin=True) as cluster:
         crashes = Crashes(cluster)
         for member in cluster.members:

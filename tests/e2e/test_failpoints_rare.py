@@ -49,7 +49,9 @@ def first_index(member: Member) -> int:
 def test_members_agree_after_a_crash_during_a_snapshot_transfer(
     make_cluster: Callable[..., Cluster], name: str
 ) -> None:
-    """S-25, S-51: whichever member crashes at whichever step, it restarts, and all members end with the same state."""
+    """Scenarios S-25, S-51: whichever member crashes at whichever step, it restarts, and all members end with the same
+    state.
+    """
     with make_cluster(3, flags=SHORT_LOG, admin=True) as cluster:
         leader = cluster.wait_leader()
         away = next(member for member in cluster.members if member is not leader)
@@ -75,7 +77,7 @@ def test_members_agree_after_a_crash_during_a_snapshot_transfer(
 
 @pytest.mark.parametrize("name", MEMBERSHIP)
 def test_membership_change_is_atomic_if_the_leader_crashes(make_cluster: Callable[..., Cluster], name: str) -> None:
-    """S-30: the leader crashes while a voter is added.
+    """Scenario S-30: the leader crashes while a voter is added.
 
     The change is applied on all members or on none, even if only the joint configuration was logged. The request can be
     retried.
@@ -165,7 +167,7 @@ def test_next_leader_renews_or_revokes_a_lease_after_a_leader_crash(
 def test_s58_stalled_leader_cannot_revoke_a_lease_that_its_successor_renews(
     make_cluster: Callable[..., Cluster],
 ) -> None:
-    """S-58: the leader stalls just before it revokes a lease, and the next leader keeps that lease alive."""
+    """Scenario S-58: the leader stalls just before it revokes a lease, and the next leader keeps that lease alive."""
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()
         others = [member for member in cluster.members if member is not leader]

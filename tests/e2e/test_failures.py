@@ -76,7 +76,7 @@ def same_hash(cluster: Cluster) -> bool:
     return len(hashes) == 1
 
 
-def test_every_member_reads_and_writes(make_cluster: MakeCluster) -> None:
+def test_write_through_any_member_is_readable_on_every_member(make_cluster: MakeCluster) -> None:
     with make_cluster(3) as cluster:
         for member in cluster.members:
             put(cluster, b"from", member.name.encode(), member)
@@ -170,7 +170,7 @@ def test_sigterm_transfers_leadership_and_exits_cleanly(make_cluster: MakeCluste
 
 
 def test_paused_leader_serves_no_stale_read_after_it_resumes(make_cluster: MakeCluster) -> None:
-    """S-39: after a pause, a leader must confirm its leadership before it serves a read."""
+    """Scenario S-39: after a pause, a leader must confirm its leadership before it serves a read."""
     with make_cluster(3) as cluster:
         leader = cluster.wait_leader()
         put(cluster, b"key", b"old", leader)

@@ -16,7 +16,7 @@ from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
 COUNT = int(os.environ.get("LEASES", "1000"))
-TTL = 20 + COUNT // 100  # seconds: far more than it takes to grant them all
+TTL = 20 + COUNT // 100  # in seconds; far longer than granting all leases takes
 PART = 200  # calls in flight
 
 

@@ -81,7 +81,7 @@ def check_all_alike(cluster: Cluster) -> int:
         assert len({client.hash_kv(endpoint=member.client_url).hash for member in cluster.members}) == 1
     for member in cluster.members:
         assert member.stop() == 0
-    # The feature level may be raised, and with it the format, after the first member has stopped.
+    # The feature level, and so the store format, may still be raised after the first member has stopped.
     states = {stopped_state(member) for member in cluster.members}
     assert len({task_hash for _, task_hash, _ in states}) == 1
     assert len({index for index, _, _ in states}) == len(states)

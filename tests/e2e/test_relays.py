@@ -39,7 +39,7 @@ def has_ended(process):
         return True
 
 
-def test_grpc_and_http_are_served_and_killed_relays_replaced(cluster):
+def test_relays_serve_grpc_and_http_and_are_replaced_when_killed(cluster):
     [member] = cluster.members
     assert has_value(cluster)
     for relay in relays_of(member):

@@ -1,4 +1,4 @@
-"""A member that is short of file descriptors keeps serving, and one with a corrupt store is repaired in one start."""
+"""Tests that a member keeps serving when file descriptors are scarce, and repairs a corrupt store in one start."""
 
 import resource
 import socket

@@ -180,7 +180,7 @@ def check_all(children: Children, world: World, what: str, start: Path) -> list[
 
 
 @pytest.mark.timeout(120)
-def test_kill_at_every_step_of_taking_a_snapshot(children: Children, tmp_path: Path) -> None:
+def test_state_survives_a_kill_at_every_step_of_taking_a_snapshot(children: Children, tmp_path: Path) -> None:
     world = asyncio.run(prepare(tmp_path))
     names = [name for name, _ in children.steps("take", world.leader)]
     assert {"rocksdb flush", "rocksdb checkpoint"} < set(names)
@@ -189,7 +189,9 @@ def test_kill_at_every_step_of_taking_a_snapshot(children: Children, tmp_path: P
 
 
 @pytest.mark.timeout(120)
-def test_kill_at_every_step_of_receiving_and_installing(children: Children, tmp_path: Path) -> None:
+def test_kill_during_a_snapshot_installation_leaves_the_old_or_the_new_state(
+    children: Children, tmp_path: Path
+) -> None:
     world = asyncio.run(prepare(tmp_path))
     names = [name for name, _ in children.steps("receive", world.follower)]
     found = check_all(children, world, "receive", world.follower)
@@ -199,7 +201,7 @@ def test_kill_at_every_step_of_receiving_and_installing(children: Children, tmp_
 
 
 @pytest.mark.timeout(120)
-def test_kill_at_every_step_of_the_start_after_a_kill(children: Children, tmp_path: Path) -> None:
+def test_state_survives_a_second_kill_at_every_step_of_the_recovery(children: Children, tmp_path: Path) -> None:
     world = asyncio.run(prepare(tmp_path))
     steps = children.steps("receive", world.follower)
     pieces = [step for step in steps if step[0].startswith("pwrite data/state-")]
@@ -218,7 +220,9 @@ def test_kill_at_every_step_of_the_start_after_a_kill(children: Children, tmp_pa
 
 
 def test_snapshot_files_are_synced_before_current_points_to_them(children: Children, tmp_path: Path) -> None:
-    """S-51: the sync order is the files, their folder, the folder's rename, CURRENT's content, and CURRENT's rename."""
+    """Scenario S-51: the sync order is the files, their folder, the folder's rename, CURRENT's content, and CURRENT's
+    rename.
+    """
     world = asyncio.run(prepare(tmp_path))
     names = [name for name, _ in children.steps("receive", world.follower)]
     part = f"state-{NEW}.part"

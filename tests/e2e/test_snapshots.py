@@ -57,7 +57,7 @@ class Load:
             try:
                 self._cluster.kv(member).Put(rpc_pb2.PutRequest(key=key, value=value), timeout=5)
             except grpc.RpcError:
-                self._stopping.wait(0.01)  # its outcome is unknown
+                self._stopping.wait(0.01)  # the outcome of this put is unknown
             else:
                 self.acknowledged[key] = value
 
@@ -122,7 +122,7 @@ def installed(member: Member) -> list[int]:
 
 
 def check_equal(cluster: Cluster, load: Load) -> None:
-    """Every acknowledged write is on every member, and all of them are in the same state."""
+    """Assert that every acknowledged write is on every member, and that all members have the same hash."""
     for member in cluster.members:
         found = everything(cluster, member)
         lost = {key for key, value in load.acknowledged.items() if found.get(key) != value}
@@ -131,7 +131,9 @@ def check_equal(cluster: Cluster, load: Load) -> None:
 
 
 def test_paused_member_catches_up_by_snapshot_and_its_watch_continues(make_cluster: MakeCluster) -> None:
-    """S-52 (etcd#15271): a watch on that member misses no event, repeats none, and never goes back in revision."""
+    """Scenario S-52 (etcd#15271): a watch on that member misses no event, repeats none, and never goes back in
+    revision.
+    """
     with make_cluster(3, flags=FLAGS) as cluster:
         leader = cluster.wait_leader()
         away, *others = [member for member in cluster.members if member is not leader]
@@ -166,7 +168,7 @@ def test_paused_member_catches_up_by_snapshot_and_its_watch_continues(make_clust
 
 @pytest.mark.slow
 def test_killed_member_catches_up_by_snapshot_repeatedly(make_cluster: MakeCluster) -> None:
-    """S-24, S-27: after a restart, the member also starts from the snapshot that it installed."""
+    """Scenarios S-24, S-27: after a restart, the member also starts from the snapshot that it installed."""
     with make_cluster(3, flags=FLAGS) as cluster:
         away = next(member for member in cluster.members if member is not cluster.wait_leader())
         load = Load(cluster, [member for member in cluster.members if member is not away])
@@ -195,7 +197,9 @@ def test_killed_member_catches_up_by_snapshot_repeatedly(make_cluster: MakeClust
 def test_slow_snapshot_transfer_causes_no_election_and_survives_a_kill_of_the_receiver(
     make_cluster: MakeCluster,
 ) -> None:
-    """S-21: writes continue during the transfer. S-25: a member that dies while receiving starts a new transfer."""
+    """Scenario S-21: writes continue during the transfer. S-25: a member that dies while receiving starts a new
+    transfer.
+    """
     with make_cluster(3, flags=[*FLAGS, "--snapshot-bytes-per-second=65536"]) as cluster:
         leader = cluster.wait_leader()
         away = next(member for member in cluster.members if member is not leader)

@@ -75,7 +75,7 @@ def test_batch_of_messages_survives_encoding_and_decoding_in_order(batch: list[M
 
 @settings(max_examples=100, deadline=None)
 @given(appends())
-def test_entries_have_the_wire_form_of_the_generated_class(message: AppendEntries) -> None:
+def test_encoded_entries_can_be_parsed_by_the_generated_protobuf_classes(message: AppendEntries) -> None:
     """Entries are encoded by hand, so this checks that the generated protobuf classes can read them."""
     parsed = pb.MessageBatch.FromString(encode_batch([message]))
     assert pb.MessageBatch.FromString(parsed.SerializeToString()) == parsed

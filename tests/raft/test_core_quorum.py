@@ -27,7 +27,7 @@ def test_configuration_without_voters_has_reached_every_index() -> None:
 
 @pytest.mark.parametrize("outgoing", [(), (1, 2, 3), (3, 4), (4, 5, 6)])
 def test_joint_quorum_needs_a_majority_of_both_configurations(outgoing: tuple[int, ...]) -> None:
-    """4.3: agreement needs separate majorities of the old and the new configuration; learners never count."""
+    """Thesis 4.3: agreement needs separate majorities of the old and the new configuration; learners never count."""
     configuration = Configuration((1, 2, 3), learners=(7,), voters_outgoing=outgoing)
     halves = [half for half in (configuration.voters, outgoing) if half]
     members = configuration.members()

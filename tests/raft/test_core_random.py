@@ -30,7 +30,7 @@ class World:
         learners = (size + 1,) if rng.chance(25) else ()
         outgoing = (1, 2, 3) if size == 5 and rng.chance(30) else ()
         voters = tuple(range(3, 6)) if outgoing else tuple(range(1, size + 1))
-        # Lease reads rely on the clocks, so with them time passes for all nodes at once.
+        # Lease reads rely on the clocks, so when they are enabled, all nodes tick together.
         self.lease = rng.chance(20)
         config = Config(
             node_id=1,

@@ -315,7 +315,7 @@ async def test_failed_fsync_stops_the_node_before_it_acknowledges(hold: bool) ->
 
 
 async def test_leader_whose_fsync_hangs_stops_sending_and_is_deposed() -> None:
-    """S-08: a leader whose disk hangs must not keep its leadership by sending heartbeats."""
+    """Scenario S-08: a leader whose disk hangs must not keep its leadership by sending heartbeats."""
     async with Cluster(3, clock=True, hold=True, storage=Disk, election_ticks=10) as cluster:
         judge = Judge(cluster)
         old = await cluster.leader()

@@ -108,7 +108,7 @@ async def test_a_follower_forwards_each_proposal_once(cluster: Cluster) -> None:
 # Proposals
 
 
-async def test_a_lost_forward_is_never_sent_again() -> None:
+async def test_lost_forwarded_proposal_is_never_resent() -> None:
     async with Cluster(3) as cluster:
         await cluster.leader()
         follower = cluster.followers()[0]
@@ -319,7 +319,7 @@ async def test_a_single_member_leads_after_one_tick() -> None:
         assert cluster.leaders() == [1]
 
 
-async def test_a_starting_member_waits_for_a_heartbeat_but_not_for_a_whole_timeout() -> None:
+async def test_starting_member_shortens_its_first_election_timeout_but_does_not_depose_a_leader() -> None:
     async with Cluster(3, clock=True, election_ticks=10) as cluster:
         term = {node_id: member.node.status().term for node_id, member in cluster.members.items()}
         await cluster.tick()
@@ -410,7 +410,7 @@ async def test_a_single_member_survives_any_stall() -> None:
 async def test_a_long_apply_delays_no_heartbeat_and_no_acknowledgement() -> None:
     async with Cluster(3, clock=True, election_ticks=10) as cluster:
         leader = await cluster.leader()
-        stuck = [leader, cluster.followers()[0]]  # a leader and a follower
+        stuck = [leader, cluster.followers()[0]]
         for member in stuck:
             member.machine.gate.clear()
         for number in range(20):

@@ -286,7 +286,7 @@ async def depose_during(cluster: Cluster, change: ConfigurationChange) -> tuple[
 
 @pytest.mark.parametrize("change", [ConfigurationChange(learners=(4,)), ConfigurationChange(removed=(3,))])
 async def test_pending_change_fails_if_a_snapshot_overwrites_it(change: ConfigurationChange) -> None:
-    """S-98: a deposed leader that catches up by snapshot must not report its lost change as a success."""
+    """Scenario S-98: a deposed leader that catches up by snapshot must not report its lost change as a success."""
     async with Cluster(3, clock=True, election_ticks=10, node=KEEP_NOTHING) as cluster:
         new, changing = await depose_during(cluster, change)
         await new.node.compact(10**9)

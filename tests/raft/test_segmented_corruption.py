@@ -129,7 +129,9 @@ def test_load_fails_if_a_write_before_the_last_batch_was_lost() -> None:
 
 
 def test_load_fails_if_valid_records_are_in_the_wrong_place() -> None:
-    """S-48: a misdirected record is valid in itself, but its offset, its segment or its predecessor is wrong."""
+    """Scenario S-48: a misdirected record is valid in itself, but its offset, its segment or its predecessor
+    is wrong.
+    """
     log = Log(batches=12, per_batch=2)
     for target, begin, end in log.saves[:-1]:
         for source, from_, to in log.saves:
@@ -165,7 +167,7 @@ def test_load_fails_if_an_earlier_segment_or_a_segment_header_is_truncated() -> 
                 load({**log.files, names[-1]: log.files[names[-1]][:size]})
 
 
-def test_a_value_that_looks_like_records_does_not_count_as_a_later_batch() -> None:
+def test_value_that_contains_log_records_is_not_mistaken_for_a_later_batch() -> None:
     """A client may write bytes that look like a record, but it cannot know the segment's random tag."""
     other = Log(batches=3, per_batch=1)
     disk = SimFileSystem(SeededRng(4))

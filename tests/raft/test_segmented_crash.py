@@ -101,7 +101,7 @@ def save(driver: Driver, first: int, count: int, size: int = 300) -> None:
 
 
 @pytest.mark.parametrize("fate", [None, *Fate])
-def test_a_failed_fsync_is_final_and_never_tried_again(fate: Fate | None) -> None:
+def test_failed_fsync_makes_the_storage_unusable_and_is_never_retried(fate: Fate | None) -> None:
     driver = started()
     driver.disk.failures[driver.disk.calls + 2] = OSError(errno.EIO, "injected")
     with pytest.raises(StorageError, match=r"save failed.*injected"):

@@ -178,7 +178,9 @@ def test_reset_discards_the_entries_and_keeps_the_vote(log: Log) -> None:
 
 
 def test_overwritten_entry_does_not_reappear_after_a_reset(log: Log) -> None:
-    """S-23: entries 3 and 4 of term 2 replace entries 3 to 5 of term 1. A snapshot at 4 must not revive entry 5."""
+    """Scenario S-23: entries 3 and 4 of term 2 replace entries 3 to 5 of term 1. A snapshot at 4 must not revive entry
+    5.
+    """
     log.storage.save(HardState(1, 1, 0), make(1, [1] * 5), True)
     log.storage.save(HardState(2, 1, 2), make(3, [2, 2]), True)
     log.restart()

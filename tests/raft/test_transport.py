@@ -276,7 +276,7 @@ async def test_grpc_a_newer_stream_of_a_peer_replaces_the_older() -> None:
     assert [m.commit for m in pair.received if isinstance(m, Heartbeat)] == [2]
 
 
-async def test_grpc_a_peer_that_does_not_read_fills_a_bounded_queue() -> None:
+async def test_grpc_send_queue_stays_bounded_if_the_peer_does_not_read() -> None:
     """Messages to a slow peer are dropped, so that the sender's memory stays bounded."""
     release = asyncio.Event()
 

@@ -21,7 +21,9 @@ def quiet(seed: int, voters: int, **changed: object) -> Options:
 
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_partial_partition_causes_no_elections(seed: int) -> None:
-    """S-04: two nodes cannot reach each other, but all others reach both. The leader stays, and terms do not grow."""
+    """Scenario S-04: two nodes cannot reach each other, but all others reach both. The leader stays, and terms do not
+    grow.
+    """
     options = quiet(seed, 5)
     world = World(options)
     world.schedule(draw_requests(options))
@@ -41,7 +43,7 @@ def test_partial_partition_causes_no_elections(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_removals_during_partitions_and_kills_cause_no_violation(seed: int) -> None:
-    """S-32: members and leaders are removed while others are partitioned and killed."""
+    """Scenario S-32: members and leaders are removed while others are partitioned and killed."""
     rates = {"member": 1.0, "partition": 0.3, "crash": 0.3, "power_cut": 0.1}
     options = quiet(seed, 3 + 2 * (seed % 2), fault_rates=rates, joiners=4, zombies=seed == 1)
     outcome = run(Plan(options, draw_faults(options), draw_requests(options)))

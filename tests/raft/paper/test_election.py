@@ -10,12 +10,12 @@ from tests.raft.paper.bench import Bench, ack, beat, leader, vote
 
 
 def test_nodes_start_as_followers() -> None:
-    """3.4: when servers start up, they begin as followers."""
+    """Thesis 3.4: when servers start up, they begin as followers."""
     assert Bench("1@1", term=4).raw.role is Role.FOLLOWER
 
 
 def test_follower_campaigns_when_it_hears_nothing_for_an_election_timeout() -> None:
-    """3.4: after an election timeout, a follower increments its term, votes for itself and requests votes."""
+    """Thesis 3.4: after an election timeout, a follower increments its term, votes for itself and requests votes."""
     bench = Bench("1@1 2@2", term=2, pre_vote=False)
     bench.tick(20)
     asked = bench.sent_of(RequestVote)
@@ -27,7 +27,7 @@ def test_follower_campaigns_when_it_hears_nothing_for_an_election_timeout() -> N
 
 
 def test_heartbeats_keep_a_follower_from_campaigning() -> None:
-    """3.4: a server remains a follower as long as it receives valid RPCs from a leader."""
+    """Thesis 3.4: a server remains a follower as long as it receives valid RPCs from a leader."""
     bench = Bench(term=1)
     for _ in range(10):
         bench.step(Heartbeat(1, 2, 1, 0))
@@ -35,8 +35,8 @@ def test_heartbeats_keep_a_follower_from_campaigning() -> None:
     assert bench.raw.role is Role.FOLLOWER
 
 
-def test_election_timeouts_are_random_within_n_and_2n() -> None:
-    """3.4: election timeouts are randomised, so that split votes are rare."""
+def test_election_timeout_is_random_between_the_base_value_and_twice_that() -> None:
+    """Thesis 3.4: election timeouts are randomised, so that split votes are rare."""
     bench = Bench(term=1)
     seen = set()
     for _ in range(200):
@@ -47,7 +47,7 @@ def test_election_timeouts_are_random_within_n_and_2n() -> None:
 
 
 def test_candidate_wins_with_a_majority_of_votes() -> None:
-    """3.4: a candidate wins with votes from a majority of the servers for the same term."""
+    """Thesis 3.4: a candidate wins with votes from a majority of the servers for the same term."""
     bench = Bench(voters=(1, 2, 3, 4, 5), pre_vote=False)
     bench.campaign()
     bench.work()
@@ -57,8 +57,8 @@ def test_candidate_wins_with_a_majority_of_votes() -> None:
     assert bench.raw.role is Role.LEADER
 
 
-def test_votes_are_counted_per_sender() -> None:
-    """3.4, S-03: duplicate responses from one voter count as one vote."""
+def test_duplicate_votes_from_one_node_count_once() -> None:
+    """Thesis 3.4, S-03: duplicate responses from one voter count as one vote."""
     bench = Bench(voters=(1, 2, 3, 4, 5), pre_vote=False)
     bench.campaign()
     bench.work()
@@ -67,7 +67,7 @@ def test_votes_are_counted_per_sender() -> None:
 
 
 def test_candidate_gives_up_when_a_majority_refuses() -> None:
-    """3.4: once a majority has refused, the candidate cannot win."""
+    """Thesis 3.4: once a majority has refused, the candidate cannot win."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     bench.work()
@@ -76,7 +76,7 @@ def test_candidate_gives_up_when_a_majority_refuses() -> None:
 
 
 def test_split_vote_starts_a_new_election() -> None:
-    """3.4: with a split vote each candidate times out and starts a new election in a new term."""
+    """Thesis 3.4: with a split vote each candidate times out and starts a new election in a new term."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     bench.work()
@@ -85,7 +85,7 @@ def test_split_vote_starts_a_new_election() -> None:
 
 
 def test_candidate_follows_a_leader_of_its_term() -> None:
-    """3.4: a candidate becomes a follower on AppendEntries from a leader whose term is at least its own."""
+    """Thesis 3.4: a candidate becomes a follower on AppendEntries from a leader whose term is at least its own."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     bench.work()
@@ -94,7 +94,7 @@ def test_candidate_follows_a_leader_of_its_term() -> None:
 
 
 def test_candidate_rejects_a_leader_of_an_older_term() -> None:
-    """3.4: if the term in the RPC is smaller, the candidate rejects it and continues."""
+    """Thesis 3.4: if the term in the RPC is smaller, the candidate rejects it and continues."""
     bench = Bench(term=4, pre_vote=False)
     bench.campaign()
     bench.work()
@@ -105,21 +105,21 @@ def test_candidate_rejects_a_leader_of_an_older_term() -> None:
 
 
 def test_each_server_votes_for_at_most_one_candidate_in_a_term() -> None:
-    """3.4: the first candidate that requests a vote gets it."""
+    """Thesis 3.4: the first candidate that requests a vote gets it."""
     bench = Bench(term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0), RequestVote(1, 3, 2, 0, 0))
     assert [(m.to, m.granted) for m in bench.sent_of(RequestVoteResponse)] == [(2, True), (3, False)]
 
 
 def test_a_repeated_request_gets_the_same_vote() -> None:
-    """3.4: a candidate repeats its request if the response was lost."""
+    """Thesis 3.4: a candidate repeats its request if the response was lost."""
     bench = Bench(term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0), RequestVote(1, 2, 2, 0, 0))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True, True]
 
 
 def test_vote_survives_a_restart() -> None:
-    """3.8, S-01, S-02: currentTerm and votedFor are on stable storage before the response is sent."""
+    """Thesis 3.8, S-01, S-02: currentTerm and votedFor are on stable storage before the response is sent."""
     bench = Bench(term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0))
     ready = bench.begin()
@@ -131,8 +131,8 @@ def test_vote_survives_a_restart() -> None:
     assert (bench.raw.term, bench.r.vote) == (2, 2)
 
 
-def test_own_vote_counts_only_when_saved() -> None:
-    """3.8, S-10: a candidate does not become leader until its own vote is on disk, however many votes it has."""
+def test_candidates_own_vote_counts_only_once_it_is_saved() -> None:
+    """Thesis 3.8, S-10: a candidate does not become leader until its own vote is on disk, however many votes it has."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     ready = bench.begin()
@@ -142,8 +142,8 @@ def test_own_vote_counts_only_when_saved() -> None:
     assert bench.raw.role is Role.LEADER
 
 
-def test_own_vote_of_a_lost_election_does_not_count() -> None:
-    """S-10: the save of the vote for an older term completes only after that term has ended."""
+def test_candidates_own_vote_from_an_earlier_term_does_not_count() -> None:
+    """Scenario S-10: the save of the vote for an older term completes only after that term has ended."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     ready = bench.begin()
@@ -160,7 +160,7 @@ def test_own_vote_of_a_lost_election_does_not_count() -> None:
 def test_voter_refuses_a_candidate_whose_log_is_older_than_its_own(
     last_index: int, last_term: int, granted: bool
 ) -> None:
-    """3.6.1: the log with the later last term is more up to date. If the terms are equal, the longer log is."""
+    """Thesis 3.6.1: the log with the later last term is more up to date. If the terms are equal, the longer log is."""
     bench = Bench("1@1 2@2", term=3)
     bench.step(RequestVote(1, 2, 4, last_index, last_term))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [granted]
@@ -168,14 +168,14 @@ def test_voter_refuses_a_candidate_whose_log_is_older_than_its_own(
 
 
 def test_leader_steps_down_when_it_sees_a_higher_term() -> None:
-    """3.3: a server that sees a larger term updates its own and reverts to follower."""
+    """Thesis 3.3: a server that sees a larger term updates its own and reverts to follower."""
     bench = leader()
     bench.step(AppendEntriesResponse(1, 2, 9, 0, True))
     assert (bench.raw.role, bench.raw.term, bench.raw.leader_id) == (Role.FOLLOWER, 9, NO_NODE)
 
 
 def test_a_request_of_an_older_term_is_refused() -> None:
-    """3.3, S-17: a server rejects a request with a stale term, and responds with its own term."""
+    """Thesis 3.3, S-17: a server rejects a request with a stale term, and responds with its own term."""
     bench = Bench(term=5)
     bench.step(RequestVote(1, 2, 4, 9, 4))
     (answer,) = bench.sent_of(RequestVoteResponse)
@@ -183,7 +183,7 @@ def test_a_request_of_an_older_term_is_refused() -> None:
 
 
 def test_responses_from_an_older_term_are_ignored() -> None:
-    """3.3, S-17: a response with a stale term is discarded."""
+    """Thesis 3.3, S-17: a response with a stale term is discarded."""
     bench = Bench(term=4, pre_vote=False)
     bench.campaign()
     bench.work()
@@ -192,7 +192,7 @@ def test_responses_from_an_older_term_are_ignored() -> None:
 
 
 def test_leader_appends_a_no_op_at_the_start_of_its_term() -> None:
-    """6.4: each leader commits a blank no-op entry at the start of its term."""
+    """Thesis 6.4: each leader commits a blank no-op entry at the start of its term."""
     bench = leader("1@1", term=2)
     log = bench.r.log
     assert (log.last_index, log.last_term) == (2, 2)
@@ -200,7 +200,7 @@ def test_leader_appends_a_no_op_at_the_start_of_its_term() -> None:
 
 
 def test_leader_sends_heartbeats_at_each_interval() -> None:
-    """3.4: leaders send periodic heartbeats to all followers."""
+    """Thesis 3.4: leaders send periodic heartbeats to all followers."""
     bench = leader()
     bench.step(ack(2, 1, 1), ack(3, 1, 1))
     bench.work()
@@ -209,7 +209,7 @@ def test_leader_sends_heartbeats_at_each_interval() -> None:
 
 
 def test_learners_do_not_campaign() -> None:
-    """4.2.1, S-11: a non-voting server never starts an election."""
+    """Thesis 4.2.1, S-11: a non-voting server never starts an election."""
     bench = Bench(voters=(2, 3), learners=(1,))
     bench.tick(100)
     bench.step(Heartbeat(1, 2, 1, 0), TimeoutNow(1, 2, 1))
@@ -217,7 +217,7 @@ def test_learners_do_not_campaign() -> None:
 
 
 def test_votes_of_learners_do_not_count() -> None:
-    """4.2.1, S-11: a learner is not asked for its vote and is not part of any majority."""
+    """Thesis 4.2.1, S-11: a learner is not asked for its vote and is not part of any majority."""
     bench = Bench(voters=(1, 2, 3), learners=(4, 5), pre_vote=False)
     bench.campaign()
     assert {m.to for m in bench.sent_of(RequestVote)} == {2, 3}
@@ -226,14 +226,16 @@ def test_votes_of_learners_do_not_count() -> None:
 
 
 def test_a_learner_still_votes_when_asked() -> None:
-    """4.2.1, S-11: the learner may have been promoted without knowing it yet."""
+    """Thesis 4.2.1, S-11: the learner may have been promoted without knowing it yet."""
     bench = Bench(voters=(2, 3), learners=(1,))
     bench.step(RequestVote(1, 2, 1, 0, 0))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
 def test_follower_ignores_vote_requests_while_it_hears_a_leader() -> None:
-    """6.2, 4.2.3: for the minimum election timeout after a leader's message, a server keeps its vote and its term."""
+    """Thesis 6.2, 4.2.3: for the minimum election timeout after a leader's message, a server keeps its vote and its
+    term.
+    """
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0))
     bench.tick(9)
@@ -246,14 +248,16 @@ def test_follower_ignores_vote_requests_while_it_hears_a_leader() -> None:
 
 
 def test_follower_grants_a_pre_vote_to_its_current_leader() -> None:
-    """S-05: a leader that has stepped down campaigns again while its followers still consider it the leader."""
+    """Scenario S-05: a leader that has stepped down campaigns again while its followers still consider it the
+    leader.
+    """
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), RequestVote(1, 2, 2, 0, 0, pre_vote=True))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
 def test_leader_steps_down_without_responses_from_a_quorum() -> None:
-    """6.2: a leader steps down if an election timeout elapses without a round of heartbeats to a majority."""
+    """Thesis 6.2: a leader steps down if an election timeout elapses without a round of heartbeats to a majority."""
     bench = leader()
     bench.step(ack(2, 1, 1))
     bench.tick(10)
@@ -263,7 +267,7 @@ def test_leader_steps_down_without_responses_from_a_quorum() -> None:
 
 
 def test_node_with_a_higher_term_responds_to_a_stale_heartbeat() -> None:
-    """S-06: the response carries the higher term and makes the leader step down, so the node can rejoin."""
+    """Scenario S-06: the response carries the higher term and makes the leader step down, so the node can rejoin."""
     bench = Bench(term=3)
     bench.step(Heartbeat(1, 2, 2, 0))
     (answer,) = bench.work()
@@ -271,7 +275,7 @@ def test_node_with_a_higher_term_responds_to_a_stale_heartbeat() -> None:
 
 
 def test_pre_vote_changes_neither_term_nor_vote() -> None:
-    """9.6: a candidate only increments its term if it first learns that it could win."""
+    """Thesis 9.6: a candidate only increments its term if it first learns that it could win."""
     bench = Bench("1@1", term=1)
     bench.campaign()
     asked = bench.sent_of(RequestVote)
@@ -282,7 +286,7 @@ def test_pre_vote_changes_neither_term_nor_vote() -> None:
 
 
 def test_granting_a_pre_vote_changes_neither_term_nor_vote() -> None:
-    """9.6: two pre-candidates for the same term may both be granted a pre-vote."""
+    """Thesis 9.6: two pre-candidates for the same term may both be granted a pre-vote."""
     bench = Bench(term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0, pre_vote=True), RequestVote(1, 3, 2, 0, 0, pre_vote=True))
     assert [(m.term, m.granted) for m in bench.sent_of(RequestVoteResponse)] == [(2, True), (2, True)]
@@ -290,21 +294,21 @@ def test_granting_a_pre_vote_changes_neither_term_nor_vote() -> None:
 
 
 def test_pre_vote_is_refused_to_a_shorter_log() -> None:
-    """9.6: the Pre-Vote is granted if the candidate's log is sufficiently up to date."""
+    """Thesis 9.6: the Pre-Vote is granted if the candidate's log is sufficiently up to date."""
     bench = Bench("1@1", term=1)
     bench.step(RequestVote(1, 2, 2, 0, 0, pre_vote=True))
     assert [(m.term, m.granted) for m in bench.sent_of(RequestVoteResponse)] == [(1, False)]
 
 
 def test_pre_vote_is_refused_while_a_leader_is_heard() -> None:
-    """9.6: a pre-vote is granted only if no valid heartbeat has arrived for a baseline election timeout."""
+    """Thesis 9.6: a pre-vote is granted only if no valid heartbeat has arrived for a baseline election timeout."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), RequestVote(1, 3, 2, 9, 9, pre_vote=True))
     assert bench.sent_of(RequestVoteResponse) == []
 
 
 def test_responses_to_an_earlier_pre_vote_are_not_counted() -> None:
-    """S-06: each new pre-vote discards the earlier grants, and only grants for the next term count."""
+    """Scenario S-06: each new pre-vote discards the earlier grants, and only grants for the next term count."""
     bench = Bench(term=1, voters=(1, 2, 3, 4, 5))
     bench.campaign()
     bench.step(vote(2, 2, pre_vote=True))
@@ -314,7 +318,7 @@ def test_responses_to_an_earlier_pre_vote_are_not_counted() -> None:
 
 
 def test_single_voter_elects_itself() -> None:
-    """3.4: a single voter is its own majority."""
+    """Thesis 3.4: a single voter is its own majority."""
     bench = Bench(voters=(1,))
     bench.tick(20)
     bench.work()

@@ -53,7 +53,7 @@ def read(bench: Bench) -> bool:
 
 
 def test_leader_with_a_lease_serves_reads_without_a_heartbeat_round() -> None:
-    """6.4.1: once a majority has acknowledged its heartbeats, a leader may serve reads without communication."""
+    """Thesis 6.4.1: once a majority has acknowledged its heartbeats, a leader may serve reads without communication."""
     bench = lease_leader()
     assert not read(bench)
     renewed(bench)
@@ -64,13 +64,13 @@ def test_leader_with_a_lease_serves_reads_without_a_heartbeat_round() -> None:
 
 
 def test_leases_are_off_by_default() -> None:
-    """S-40: lease reads rely on bounded clock drift, so they must be enabled explicitly."""
+    """Scenario S-40: lease reads rely on bounded clock drift, so they must be enabled explicitly."""
     assert Config(node_id=1).lease_reads is False
 
 
 @pytest.mark.parametrize("setting", ["check_quorum", "pre_vote"])
 def test_lease_reads_require_check_quorum_and_pre_vote(setting: str) -> None:
-    """6.4.1, 6.2: a lease is unsafe if followers vote while they still hear a leader."""
+    """Thesis 6.4.1, 6.2: a lease is unsafe if followers vote while they still hear a leader."""
     with pytest.raises(ConfigError):
         Config(node_id=1, lease_reads=True, **{setting: False})  # type: ignore[arg-type]
     with pytest.raises(ConfigError):
@@ -78,7 +78,7 @@ def test_lease_reads_require_check_quorum_and_pre_vote(setting: str) -> None:
 
 
 def test_lease_expires_before_the_election_timeout() -> None:
-    """6.4.1: a lease lasts for the election timeout less the clock drift, from when the heartbeats were sent.
+    """Thesis 6.4.1: a lease lasts for the election timeout less the clock drift, from when the heartbeats were sent.
 
     That is (10 - 1) * (1 - 0.1) = 8.1 ticks. One tick is already in progress, so the lease survives 7 whole ticks.
     """
@@ -90,7 +90,7 @@ def test_lease_expires_before_the_election_timeout() -> None:
 
 
 def test_lease_is_measured_from_when_the_heartbeat_was_sent() -> None:
-    """6.4.1: a delayed response must not extend the lease."""
+    """Thesis 6.4.1: a delayed response must not extend the lease."""
     bench = lease_leader()
     bench.tick(1)
     bench.work()
@@ -103,14 +103,16 @@ def test_lease_is_measured_from_when_the_heartbeat_was_sent() -> None:
 
 
 def test_stall_counts_against_the_lease() -> None:
-    """S-39, S-40: the driver reports a stall as one tick, together with the number of ticks that really passed."""
+    """Scenarios S-39, S-40: the driver reports a stall as one tick, together with the number of ticks that really
+    passed.
+    """
     bench = renewed(lease_leader())
     bench.raw.tick(8)
     assert not read(bench)
 
 
 def test_a_larger_drift_makes_the_lease_shorter() -> None:
-    """6.4.1: the lease is shortened by the bound on clock drift."""
+    """Thesis 6.4.1: the lease is shortened by the bound on clock drift."""
     bench = renewed(lease_leader(lease_read_drift=0.5))  # type: ignore[arg-type]
     bench.tick(3)  # (10 - 1) * 0.5 - 1 = 3.5
     assert bench.raw.status().lease
@@ -119,7 +121,7 @@ def test_a_larger_drift_makes_the_lease_shorter() -> None:
 
 
 def test_a_lease_needs_a_majority() -> None:
-    """6.4.1: a majority of the voters must respond. Learners never count (4.2.1)."""
+    """Thesis 6.4.1: a majority of the voters must respond. Learners never count (4.2.1)."""
     bench = lease_leader((1, 2, 3, 4, 5))
     renewed(bench)
     assert not bench.raw.status().lease
@@ -128,7 +130,7 @@ def test_a_lease_needs_a_majority() -> None:
 
 
 def test_leadership_transfer_disables_the_lease_even_if_it_is_aborted() -> None:
-    """S-40: after TimeoutNow the target may campaign at any time, and voters will grant it their votes."""
+    """Scenario S-40: after TimeoutNow the target may campaign at any time, and voters will grant it their votes."""
     bench = renewed(lease_leader())
     bench.raw.transfer_leadership(2)
     assert len(bench.sent_of(TimeoutNow)) == 1
@@ -140,7 +142,7 @@ def test_leadership_transfer_disables_the_lease_even_if_it_is_aborted() -> None:
 
 
 def test_a_deposed_leader_has_no_lease() -> None:
-    """6.4.1: a leader loses its lease when it sees a higher term."""
+    """Thesis 6.4.1: a leader loses its lease when it sees a higher term."""
     bench = renewed(lease_leader())
     bench.step(HeartbeatResponse(1, 3, 2))
     status = bench.raw.status()
@@ -148,7 +150,7 @@ def test_a_deposed_leader_has_no_lease() -> None:
 
 
 def test_lease_is_lost_when_added_voters_change_the_quorum() -> None:
-    """4.3, 6.4.1: a lease needs a quorum of the current configuration."""
+    """Thesis 4.3, 6.4.1: a lease needs a quorum of the current configuration."""
     bench = renewed(lease_leader((1, 2)))
     assert bench.raw.status().lease
     bench.raw.propose_configuration(ConfigurationChange(voters=(3, 4, 5)))
@@ -167,7 +169,7 @@ def lease_follower() -> Bench:
 
 @pytest.mark.parametrize("pre_vote", [True, False])
 def test_follower_votes_for_no_other_node_during_the_leaders_lease(pre_vote: bool) -> None:
-    """6.4.1, 6.2: the follower refuses for an election timeout, even if it learns of a newer term meanwhile."""
+    """Thesis 6.4.1, 6.2: the follower refuses for an election timeout, even if it learns of a newer term meanwhile."""
     for newer in (False, True):
         bench = lease_follower()
         if newer:
@@ -184,7 +186,9 @@ def test_follower_votes_for_no_other_node_during_the_leaders_lease(pre_vote: boo
 
 
 def test_restarted_follower_neither_votes_nor_campaigns_for_an_election_timeout() -> None:
-    """S-40: the time of the last heartbeat is not persisted, so a restarted node must assume that a lease is active."""
+    """Scenario S-40: the time of the last heartbeat is not persisted, so a restarted node must assume that a lease is
+    active.
+    """
     bench = lease_follower()
     bench.restart()
     bench.step(RequestVote(1, 3, 2, 5, 1))
@@ -197,7 +201,7 @@ def test_restarted_follower_neither_votes_nor_campaigns_for_an_election_timeout(
 
 
 def test_lease_does_not_block_votes_for_the_leader_or_its_transfer_target() -> None:
-    """3.10, S-05: a lease protects the leader from rivals, not from elections that it starts itself."""
+    """Thesis 3.10, S-05: a lease protects the leader from rivals, not from elections that it starts itself."""
     for request in (RequestVote(1, 2, 2, 5, 1), RequestVote(1, 3, 2, 5, 1, transfer=True)):
         bench = lease_follower()
         bench.step(request)
@@ -232,7 +236,7 @@ def test_follower_starts_a_pre_vote_soon_after_the_leader_becomes_unreachable() 
 
 
 def test_follower_grants_a_pre_vote_once_it_finds_the_leader_unreachable_too() -> None:
-    """6.2: other followers must agree, and they do if their connections to the leader were refused as well."""
+    """Thesis 6.2: other followers must agree, and they do if their connections to the leader were refused as well."""
     bench = follower()
     bench.step(RequestVote(1, 3, 2, 5, 1, pre_vote=True))
     assert bench.sent_of(RequestVoteResponse) == []

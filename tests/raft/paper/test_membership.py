@@ -52,7 +52,7 @@ def append(prev: Index, *entries: Entry, commit: Index = 0, sender: NodeId = 2, 
 
 
 def test_configuration_takes_effect_as_soon_as_it_is_appended() -> None:
-    """4.1: a server uses the latest configuration in its log, regardless of whether it is committed."""
+    """Thesis 4.1: a server uses the latest configuration in its log, regardless of whether it is committed."""
     bench = ready_leader()
     assert bench.raw.propose_configuration(change(voters=(4,), context=b"four")) == 2
     joint = Configuration((1, 2, 3, 4), (), (1, 2, 3))
@@ -64,7 +64,7 @@ def test_configuration_takes_effect_as_soon_as_it_is_appended() -> None:
 
 
 def test_uncommitted_configuration_survives_a_restart() -> None:
-    """4.1, S-34: the configuration is read from the log, not kept only in memory."""
+    """Thesis 4.1, S-34: the configuration is read from the log, not kept only in memory."""
     bench = follower()
     joint = Configuration((1, 2, 3, 4), (), (1, 2, 3))
     bench.step(append(1, entry(2, 1, joint, b"ctx"), Entry(3, 1, b"x")))
@@ -74,7 +74,7 @@ def test_uncommitted_configuration_survives_a_restart() -> None:
 
 
 def test_configuration_is_reverted_when_its_entry_is_truncated() -> None:
-    """4.1: a server must be prepared to fall back to the previous configuration in its log."""
+    """Thesis 4.1: a server must be prepared to fall back to the previous configuration in its log."""
     bench = follower()
     joint = Configuration((1, 2, 3, 4), (), (1, 2, 3))
     bench.step(append(1, entry(2, 1, joint), entry(3, 1, Configuration((1, 2, 3, 4)))))
@@ -87,7 +87,7 @@ def test_configuration_is_reverted_when_its_entry_is_truncated() -> None:
 
 
 def test_joint_configuration_needs_both_majorities_to_commit() -> None:
-    """4.3: agreement requires separate majorities from both the old and the new configuration."""
+    """Thesis 4.3: agreement requires separate majorities from both the old and the new configuration."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(voters=(4, 5), removed=(2, 3)))
     bench.work()
@@ -99,7 +99,7 @@ def test_joint_configuration_needs_both_majorities_to_commit() -> None:
 
 
 def test_joint_configuration_needs_both_majorities_to_elect() -> None:
-    """4.3, S-31: nodes that do not know of their removal yet cannot elect a leader of their own."""
+    """Thesis 4.3, S-31: nodes that do not know of their removal yet cannot elect a leader of their own."""
     joint = Configuration((1, 4, 5), (), (1, 2, 3))
     bench = follower(pre_vote=False)
     bench.step(append(1, entry(2, 1, joint)))
@@ -120,14 +120,14 @@ def test_joint_configuration_needs_both_majorities_to_elect() -> None:
 
 
 def test_log_entries_go_to_both_configurations() -> None:
-    """4.3: log entries are replicated to all servers in both configurations."""
+    """Thesis 4.3: log entries are replicated to all servers in both configurations."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(voters=(4,), removed=(3,)))
     assert {m.to for m in bench.sent_of(AppendEntries)} == {2, 3, 4}
 
 
-def test_the_leader_appends_c_new_once_joint_is_committed() -> None:
-    """4.3: once C_old,new is committed, the leader may create C_new, which carries the same context."""
+def test_leader_appends_the_new_configuration_once_the_joint_one_is_committed() -> None:
+    """Thesis 4.3: once C_old,new is committed, the leader may create C_new, which carries the same context."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(voters=(4,), context=b"ctx"))
     bench.work()
@@ -140,7 +140,7 @@ def test_the_leader_appends_c_new_once_joint_is_committed() -> None:
 
 
 def test_c_new_is_not_appended_until_the_joint_entry_is_committed() -> None:
-    """4.3: committing the entries before the joint configuration does not commit the joint configuration."""
+    """Thesis 4.3: committing the entries before the joint configuration does not commit the joint configuration."""
     bench = ready_leader()
     bench.raw.propose([b"x"])
     bench.raw.propose_configuration(change(voters=(4,)))
@@ -149,8 +149,8 @@ def test_c_new_is_not_appended_until_the_joint_entry_is_committed() -> None:
     assert (bench.raw.commit_index, bench.r.log.last_index) == (2, 3)
 
 
-def test_c_new_commits_by_its_own_majority() -> None:
-    """4.3: C_new is committed under the rules of C_new, so removed members do not count."""
+def test_new_configuration_commits_with_its_own_majority() -> None:
+    """Thesis 4.3: C_new is committed under the rules of C_new, so removed members do not count."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(voters=(4, 5), removed=(2, 3)))
     bench.work()
@@ -164,7 +164,9 @@ def test_c_new_commits_by_its_own_majority() -> None:
 
 
 def test_a_new_leader_completes_the_change() -> None:
-    """4.3, S-30: the new leader commits the inherited C_old,new under both majorities, and then appends C_new."""
+    """Thesis 4.3, S-30: the new leader commits the inherited C_old,new under both majorities, and then
+    appends C_new.
+    """
     joint = Configuration((1, 2, 3, 4), (), (1, 2, 3))
     bench = follower(pre_vote=False)
     bench.step(append(1, entry(2, 1, joint, b"ctx")))
@@ -183,7 +185,7 @@ def test_a_new_leader_completes_the_change() -> None:
 
 
 def test_single_voter_can_be_replaced_in_one_change() -> None:
-    """4.3: one change may add and remove any number of servers."""
+    """Thesis 4.3: one change may add and remove any number of servers."""
     bench = leader(voters=(1,))
     bench.raw.propose_configuration(change(voters=(2,), removed=(1,)))
     bench.work()
@@ -199,7 +201,7 @@ def test_single_voter_can_be_replaced_in_one_change() -> None:
 
 
 def test_change_is_refused_while_another_is_pending() -> None:
-    """4.1, S-29a: a leader must not begin a change before the last one has committed."""
+    """Thesis 4.1, S-29a: a leader must not begin a change before the last one has committed."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(learners=(4,)))
     with pytest.raises(ChangeRefused, match="in progress"):
@@ -210,7 +212,9 @@ def test_change_is_refused_while_another_is_pending() -> None:
 
 
 def test_change_is_refused_until_the_leader_commits_an_entry_of_its_term() -> None:
-    """4.1 as corrected in 2015, S-29b: otherwise the quorums of two changes from different terms may not overlap."""
+    """Thesis 4.1 as corrected in 2015, S-29b: otherwise the quorums of two changes from different terms may not
+    overlap.
+    """
     bench = leader()
     with pytest.raises(ChangeRefused, match="its term"):
         bench.raw.propose_configuration(change(learners=(4,)))
@@ -220,7 +224,7 @@ def test_change_is_refused_until_the_leader_commits_an_entry_of_its_term() -> No
 
 
 def test_only_a_leader_changes_members() -> None:
-    """4.1: a follower refuses a change, and so does a leader that is transferring its leadership."""
+    """Thesis 4.1: a follower refuses a change, and so does a leader that is transferring its leadership."""
     with pytest.raises(NotLeader):
         follower().raw.propose_configuration(change(learners=(4,)))
     bench = ready_leader()
@@ -263,7 +267,7 @@ def test_invalid_change_is_refused(asked: ConfigurationChange, reason: str) -> N
 def test_only_a_change_of_voters_uses_a_joint_configuration(
     asked: ConfigurationChange, expected: Configuration
 ) -> None:
-    """4.3, 4.2.1: learners are not part of any majority."""
+    """Thesis 4.3, 4.2.1: learners are not part of any majority."""
     assert changed(Configuration((1, 2, 3), (4,)), asked) == expected
 
 
@@ -271,7 +275,7 @@ def test_only_a_change_of_voters_uses_a_joint_configuration(
 
 
 def test_new_member_is_sent_entries_as_soon_as_its_addition_is_appended() -> None:
-    """4.2.1: a learner receives log entries, but does not count towards a commit."""
+    """Thesis 4.2.1: a learner receives log entries, but does not count towards a commit."""
     bench = ready_leader(voters=(1, 2))
     bench.raw.propose_configuration(change(learners=(9,)))
     assert [(m.to, m.prev_index) for m in bench.sent_of(AppendEntries)] == [(2, 1), (9, 1)]
@@ -284,7 +288,7 @@ def test_new_member_is_sent_entries_as_soon_as_its_addition_is_appended() -> Non
 
 
 def test_check_quorum_gives_new_voters_time_to_respond() -> None:
-    """6.2: check-quorum counts a new voter as active until it has had an election timeout to respond."""
+    """Thesis 6.2: check-quorum counts a new voter as active until it has had an election timeout to respond."""
     bench = ready_leader(voters=(1,), election_ticks=4)
     bench.raw.propose_configuration(change(voters=(2, 3)))
     bench.tick(4)
@@ -294,7 +298,7 @@ def test_check_quorum_gives_new_voters_time_to_respond() -> None:
 
 
 def test_node_without_a_configuration_follows_any_leader() -> None:
-    """4.2.1: a server accepts AppendEntries from a leader that is not part of its latest configuration."""
+    """Thesis 4.2.1: a server accepts AppendEntries from a leader that is not part of its latest configuration."""
     bench = Bench(voters=())
     bench.tick(100)
     assert bench.work() == []
@@ -305,21 +309,21 @@ def test_node_without_a_configuration_follows_any_leader() -> None:
 
 
 def test_a_vote_is_granted_to_a_candidate_that_is_not_a_member() -> None:
-    """4.2.1: the candidate may have been added by a configuration that the voter's log still lacks."""
+    """Thesis 4.2.1: the candidate may have been added by a configuration that the voter's log still lacks."""
     bench = Bench("1@1", term=1)
     bench.step(RequestVote(1, 9, 2, 5, 1))
     assert [(m.to, m.granted) for m in bench.sent_of(RequestVoteResponse)] == [(9, True)]
 
 
-def test_a_voter_that_does_not_know_of_its_promotion_votes() -> None:
-    """S-11: the candidate has the newer configuration, in which this node's vote counts."""
+def test_learner_that_does_not_know_of_its_promotion_still_votes() -> None:
+    """Scenario S-11: the candidate has the newer configuration, in which this node's vote counts."""
     bench = Bench("1@1", term=1, voters=(2, 3), learners=(1,))
     bench.step(RequestVote(1, 2, 2, 2, 1))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]
 
 
 def test_learners_and_non_members_never_campaign() -> None:
-    """4.2.1, S-11: neither a timeout, nor TimeoutNow, nor an unreachable leader makes a non-voter campaign."""
+    """Thesis 4.2.1, S-11: neither a timeout, nor TimeoutNow, nor an unreachable leader makes a non-voter campaign."""
     for members in ({"voters": (2, 3), "learners": (1,)}, {"voters": (2, 3)}, {"voters": ()}):
         bench = Bench("1@1", term=1, **members)  # type: ignore[arg-type]
         bench.step(Heartbeat(1, 2, 1, 1), TimeoutNow(1, 2, 1))
@@ -329,7 +333,7 @@ def test_learners_and_non_members_never_campaign() -> None:
 
 
 def test_vote_of_a_non_member_does_not_count() -> None:
-    """4.3: only voters of the configuration make a majority."""
+    """Thesis 4.3: only voters of the configuration make a majority."""
     bench = Bench(pre_vote=False)
     bench.campaign()
     bench.work()
@@ -341,7 +345,7 @@ def test_vote_of_a_non_member_does_not_count() -> None:
 
 
 def test_configuration_at_returns_the_configuration_in_force_at_an_index() -> None:
-    """5.1: a snapshot carries the configuration that was in force at its last entry."""
+    """Thesis 5.1: a snapshot carries the configuration that was in force at its last entry."""
     bench = follower()
     four = Configuration((1, 2, 3), (4,))
     five = Configuration((1, 2, 3), (4, 5))
@@ -403,7 +407,9 @@ def test_a_malformed_configuration_is_refused(data: bytes) -> None:
 
 
 def test_leader_that_is_being_removed_does_not_count_itself() -> None:
-    """4.2.2, S-36: the leader keeps replicating to a cluster that excludes it, but is not part of the majority."""
+    """Thesis 4.2.2, S-36: the leader keeps replicating to a cluster that excludes it, but is not part of the
+    majority.
+    """
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(1,)))
     bench.work()
@@ -417,7 +423,7 @@ def test_leader_that_is_being_removed_does_not_count_itself() -> None:
 
 
 def test_removed_leader_transfers_leadership_once_c_new_is_committed() -> None:
-    """4.2.2: the leader steps down when C_new is committed. A transfer (3.10) saves an election timeout."""
+    """Thesis 4.2.2: the leader steps down when C_new is committed. A transfer (3.10) saves an election timeout."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(1,)))
     bench.work()
@@ -435,7 +441,7 @@ def test_removed_leader_transfers_leadership_once_c_new_is_committed() -> None:
 
 
 def test_removed_leader_steps_down_if_the_transfer_fails() -> None:
-    """4.2.2: a removed leader must step down even if no other node takes over."""
+    """Thesis 4.2.2: a removed leader must step down even if no other node takes over."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(1,)))
     bench.work()
@@ -449,7 +455,7 @@ def test_removed_leader_steps_down_if_the_transfer_fails() -> None:
 
 
 def test_node_excluded_from_c_new_campaigns_until_c_new_is_committed() -> None:
-    """4.2.2, Figure 4.6: the node may be the only one that holds C_new. Its own vote does not count."""
+    """Thesis 4.2.2, Figure 4.6: the node may be the only one that holds C_new. Its own vote does not count."""
     joint = Configuration((2, 3), (), (1, 2, 3))
     bench = follower(pre_vote=False)
     bench.step(append(1, entry(2, 1, joint), entry(3, 1, Configuration((2, 3)))))
@@ -470,7 +476,7 @@ def test_node_excluded_from_c_new_campaigns_until_c_new_is_committed() -> None:
 
 
 def test_leader_informs_a_removed_member_and_then_stops_tracking_it() -> None:
-    """4.2.3: the leader sends the removed server C_new and its commit, so that the server does not disrupt
+    """Thesis 4.2.3: the leader sends the removed server C_new and its commit, so that the server does not disrupt
     elections.
     """
     bench = ready_leader()
@@ -487,7 +493,7 @@ def test_leader_informs_a_removed_member_and_then_stops_tracking_it() -> None:
 
 
 def test_leader_stops_tracking_a_removed_member_that_does_not_respond() -> None:
-    """4.2.2: committing C_new does not wait for the removed member."""
+    """Thesis 4.2.2: committing C_new does not wait for the removed member."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(3,)))
     bench.work()
@@ -502,7 +508,7 @@ def test_leader_stops_tracking_a_removed_member_that_does_not_respond() -> None:
 
 
 def test_responses_from_a_removed_member_are_ignored() -> None:
-    """4.2.3: late acknowledgements and higher terms of removed servers do no harm."""
+    """Thesis 4.2.3: late acknowledgements and higher terms of removed servers do no harm."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(3,)))
     bench.work()
@@ -521,7 +527,7 @@ def test_responses_from_a_removed_member_are_ignored() -> None:
 
 
 def test_member_that_is_added_again_starts_with_match_index_zero() -> None:
-    """S-33: acknowledgements from an earlier membership say nothing about the member's current disk."""
+    """Scenario S-33: acknowledgements from an earlier membership say nothing about the member's current disk."""
     bench = ready_leader(voters=(1, 2))
     bench.raw.propose_configuration(change(learners=(3,)))
     bench.work()
@@ -535,14 +541,16 @@ def test_member_that_is_added_again_starts_with_match_index_zero() -> None:
 
 
 def test_a_removed_server_does_not_depose_a_leader() -> None:
-    """4.2.3, S-07: a node that hears a leader ignores vote requests, however high their term, and does not respond."""
+    """Thesis 4.2.3, S-07: a node that hears a leader ignores vote requests, however high their term, and does not
+    respond.
+    """
     bench = follower(voters=(1, 2))
     bench.step(RequestVote(1, 3, 99, 5, 5), RequestVote(1, 3, 99, 5, 5, pre_vote=True))
     assert (bench.work(), bench.raw.term) == ([], 1)
 
 
 def test_transfer_is_aborted_if_its_target_is_removed() -> None:
-    """3.10, S-36: the target is removed in mid-transfer."""
+    """Thesis 3.10, S-36: the target is removed in mid-transfer."""
     bench = ready_leader()
     bench.raw.propose_configuration(change(removed=(3,)))
     bench.raw.transfer_leadership(3)

@@ -27,7 +27,7 @@ def ready_leader(voters: tuple[int, ...] = (1, 2, 3)) -> Bench:
 
 
 def test_a_read_waits_for_a_majority_of_heartbeats() -> None:
-    """6.4: the leader exchanges heartbeats with a majority before it answers reads."""
+    """Thesis 6.4: the leader exchanges heartbeats with a majority before it answers reads."""
     bench = ready_leader((1, 2, 3, 4, 5))
     context = bench.raw.read_index()
     assert {m.read_round for m in bench.sent_of(Heartbeat)} == {1}
@@ -40,7 +40,7 @@ def test_a_read_waits_for_a_majority_of_heartbeats() -> None:
 
 
 def test_reads_between_two_readys_share_a_heartbeat_round() -> None:
-    """6.4: one round of heartbeats amortises any number of reads."""
+    """Thesis 6.4: one round of heartbeats amortises any number of reads."""
     bench = ready_leader()
     assert bench.raw.read_index() == bench.raw.read_index()
     bench.step(ReadIndex(1, 2, 1, 77))
@@ -51,7 +51,9 @@ def test_reads_between_two_readys_share_a_heartbeat_round() -> None:
 
 
 def test_response_to_an_earlier_heartbeat_does_not_confirm_a_read() -> None:
-    """6.4, S-38: only responses to messages sent after the read arrived prove that the leader is still current."""
+    """Thesis 6.4, S-38: only responses to messages sent after the read arrived prove that the leader is still
+    current.
+    """
     bench = ready_leader()
     first = bench.raw.read_index()
     bench.work()
@@ -65,7 +67,7 @@ def test_response_to_an_earlier_heartbeat_does_not_confirm_a_read() -> None:
 
 
 def test_response_to_a_later_round_confirms_earlier_reads_too() -> None:
-    """6.4: the later heartbeat was sent after the earlier reads arrived as well."""
+    """Thesis 6.4: the later heartbeat was sent after the earlier reads arrived as well."""
     bench = ready_leader()
     first = bench.raw.read_index()
     bench.work()
@@ -77,7 +79,7 @@ def test_response_to_a_later_round_confirms_earlier_reads_too() -> None:
 
 
 def test_append_response_confirms_a_read_even_if_it_is_a_rejection() -> None:
-    """6.4: any response in the leader's term shows that the follower knows no newer term."""
+    """Thesis 6.4: any response in the leader's term shows that the follower knows no newer term."""
     bench = ready_leader()
     bench.raw.propose([b"x"])
     bench.raw.read_index()
@@ -88,7 +90,7 @@ def test_append_response_confirms_a_read_even_if_it_is_a_rejection() -> None:
 
 
 def test_follower_echoes_the_read_round_in_every_response() -> None:
-    """6.4: the round number tells the leader which reads a response confirms."""
+    """Thesis 6.4: the round number tells the leader which reads a response confirms."""
     bench = Bench("1@1", term=1)
     bench.step(
         Heartbeat(1, 2, 1, 0, 5),
@@ -100,7 +102,7 @@ def test_follower_echoes_the_read_round_in_every_response() -> None:
 
 
 def test_new_leader_serves_no_read_before_its_no_op_commits() -> None:
-    """6.4, S-37: until then, the new leader's commit index may lag behind the entries that are committed."""
+    """Thesis 6.4, S-37: until then, the new leader's commit index may lag behind the entries that are committed."""
     bench = leader("1@1 2@1", term=2)
     context = bench.raw.read_index()
     bench.work()
@@ -115,7 +117,7 @@ def test_new_leader_serves_no_read_before_its_no_op_commits() -> None:
 
 
 def test_read_index_is_the_commit_index_when_the_round_began() -> None:
-    """6.4: the leader saves its current commit index as readIndex."""
+    """Thesis 6.4: the leader saves its current commit index as readIndex."""
     bench = ready_leader()
     context = bench.raw.read_index()
     bench.work()
@@ -127,7 +129,7 @@ def test_read_index_is_the_commit_index_when_the_round_began() -> None:
 
 
 def test_deposed_leader_drops_its_pending_reads() -> None:
-    """6.4: a leader may have been superseded without knowing it."""
+    """Thesis 6.4: a leader may have been superseded without knowing it."""
     bench = ready_leader()
     bench.raw.read_index()
     bench.work()
@@ -137,7 +139,7 @@ def test_deposed_leader_drops_its_pending_reads() -> None:
 
 
 def test_responses_from_an_earlier_term_do_not_confirm_a_read() -> None:
-    """S-38: round numbers restart in each term, so a response counts only in its own term."""
+    """Scenario S-38: round numbers restart in each term, so a response counts only in its own term."""
     bench = leader("1@1", term=2)
     bench.step(ack(2, 2, 2))
     bench.work()
@@ -149,7 +151,7 @@ def test_responses_from_an_earlier_term_do_not_confirm_a_read() -> None:
 
 
 def test_single_voter_confirms_a_read_immediately() -> None:
-    """6.4: a single voter is its own majority."""
+    """Thesis 6.4: a single voter is its own majority."""
     bench = leader(voters=(1,))
     context = bench.raw.read_index()
     bench.work()
@@ -157,7 +159,7 @@ def test_single_voter_confirms_a_read_immediately() -> None:
 
 
 def test_learner_responses_do_not_confirm_a_read() -> None:
-    """4.2.1: learners are not part of any majority."""
+    """Thesis 4.2.1: learners are not part of any majority."""
     bench = Bench(voters=(1, 2), learners=(3,), pre_vote=False)
     bench.campaign()
     bench.work()
@@ -173,7 +175,7 @@ def test_learner_responses_do_not_confirm_a_read() -> None:
 
 
 def test_follower_requests_the_read_index_from_its_leader() -> None:
-    """6.4: a follower can serve reads after it has obtained the read index from the leader."""
+    """Thesis 6.4: a follower can serve reads after it has obtained the read index from the leader."""
     bench = Bench("1@1", term=1)
     assert bench.raw.read_index() is None
     bench.step(Heartbeat(1, 2, 1, 1))
@@ -187,7 +189,7 @@ def test_follower_requests_the_read_index_from_its_leader() -> None:
 
 
 def test_read_contexts_are_never_reused() -> None:
-    """S-38: a restarted process does not reuse the contexts of its predecessor either."""
+    """Scenario S-38: a restarted process does not reuse the contexts of its predecessor either."""
     bench = Bench("1@1", term=1)
     seen = set()
     for _ in range(3):
@@ -200,7 +202,9 @@ def test_read_contexts_are_never_reused() -> None:
 
 
 def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
-    """S-38: contexts start at a random number, so an old context may be higher and would confirm all lower ones."""
+    """Scenario S-38: contexts start at a random number, so an old context may be higher and would confirm all lower
+    ones.
+    """
     bench = Bench("1@1 2@1", term=1)
     for _ in range(4):
         bench.step(Heartbeat(1, 2, 1, 1))
@@ -214,14 +218,14 @@ def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
 
 
 def test_non_leader_drops_read_index_requests() -> None:
-    """S-41: the requesting node retries."""
+    """Scenario S-41: the requesting node retries."""
     bench = Bench(term=1)
     bench.step(ReadIndex(1, 2, 1, 5))
     assert bench.work() == []
 
 
 def test_pending_reads_are_bounded() -> None:
-    """S-41: reads that are never confirmed must not use unbounded memory."""
+    """Scenario S-41: reads that are never confirmed must not use unbounded memory."""
     bench = ready_leader()
     for context in range(10_000):
         bench.step(ReadIndex(1, 2, 1, context))
@@ -233,14 +237,14 @@ def test_pending_reads_are_bounded() -> None:
 
 
 def test_transfer_to_an_up_to_date_follower_sends_timeout_now() -> None:
-    """3.10: the leader sends TimeoutNow when the target's log matches its own."""
+    """Thesis 3.10: the leader sends TimeoutNow when the target's log matches its own."""
     bench = ready_leader()
     bench.raw.transfer_leadership(3)
     assert [m.to for m in bench.sent_of(TimeoutNow)] == [3]
 
 
 def test_transfer_first_brings_the_target_up_to_date() -> None:
-    """3.10: the leader updates the target's log using the normal replication mechanism."""
+    """Thesis 3.10: the leader updates the target's log using the normal replication mechanism."""
     bench = ready_leader()
     bench.raw.propose([b"x"])
     bench.raw.transfer_leadership(3)
@@ -252,7 +256,7 @@ def test_transfer_first_brings_the_target_up_to_date() -> None:
 
 
 def test_leader_refuses_proposals_during_a_transfer() -> None:
-    """3.10: the prior leader stops accepting new client requests."""
+    """Thesis 3.10: the prior leader stops accepting new client requests."""
     bench = ready_leader()
     bench.raw.transfer_leadership(3)
     with pytest.raises(NotLeader):
@@ -260,7 +264,9 @@ def test_leader_refuses_proposals_during_a_transfer() -> None:
 
 
 def test_transfer_is_given_up_after_an_election_timeout() -> None:
-    """3.10: if a transfer does not complete within about an election timeout, the leader accepts proposals again."""
+    """Thesis 3.10: if a transfer does not complete within about an election timeout, the leader accepts proposals
+    again.
+    """
     bench = ready_leader()
     bench.raw.transfer_leadership(3)
     for _ in range(10):
@@ -272,7 +278,7 @@ def test_transfer_is_given_up_after_an_election_timeout() -> None:
 
 @pytest.mark.parametrize("target", [1, 9])
 def test_transfer_to_the_leader_itself_or_a_non_member_does_nothing(target: int) -> None:
-    """3.10: the target must be another member."""
+    """Thesis 3.10: the target must be another member."""
     bench = ready_leader()
     bench.raw.transfer_leadership(target)
     bench.raw.propose([b"x"])
@@ -280,7 +286,7 @@ def test_transfer_to_the_leader_itself_or_a_non_member_does_nothing(target: int)
 
 
 def test_transfer_without_a_target_picks_the_most_up_to_date_follower() -> None:
-    """3.10: that follower has the fewest entries to catch up on."""
+    """Thesis 3.10: that follower has the fewest entries to catch up on."""
     bench = ready_leader()
     bench.raw.propose([b"x"])
     bench.work()
@@ -290,7 +296,9 @@ def test_transfer_without_a_target_picks_the_most_up_to_date_follower() -> None:
 
 
 def test_timeout_now_starts_an_election_immediately_without_a_pre_vote() -> None:
-    """3.10, 6.2: the vote requests are marked as a transfer, so that voters who hear the leader still respond."""
+    """Thesis 3.10, 6.2: the vote requests are marked as a transfer, so that voters who hear the leader still
+    respond.
+    """
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), TimeoutNow(1, 2, 1))
     asked = bench.sent_of(RequestVote)
@@ -298,14 +306,14 @@ def test_timeout_now_starts_an_election_immediately_without_a_pre_vote() -> None
 
 
 def test_timeout_now_from_a_non_leader_is_ignored() -> None:
-    """3.10: only the current leader can start a transfer."""
+    """Thesis 3.10: only the current leader can start a transfer."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), TimeoutNow(1, 3, 1))
     assert bench.raw.role is Role.FOLLOWER
 
 
 def test_followers_and_the_leader_vote_for_a_transfer_target() -> None:
-    """3.10, 6.2: the rule against voting while a leader is heard does not apply to a transfer."""
+    """Thesis 3.10, 6.2: the rule against voting while a leader is heard does not apply to a transfer."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), RequestVote(1, 3, 2, 0, 0, transfer=True))
     assert [m.granted for m in bench.sent_of(RequestVoteResponse)] == [True]

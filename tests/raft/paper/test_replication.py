@@ -25,13 +25,13 @@ def log_of(bench: Bench) -> str:
 
 
 def test_only_the_leader_accepts_proposals() -> None:
-    """3.5: once a leader has been elected, it services client requests."""
+    """Thesis 3.5: once a leader has been elected, it services client requests."""
     with pytest.raises(NotLeader):
         Bench(term=1).raw.propose([b"x"])
 
 
 def test_leader_sends_entries_in_parallel_with_its_own_disk_write() -> None:
-    """3.5, 10.2.1: AppendEntries messages are sent without waiting for the leader's own fsync."""
+    """Thesis 3.5, 10.2.1: AppendEntries messages are sent without waiting for the leader's own fsync."""
     bench = leader()
     bench.step(ack(2, 1, 1), ack(3, 1, 1))
     bench.work()
@@ -41,7 +41,7 @@ def test_leader_sends_entries_in_parallel_with_its_own_disk_write() -> None:
 
 
 def test_entry_commits_when_a_majority_has_stored_it() -> None:
-    """3.5: an entry is committed once the leader has replicated it on a majority."""
+    """Thesis 3.5: an entry is committed once the leader has replicated it on a majority."""
     bench = leader(voters=(1, 2, 3, 4, 5))
     bench.step(ack(2, 1, 1))
     assert bench.raw.commit_index == 0
@@ -49,8 +49,8 @@ def test_entry_commits_when_a_majority_has_stored_it() -> None:
     assert bench.raw.commit_index == 1
 
 
-def test_leaders_own_log_counts_only_when_saved() -> None:
-    """10.2.1: the leader's disk counts like any other, and a quorum does not have to include it."""
+def test_leader_counts_its_own_copy_of_an_entry_only_once_it_is_saved() -> None:
+    """Thesis 10.2.1: the leader's disk counts like any other, and a quorum does not have to include it."""
     bench = leader()
     bench.step(ack(2, 1, 1), ack(3, 1, 1))
     bench.work()
@@ -67,7 +67,7 @@ def test_leaders_own_log_counts_only_when_saved() -> None:
 
 
 def test_single_voter_commits_after_its_save() -> None:
-    """S-44: with a single voter, only its own disk can make an entry durable."""
+    """Scenario S-44: with a single voter, only its own disk can make an entry durable."""
     bench = leader(voters=(1,))
     bench.raw.propose([b"x"])
     ready = bench.begin()
@@ -77,7 +77,7 @@ def test_single_voter_commits_after_its_save() -> None:
 
 
 def test_leader_commits_by_counting_replicas_only_for_entries_of_its_term() -> None:
-    """3.6.2: only entries of the leader's current term are committed by counting replicas (S-12)."""
+    """Thesis 3.6.2: only entries of the leader's current term are committed by counting replicas (S-12)."""
     bench = leader("1@1 2@2", term=3)
     bench.step(ack(2, 3, 2))
     assert bench.raw.commit_index == 0
@@ -86,7 +86,7 @@ def test_leader_commits_by_counting_replicas_only_for_entries_of_its_term() -> N
 
 
 def test_committing_an_entry_commits_all_before_it() -> None:
-    """3.5: a commit covers all preceding entries in the leader's log, including those of previous leaders."""
+    """Thesis 3.5: a commit covers all preceding entries in the leader's log, including those of previous leaders."""
     bench = leader("1@1 2@1", term=2)
     bench.step(ack(3, 2, 3))
     bench.work()
@@ -94,7 +94,9 @@ def test_committing_an_entry_commits_all_before_it() -> None:
 
 
 def test_leader_sends_its_commit_index_to_followers() -> None:
-    """3.5: the leader includes the highest index it knows to be committed in future AppendEntries and heartbeats."""
+    """Thesis 3.5: the leader includes the highest index it knows to be committed in future AppendEntries and
+    heartbeats.
+    """
     bench = leader()
     bench.step(ack(2, 1, 1))
     assert [(m.to, m.commit) for m in bench.sent_of(Heartbeat)] == [(2, 1)]
@@ -103,8 +105,8 @@ def test_leader_sends_its_commit_index_to_followers() -> None:
 
 
 def test_follower_that_acknowledges_late_is_sent_the_commit_index_immediately() -> None:
-    """3.5: a follower may only be told to commit entries that it has, so its late acknowledgement triggers
-    the update.
+    """Thesis 3.5: a follower may only be told to commit entries that it has, so its late acknowledgement triggers the
+    update.
     """
     bench = leader()
     bench.step(ack(2, 1, 1), ack(3, 1, 1))
@@ -118,7 +120,7 @@ def test_follower_that_acknowledges_late_is_sent_the_commit_index_immediately() 
 
 
 def test_follower_accepts_entries_that_continue_its_log() -> None:
-    """3.5: the consistency check passes if prev_index and prev_term match an entry of the follower."""
+    """Thesis 3.5: the consistency check passes if prev_index and prev_term match an entry of the follower."""
     bench = Bench("1@1", term=1)
     (answer,) = append(bench, "1@1", "2@2 3@2")
     assert (answer.rejected, answer.match_index) == (False, 3)
@@ -127,7 +129,7 @@ def test_follower_accepts_entries_that_continue_its_log() -> None:
 
 @pytest.mark.parametrize("prev", ["3@1", "2@2", "9@2"])
 def test_follower_rejects_entries_that_do_not_continue_its_log(prev: str) -> None:
-    """3.5: if the follower does not find an entry with that index and term, it refuses."""
+    """Thesis 3.5: if the follower does not find an entry with that index and term, it refuses."""
     bench = Bench("1@1 2@1", term=1)
     (answer,) = append(bench, prev, "")
     assert (answer.rejected, answer.rejected_index) == (True, int(prev[0]))
@@ -135,7 +137,7 @@ def test_follower_rejects_entries_that_do_not_continue_its_log(prev: str) -> Non
 
 
 def test_conflicting_entries_are_replaced() -> None:
-    """3.5: an existing entry that conflicts with a new one is deleted, and all that follow it."""
+    """Thesis 3.5: an existing entry that conflicts with a new one is deleted, and all that follow it."""
     bench = Bench("1@1 2@1 3@1 4@1", term=1)
     append(bench, "1@1", "2@1 3@2")
     assert log_of(bench) == "1@1 2@1 3@2"
@@ -143,7 +145,7 @@ def test_conflicting_entries_are_replaced() -> None:
 
 
 def test_delayed_append_deletes_no_entries() -> None:
-    """3.5, S-16: entries that are already in the log are kept, and so are the entries after them."""
+    """Thesis 3.5, S-16: entries that are already in the log are kept, and so are the entries after them."""
     bench = Bench("1@1 2@1 3@1", term=1)
     (answer,) = append(bench, "0@0", "1@1 2@1", term=1)
     assert (log_of(bench), answer.match_index) == ("1@1 2@1 3@1", 2)
@@ -151,8 +153,8 @@ def test_delayed_append_deletes_no_entries() -> None:
     assert log_of(bench) == "1@1 2@1 3@1"
 
 
-def test_an_append_before_the_commit_index_is_acknowledged_up_to_it() -> None:
-    """3.6.3, S-16: committed entries match the log of every leader, and are never truncated."""
+def test_append_below_the_commit_index_is_acknowledged_with_the_commit_index() -> None:
+    """Thesis 3.6.3, S-16: committed entries match the log of every leader, and are never truncated."""
     bench = Bench("1@1 2@1 3@1", term=1, commit=2)
     (answer,) = append(bench, "0@0", "1@2", term=2)
     assert (answer.rejected, answer.match_index) == (False, 2)
@@ -160,7 +162,7 @@ def test_an_append_before_the_commit_index_is_acknowledged_up_to_it() -> None:
 
 
 def test_acknowledgement_is_sent_only_after_the_save() -> None:
-    """3.5, S-18: entries are on stable storage before the follower responds."""
+    """Thesis 3.5, S-18: entries are on stable storage before the follower responds."""
     bench = Bench(term=1)
     bench.step(AppendEntries(1, 2, 1, 0, 0, positions("1@1"), 0))
     ready = bench.begin()
@@ -172,14 +174,14 @@ def test_acknowledgement_is_sent_only_after_the_save() -> None:
 
 
 def test_follower_applies_what_the_leader_has_committed() -> None:
-    """3.5: once a follower learns that an entry is committed, it applies it in log order."""
+    """Thesis 3.5: once a follower learns that an entry is committed, it applies it in log order."""
     bench = Bench(term=1)
     append(bench, "0@0", "1@1 2@1 3@1", commit=2, term=1)
     assert [e.index for e in bench.committed] == [1, 2]
 
 
-def test_follower_commits_only_what_this_append_verified() -> None:
-    """3.5, S-15: the commit index is min(leader commit, last new entry), since later entries may be stale."""
+def test_follower_commits_only_entries_that_the_append_has_verified() -> None:
+    """Thesis 3.5, S-15: the commit index is min(leader commit, last new entry), since later entries may be stale."""
     bench = Bench("1@1 2@1 3@1", term=2)
     append(bench, "1@1", "", commit=3)
     assert bench.raw.commit_index == 1
@@ -188,7 +190,7 @@ def test_follower_commits_only_what_this_append_verified() -> None:
 
 
 def test_commit_index_never_goes_back() -> None:
-    """3.5, S-13: a message with a lower commit index does not lower the follower's."""
+    """Thesis 3.5, S-13: a message with a lower commit index does not lower the follower's."""
     bench = Bench("1@1 2@1", term=1, commit=2)
     append(bench, "2@1", "", commit=1)
     bench.step(Heartbeat(1, 2, 2, 0))
@@ -196,7 +198,7 @@ def test_commit_index_never_goes_back() -> None:
 
 
 def test_heartbeat_commits_no_more_than_the_follower_acknowledged() -> None:
-    """3.5: a heartbeat proves nothing about the follower's log."""
+    """Thesis 3.5: a heartbeat proves nothing about the follower's log."""
     bench = leader()
     bench.step(ack(2, 1, 1))
     bench.work()
@@ -213,7 +215,9 @@ def test_heartbeat_with_a_commit_index_beyond_the_log_is_dropped() -> None:
 
 
 def test_leader_skips_back_a_whole_term_after_a_rejection() -> None:
-    """3.5: the follower can include the term of the conflicting entry; the leader skips all entries of that term."""
+    """Thesis 3.5: the follower can include the term of the conflicting entry; the leader skips all entries of that
+    term.
+    """
     bench = leader("1@1 2@1 3@4 4@4", term=5)
     bench.step(AppendEntriesResponse(1, 2, 5, 4, True, 4, 2))
     (probe,) = bench.sent_of(AppendEntries)
@@ -221,20 +225,22 @@ def test_leader_skips_back_a_whole_term_after_a_rejection() -> None:
 
 
 def test_rejection_hint_skips_the_followers_conflicting_terms() -> None:
-    """3.5: the follower's entries with a term above the leader's prev_term cannot match, so its hint skips them."""
+    """Thesis 3.5: the follower's entries with a term above the leader's prev_term cannot match, so its hint
+    skips them.
+    """
     bench = Bench("1@1 2@3 3@3 4@3", term=4)
     (answer,) = append(bench, "4@2", "", term=5)
     assert (answer.match_index, answer.hint_term) == (1, 1)
 
 
 def test_follower_with_a_short_log_hints_its_last_index() -> None:
-    """3.5: the hint lets the leader skip all entries that the follower lacks."""
+    """Thesis 3.5: the hint lets the leader skip all entries that the follower lacks."""
     (answer,) = append(Bench("1@1 2@1", term=1), "7@2", "")
     assert (answer.match_index, answer.hint_term) == (2, 1)
 
 
 def test_stale_rejections_are_ignored() -> None:
-    """S-14: a rejection is stale if it is not for the current probe, or if its index is known to match."""
+    """Scenario S-14: a rejection is stale if it is not for the current probe, or if its index is known to match."""
     bench = leader("1@1 2@1 3@1", term=2)
     bench.step(AppendEntriesResponse(1, 2, 2, 0, True, 1, 0))
     assert bench.r.progress[2].next_index == 4
@@ -243,7 +249,7 @@ def test_stale_rejections_are_ignored() -> None:
 
 
 def test_match_index_never_goes_back() -> None:
-    """S-14: duplicate and reordered responses lower neither match_index nor next_index."""
+    """Scenario S-14: duplicate and reordered responses lower neither match_index nor next_index."""
     bench = leader("1@1 2@1", term=2)
     bench.step(ack(2, 2, 3), ack(2, 2, 1))
     peer = bench.r.progress[2]
@@ -251,7 +257,7 @@ def test_match_index_never_goes_back() -> None:
 
 
 def test_leader_probes_with_one_append_at_a_time() -> None:
-    """10.2.1: until the logs are known to agree, further appends would only be refused."""
+    """Thesis 10.2.1: until the logs are known to agree, further appends would only be refused."""
     bench = leader()
     bench.raw.propose([b"x"])
     assert bench.sent_of(AppendEntries) == []
@@ -260,7 +266,7 @@ def test_leader_probes_with_one_append_at_a_time() -> None:
 
 
 def test_lost_probe_is_sent_again() -> None:
-    """3.5: the leader retries AppendEntries indefinitely."""
+    """Thesis 3.5: the leader retries AppendEntries indefinitely."""
     bench = leader()
     bench.tick(1)
     bench.work()
@@ -269,7 +275,9 @@ def test_lost_probe_is_sent_again() -> None:
 
 
 def test_inflight_appends_are_bounded_in_count_and_bytes() -> None:
-    """10.2.1, S-19: pipelining is bounded, and the window is freed by an acknowledgement or a return to probing."""
+    """Thesis 10.2.1, S-19: pipelining is bounded, and the window is freed by an acknowledgement or a return
+    to probing.
+    """
     for settings in ({"inflight_appends_max": 2}, {"inflight_bytes_max": 20}):
         bench = leader(**settings)
         bench.step(ack(2, 1, 1))
@@ -320,7 +328,7 @@ def test_unapplied_entries_are_bounded_in_bytes() -> None:
 
 
 def test_entries_truncated_during_their_save_do_not_become_stable() -> None:
-    """S-10, S-20: a newer leader replaces entries while they are being written to the disk."""
+    """Scenarios S-10, S-20: a newer leader replaces entries while they are being written to the disk."""
     bench = Bench("1@1", term=1)
     bench.step(AppendEntries(1, 2, 1, 1, 1, positions("2@1 3@1"), 0))
     ready = bench.begin()
@@ -332,7 +340,7 @@ def test_entries_truncated_during_their_save_do_not_become_stable() -> None:
 
 
 def test_truncation_during_a_save_can_lower_the_stable_index() -> None:
-    """S-20: the truncation also removes entries that were stable before the save began."""
+    """Scenario S-20: the truncation also removes entries that were stable before the save began."""
     bench = Bench("1@1 2@1", term=1)
     bench.step(AppendEntries(1, 2, 1, 2, 1, positions("3@1"), 0))
     ready = bench.begin()
@@ -344,7 +352,7 @@ def test_truncation_during_a_save_can_lower_the_stable_index() -> None:
 
 
 def test_acknowledgements_from_an_earlier_term_do_not_count() -> None:
-    """S-10: a response counts only in the term that it carries."""
+    """Scenario S-10: a response counts only in the term that it carries."""
     bench = leader("1@1", term=2)
     bench.step(ack(2, 1, 2), ack(3, 1, 2))
     assert bench.raw.commit_index == 0
@@ -375,7 +383,7 @@ def test_follower_resets_its_replicated_index_in_a_new_term() -> None:
 
 
 def test_restart_clamps_a_commit_index_beyond_the_log() -> None:
-    """S-49: the commit index is saved without an fsync of its own."""
+    """Scenario S-49: the commit index is saved without an fsync of its own."""
     assert Bench("1@1", term=1, commit=9).raw.commit_index == 1
 
 
@@ -420,7 +428,7 @@ def test_leader_drops_invalid_responses() -> None:
 
 
 def test_second_leader_in_the_same_term_is_ignored() -> None:
-    """3.6, Election Safety: a term has at most one leader."""
+    """Thesis 3.6, Election Safety: a term has at most one leader."""
     bench = Bench(term=1)
     bench.step(Heartbeat(1, 2, 1, 0), Heartbeat(1, 3, 1, 0))
     assert bench.raw.leader_id == 2

@@ -72,7 +72,7 @@ def install(bench: Bench, ready: Ready) -> None:
 
 
 def test_the_leader_sends_a_snapshot_when_the_next_entry_is_compacted() -> None:
-    """5.3: a snapshot is needed when the leader has already discarded the next entry that it has to send."""
+    """Thesis 5.3: a snapshot is needed when the leader has already discarded the next entry that it has to send."""
     bench = lagging(compacted_leader())
     assert asked(bench) == [3]
     progress = bench.raw.status().progress[3]
@@ -80,7 +80,7 @@ def test_the_leader_sends_a_snapshot_when_the_next_entry_is_compacted() -> None:
 
 
 def test_snapshot_transfer_is_requested_only_once() -> None:
-    """5.3: a transfer takes a long time, and neither appends nor a second transfer would speed it up."""
+    """Thesis 5.3: a transfer takes a long time, and neither appends nor a second transfer would speed it up."""
     bench = lagging(compacted_leader())
     assert asked(bench) == [3]
     for _ in range(5):
@@ -92,7 +92,7 @@ def test_snapshot_transfer_is_requested_only_once() -> None:
 
 
 def test_heartbeats_continue_during_a_snapshot_transfer() -> None:
-    """5.3, S-21: the follower must not start an election while it receives a snapshot."""
+    """Thesis 5.3, S-21: the follower must not start an election while it receives a snapshot."""
     bench = lagging(compacted_leader())
     bench.work()
     bench.tick(1)
@@ -100,7 +100,7 @@ def test_heartbeats_continue_during_a_snapshot_transfer() -> None:
 
 
 def test_replication_resumes_after_the_snapshots_last_entry() -> None:
-    """5.3: the entries after the snapshot are sent from the log."""
+    """Thesis 5.3: the entries after the snapshot are sent from the log."""
     bench = lagging(compacted_leader())
     asked(bench)
     bench.work()
@@ -113,7 +113,7 @@ def test_replication_resumes_after_the_snapshots_last_entry() -> None:
 
 
 def test_stale_responses_do_not_end_a_snapshot_transfer() -> None:
-    """S-14: an acknowledgement of an entry that was compacted says nothing about the snapshot."""
+    """Scenario S-14: an acknowledgement of an entry that was compacted says nothing about the snapshot."""
     bench = lagging(compacted_leader())
     asked(bench)
     bench.step(ack(3, 2, 2), ack(3, 2, 0), reject(3, 6), reject(3, 3))
@@ -122,7 +122,7 @@ def test_stale_responses_do_not_end_a_snapshot_transfer() -> None:
 
 
 def test_leader_recovers_from_a_lost_snapshot_acknowledgement() -> None:
-    """S-25: the leader probes the follower with each heartbeat. This also covers a crash just after the
+    """Scenario S-25: the leader probes the follower with each heartbeat. This also covers a crash just after the
     installation.
     """
     bench = lagging(compacted_leader())
@@ -138,7 +138,7 @@ def test_leader_recovers_from_a_lost_snapshot_acknowledgement() -> None:
 
 
 def test_failed_transfer_is_retried_once_the_member_responds() -> None:
-    """5.3: the leader does not retry immediately, so that it sends no snapshot to a member that is down."""
+    """Thesis 5.3: the leader does not retry immediately, so that it sends no snapshot to a member that is down."""
     bench = lagging(compacted_leader())
     asked(bench)
     bench.raw.snapshot_failed(3)
@@ -163,8 +163,8 @@ def test_failure_of_an_obsolete_transfer_is_ignored() -> None:
     assert (bench.raw.role, asked(bench)) == (Role.FOLLOWER, [])
 
 
-def test_a_snapshot_that_was_overtaken_by_compaction_is_followed_by_another() -> None:
-    """S-21, S-24: the log is compacted again before the follower has finished the first snapshot."""
+def test_second_snapshot_is_sent_if_the_log_is_compacted_past_the_first() -> None:
+    """Scenarios S-21, S-24: the log is compacted again before the follower has finished the first snapshot."""
     bench = lagging(compacted_leader())
     asked(bench)
     bench.storage.compact(6, THREE)
@@ -176,7 +176,7 @@ def test_a_snapshot_that_was_overtaken_by_compaction_is_followed_by_another() ->
 
 
 def test_replication_falls_back_to_a_snapshot_after_a_compaction() -> None:
-    """5.3: this also applies if the leader knows the follower's match index and has compacted beyond it."""
+    """Thesis 5.3: this also applies if the leader knows the follower's match index and has compacted beyond it."""
     bench = compacted_leader(3)
     bench.step(ack(3, 2, 5))
     bench.work()
@@ -189,7 +189,7 @@ def test_replication_falls_back_to_a_snapshot_after_a_compaction() -> None:
 
 
 def test_a_snapshot_replaces_a_shorter_log() -> None:
-    """5.3: the follower discards its entire log; it is all superseded by the snapshot."""
+    """Thesis 5.3: the follower discards its entire log; it is all superseded by the snapshot."""
     bench = Bench("1@1 2@1", term=1)
     bench.step(Heartbeat(1, 2, 1, 1), snapshot(9, 1))
     ready = bench.begin()
@@ -206,7 +206,7 @@ def test_a_snapshot_replaces_a_shorter_log() -> None:
 
 
 def test_a_snapshot_discards_a_conflicting_log() -> None:
-    """5.3, S-22: entries that conflict with the snapshot, and all that follows them, are removed."""
+    """Thesis 5.3, S-22: entries that conflict with the snapshot, and all that follows them, are removed."""
     bench = Bench("1@1 2@1 3@2 4@2 5@2", term=3)
     bench.step(Heartbeat(1, 2, 3, 0), snapshot(4, 3, in_term=3))
     install(bench, bench.begin())
@@ -217,7 +217,7 @@ def test_a_snapshot_discards_a_conflicting_log() -> None:
 
 
 def test_snapshot_of_a_log_prefix_keeps_the_later_entries() -> None:
-    """5.3: if the log holds the snapshot's last entry, the entries after it are still valid and are retained."""
+    """Thesis 5.3: if the log holds the snapshot's last entry, the entries after it are still valid and are retained."""
     bench = Bench("1@1 2@1 3@1 4@1", term=1)
     bench.step(Heartbeat(1, 2, 1, 1), snapshot(3, 1))
     ready = bench.begin()
@@ -230,7 +230,9 @@ def test_snapshot_of_a_log_prefix_keeps_the_later_entries() -> None:
 
 @pytest.mark.parametrize("index", [1, 2, 3])
 def test_an_old_snapshot_changes_nothing(index: Index) -> None:
-    """S-26: a snapshot at or below the commit index is ignored, and the follower responds with its commit index."""
+    """Scenario S-26: a snapshot at or below the commit index is ignored, and the follower responds with its commit
+    index.
+    """
     bench = Bench("1@1 2@1 3@1 4@1", term=1, commit=3)
     bench.step(snapshot(index, 1))
     ready = bench.begin()
@@ -241,7 +243,7 @@ def test_an_old_snapshot_changes_nothing(index: Index) -> None:
 
 
 def test_follower_adopts_the_configuration_of_a_snapshot() -> None:
-    """5.1, S-26: a snapshot carries the latest configuration as of its last entry."""
+    """Thesis 5.1, S-26: a snapshot carries the latest configuration as of its last entry."""
     four = Configuration((2, 3, 4), (1,))
     bench = Bench(voters=())
     bench.step(snapshot(7, 2, in_term=5, configuration=four))
@@ -252,7 +254,7 @@ def test_follower_adopts_the_configuration_of_a_snapshot() -> None:
 
 
 def test_follower_accepts_the_sender_of_a_snapshot_as_its_leader() -> None:
-    """5.3: InstallSnapshot follows the term rules of AppendEntries."""
+    """Thesis 5.3: InstallSnapshot follows the term rules of AppendEntries."""
     bench = Bench("1@1", term=1)
     bench.step(snapshot(7, 2, in_term=3))
     assert (bench.raw.term, bench.raw.leader_id) == (3, 2)
@@ -261,7 +263,7 @@ def test_follower_accepts_the_sender_of_a_snapshot_as_its_leader() -> None:
 
 
 def test_a_snapshot_of_an_old_term_is_refused() -> None:
-    """5.3: reply immediately if term < currentTerm."""
+    """Thesis 5.3: reply immediately if term < currentTerm."""
     bench = Bench("1@1", term=4)
     bench.step(snapshot(7, 2, in_term=3))
     assert [(m.term, m.rejected) for m in bench.sent_of(AppendEntriesResponse)] == [(4, True)]
@@ -269,7 +271,7 @@ def test_a_snapshot_of_an_old_term_is_refused() -> None:
 
 
 def test_candidate_becomes_a_follower_on_receiving_a_snapshot() -> None:
-    """3.4, 5.3: the sender of a snapshot is the leader of its term."""
+    """Thesis 3.4, 5.3: the sender of a snapshot is the leader of its term."""
     bench = Bench("1@1", term=1, pre_vote=False)
     bench.campaign()
     bench.work()
@@ -287,7 +289,9 @@ def installing() -> tuple[Bench, Ready]:
 
 
 def test_nothing_is_appended_while_a_snapshot_is_installed() -> None:
-    """S-25: the log is about to be discarded, so any entry acknowledged during the installation would be lost."""
+    """Scenario S-25: the log is about to be discarded, so any entry acknowledged during the installation
+    would be lost.
+    """
     bench, ready = installing()
     bench.step(AppendEntries(1, 2, 1, 2, 1, positions("3@1"), 3), Heartbeat(1, 2, 1, 2))
     assert (bench.r.log.last_index, bench.raw.commit_index) == (2, 1)
@@ -298,7 +302,7 @@ def test_nothing_is_appended_while_a_snapshot_is_installed() -> None:
 
 
 def test_node_does_not_campaign_while_it_installs_a_snapshot() -> None:
-    """S-09: the node would request votes on the strength of a log that it is about to discard."""
+    """Scenario S-09: the node would request votes on the strength of a log that it is about to discard."""
     bench, ready = installing()
     bench.tick(50)
     assert bench.raw.role is Role.FOLLOWER
@@ -309,7 +313,7 @@ def test_node_does_not_campaign_while_it_installs_a_snapshot() -> None:
 
 
 def test_a_second_snapshot_during_an_installation_is_dropped() -> None:
-    """S-24: the first installation completes, and the leader continues from that snapshot."""
+    """Scenario S-24: the first installation completes, and the leader continues from that snapshot."""
     bench, ready = installing()
     bench.step(snapshot(12, 1), snapshot(13, 2, sender=3, in_term=2))
     install(bench, ready)
@@ -319,7 +323,7 @@ def test_a_second_snapshot_during_an_installation_is_dropped() -> None:
 
 
 def test_installation_completes_although_a_new_term_begins() -> None:
-    """3.6.3: a snapshot holds only committed entries, so it is valid in every later term."""
+    """Thesis 3.6.3: a snapshot holds only committed entries, so it is valid in every later term."""
     bench, ready = installing()
     bench.step(Heartbeat(1, 3, 2, 0))
     install(bench, ready)
@@ -344,7 +348,7 @@ def test_late_apply_report_does_not_lower_the_applied_index_after_a_snapshot() -
 
 
 def test_snapshot_discards_entries_that_are_not_saved_yet() -> None:
-    """S-20: an append and a snapshot arrive between two Readys."""
+    """Scenario S-20: an append and a snapshot arrive between two Readys."""
     bench = Bench("1@1", term=1)
     bench.step(AppendEntries(1, 2, 1, 1, 1, positions("2@1 3@1"), 3))
     bench.step(snapshot(9, 1))

@@ -1,4 +1,4 @@
-"""The model test of backups: runs one SEED or the seeds FIRST..LAST. The exit code is 0 only without violations."""
+"""Runs the backup simulation for one SEED or for FIRST..LAST. The exit code is 0 only if there is no violation."""
 
 import argparse
 import sys
