@@ -79,7 +79,7 @@ def main() -> int:
 
 
 def _run(options: argparse.Namespace, rows: list[Row], name: str, release: str, results: list[dict[str, Any]]) -> bool:
-    """Fills `results`; false when it was interrupted."""
+    """Run the measurements and append them to `results`. Returns False if the run was interrupted."""
     effort = Effort(**{**vars(QUICK if options.quick else Effort()), "history": not options.no_history})
     if options.seconds:
         effort = Effort(**{**vars(effort), "seconds": options.seconds})
@@ -110,7 +110,7 @@ def _run(options: argparse.Namespace, rows: list[Row], name: str, release: str, 
 
 
 def event_loop() -> Any:
-    """uvloop's run where it is installed."""
+    """Return `uvloop.run` if uvloop is installed, and `asyncio.run` otherwise."""
     with contextlib.suppress(ImportError):
         from uvloop import run
 
@@ -127,7 +127,7 @@ def conclude(results: list[dict[str, Any]], rows: list[Row], options: argparse.N
         return
     effort = results[-1]["effort"]
     print(f"\n{report.table(found)}\n\n{report.summary(found)}")
-    if not effort.items() <= vars(Effort()).items():  # an older run has fewer
+    if not effort.items() <= vars(Effort()).items():  # an older run recorded fewer fields
         print(f"Not of full size ({', '.join(f'{name} {value:g}' for name, value in effort.items())}).")
     for text in report.refused(results):
         print(f"refused: {text}", file=sys.stderr)

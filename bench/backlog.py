@@ -1,10 +1,10 @@
-"""`make bench WHAT=backlog`: measures how a backlog of a million tasks affects puts and claims.
+"""`make bench WHAT=backlog`: measures how a backlog of a million tasks affects puts and assignments.
 
     python -m bench.backlog [--quick] [--rounds N]
 
 Two kvstore clusters run side by side. One has 100 delayed and 100 ready tasks, and the other a million of each. They
-alternate on put-50 and then on claims. A worker completes 20 tasks at a time and submits a new one in the same request,
-so each completion has one claim and the backlog stays constant.
+alternate on put-50 and then on assignments. A worker completes 20 tasks at a time, each with one follow-up task,
+so each completion has one assignment and the backlog stays constant.
 """
 
 import argparse
@@ -28,7 +28,7 @@ FEW: Final = 100
 BATCH: Final = 1000  # tasks in a request
 PRODUCERS: Final = 4
 AT_ONCE: Final = 20
-PATIENT: Final = {"retries": 1000, "backoff_max_ms": 1}  # what a worker holds at the end of its turn waits again
+PATIENT: Final = {"retries": 1000, "backoff_max_ms": 1}  # tasks still held when a turn ends return at once
 DELAY_MS: Final = 30 * 24 * 3_600_000
 
 
@@ -44,7 +44,7 @@ async def fill(client: Client, count: int, delay_ms: int = 0) -> None:
 
 
 async def claims(client: Client, scene: Scene) -> Numbers:
-    """Claims a second, and the members' CPU for one."""
+    """Measure task assignments per second, and the members' CPU time per assignment."""
     done = 0
     started = asyncio.Event()
 

@@ -32,7 +32,7 @@ IDLE_CORES: Final = 0.1
 class Run(NamedTuple):
     seconds: float
     peak_bytes: int  # the resident memory of the command
-    member_bytes: int  # by how much the member's resident memory grew meanwhile
+    member_bytes: int  # growth of the member's resident memory during the command
 
 
 def values(kind: str, size: int) -> Iterator[bytes]:

@@ -28,11 +28,11 @@ from bench.messages import Keys
 from kvstore.pb import rpc_pb2 as pb
 
 FOUR: Final = 4
-RATE: Final = 200.0  # puts a second, at all members in turn
-VALUE_BYTES: Final = 16 << 10  # of what the cluster holds
+RATE: Final = 200.0  # puts per second, round-robin over all members
+VALUE_BYTES: Final = 16 << 10  # of each value that the cluster is filled with
 IDLE_SECONDS: Final = 20.0
 JOIN_SECONDS: Final = 1800.0
-WAYS: Final = {  # flags of the fresh member
+WAYS: Final = {  # the new member's flags for each source of the snapshot
     "from followers": [],
     "from the leader": ["--failpoints=catchUpBeforeOpen=error"],
 }
@@ -41,13 +41,13 @@ Numbers = dict[str, float]
 
 @final
 class Growing(Members):
-    """Members that join those that are there."""
+    """A cluster that further members can join."""
 
     def __init__(self, folder: Path, founders: int, size: int) -> None:
-        """size: how many there may ever be."""
+        """`founders` members bootstrap the cluster, which can grow to `size` members."""
         super().__init__("kvstore", folder, size=size)
         self.size = self._founders = founders
-        self.flags: list[str] = []  # of members that start from now on
+        self.flags: list[str] = []  # extra flags for the members that are started next
 
     def command(self, number: int) -> list[str]:
         others = [one for one in super().command(number) if not one.startswith(("--initial-cluster", "--log-level"))]
@@ -58,7 +58,7 @@ class Growing(Members):
         return [*common, f"--initial-cluster={peers}"]
 
     async def grow(self) -> int:
-        """Until there are four voters; returns the leader's number."""
+        """Add members until there are four voters. Returns the leader's number."""
         while self.size < FOUR:
             self.start_member(self.size)
             self.size += 1
@@ -88,7 +88,7 @@ class Growing(Members):
 
 @final
 class Clients:
-    """Put a value now and then, at all members."""
+    """A light load of puts on all members."""
 
     def __init__(self, connections: list[Connection], pids: list[int]) -> None:
         self._connections = connections
@@ -96,7 +96,7 @@ class Clients:
         self._keys = Keys(b"clients/")
 
     async def during(self, work: "asyncio.Future[None]") -> float:
-        """The 99th percentile in ms, until the work is done."""
+        """Put until `work` is done, and return the p99 latency in milliseconds."""
         put, found = self._keys.put(), Histogram()
         while not work.done():
             measured = await Load(self._connections, lambda: put, self._pids).paced(RATE, 1.0)
@@ -117,10 +117,10 @@ async def fill(members: Members, leader: int, size: int) -> None:
 
 
 async def join(members: Growing, leader: int, way: str, clients: Clients) -> Numbers:
-    """A fresh member comes, catches up, and is removed."""
+    """Add a new member, measure how it catches up, and remove it again."""
     number, members.flags = members.size, WAYS[way]
     busy = members.pid(leader)
-    await asyncio.to_thread(os.sync)  # what the last step has written would make the idle time look worse
+    await asyncio.to_thread(os.sync)  # unsynced writes of the last step would distort the idle baseline
     await clients.during(asyncio.ensure_future(asyncio.sleep(IDLE_SECONDS / 2)))
     cpu, began = cpu_seconds([busy]), time.perf_counter()
     idle = await clients.during(asyncio.ensure_future(asyncio.sleep(IDLE_SECONDS)))

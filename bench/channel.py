@@ -80,9 +80,10 @@ class Stream:
 
 
 class Channel(asyncio.Protocol):
-    """`call` and `ask` make unary calls, `stream` opens the others. Each turn of the event loop sends in one write.
+    """A connection on which `call` and `ask` make unary calls, and `stream` opens streaming calls.
 
-    When the connection is lost, all open calls end with UNAVAILABLE.
+    Each turn of the event loop sends its data in one write. If the connection is lost, all open calls fail with
+    UNAVAILABLE.
     """
 
     def __init__(self, scheme: str, authority: str) -> None:
@@ -99,7 +100,7 @@ class Channel(asyncio.Protocol):
         self._paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one without being a subclass
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass of this type
         self._flush()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -110,7 +111,7 @@ class Channel(asyncio.Protocol):
             stream.ended(STATUS_UNAVAILABLE)
 
     def call(self, path: str, message: bytes, done: Done) -> None:
-        """One request, one answer: done(status, response)."""
+        """Make a unary call, and pass its result to `done(status, response)`."""
         found: list[bytes] = []
         try:
             stream = self.stream(path, found.append, lambda status: done(status, found[0] if found else b""))
@@ -120,11 +121,11 @@ class Channel(asyncio.Protocol):
         stream.send(message, last=True)
 
     async def ask(self, path: str, message: bytes = b"", seconds: float = 30.0) -> bytes:
-        """The response; raises CallFailedError, and TimeoutError."""
+        """Make a unary call and return its response. Raises CallFailedError or TimeoutError."""
         answer: asyncio.Future[tuple[int, bytes]] = self._loop.create_future()
 
         def done(status: int, response: bytes) -> None:
-            if not answer.done():  # after a timeout it is
+            if not answer.done():  # a timeout cancels the future
                 answer.set_result((status, response))
 
         self.call(path, message, done)
@@ -154,7 +155,7 @@ class Channel(asyncio.Protocol):
         return stream
 
     def send(self, number: int, data: bytes, last: bool) -> None:
-        """Sends bytes on a stream. It may have ended already."""
+        """Send bytes on a stream, unless the stream has already closed."""
         if number in self._streams:
             (nghttp2.message if last else nghttp2.data)(self._h2, number, data)
             self._changed()
@@ -169,7 +170,7 @@ class Channel(asyncio.Protocol):
         return self._lost.done()
 
     async def close(self) -> None:
-        self._transport.abort()  # close() would wait for the peer's end of TLS
+        self._transport.abort()  # close() would wait for the peer's TLS shutdown
         await self._lost
 
     def pause_writing(self) -> None:

@@ -30,18 +30,18 @@ ETCD: Final = os.environ.get("ETCD") or str(BIN / "etcd")  # the program to comp
 COMMANDS: Final = {"etcd": [ETCD], "kvstore": [sys.executable, "-m", "kvstore", "serve"]}
 LOG_LEVEL: Final = {"etcd": "error", "kvstore": "warn"}
 HEARTBEAT_MS, ELECTION_MS = 100, 1000  # both systems' default, given to both
-QUOTA_BYTES: Final = 8 << 30  # etcd's default of 2 GiB is less than large values at full speed fill
+QUOTA_BYTES: Final = 8 << 30  # large values at full speed would exceed etcd's default of 2 GiB
 START_SECONDS: Final = 120.0
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 STATUS_PATH: Final = "/etcdserverpb.Maintenance/Status"
 
 
 class NotServedError(Exception):
-    """The system does not have what the row asks for."""
+    """The system does not support the feature that the row measures."""
 
 
 def etcd_release() -> str:
-    """Such as 3.7.4. Exits when ETCD is another program, or none."""
+    """Return etcd's version, such as "3.7.4". Exits if ETCD does not name an etcd program."""
     try:
         said = subprocess.run([ETCD, "--version"], capture_output=True, text=True, check=False, env={}).stdout
     except OSError as error:
@@ -54,7 +54,7 @@ def etcd_release() -> str:
 
 @dataclass(frozen=True)
 class State:
-    """What a member says of itself."""
+    """A member's status, as the member reports it."""
 
     member_id: int
     leader: int
@@ -65,7 +65,7 @@ class State:
 
 
 def client_context(certificates: Certificates) -> ssl.SSLContext:
-    """For HTTP/2, with a certificate: members ask for one."""
+    """Return a TLS context for HTTP/2 with a client certificate, which the members require."""
     context = rpc_tls.client_context(certificates.ca)
     context.load_cert_chain(certificates.client.cert, certificates.client.key)
     context.set_alpn_protocols(["h2"])
@@ -85,7 +85,7 @@ class Members:
         admin: bool = False,
         flags: Sequence[str] = (),
     ) -> None:
-        """admin: ours get admin sockets."""
+        """With `admin`, each kvstore member gets an admin socket."""
         self.system = system
         self.size = size
         self._admin = admin
@@ -140,7 +140,7 @@ class Members:
             )
 
     def kill(self, number: int) -> None:
-        """kill -9 of one member, and of what wraps it."""
+        """Send SIGKILL to a member's whole process group."""
         process = self._processes.pop(number, None)
         if process is not None:
             with contextlib.suppress(ProcessLookupError):
@@ -152,13 +152,13 @@ class Members:
             self.kill(number)
 
     async def start(self) -> int:
-        """All members; returns the leader's number."""
+        """Start all members, and return the leader's number."""
         for number in range(self.size):
             self.start_member(number)
         return await self.settled()
 
     async def settled(self, seconds: float = START_SECONDS) -> int:
-        """The leader's number, once every member follows it and has applied nearly all."""
+        """Wait until all members follow one leader and have nearly caught up. Returns the leader's number."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             self.check_running()
@@ -181,7 +181,7 @@ class Members:
                 raise RuntimeError(f"{self.system} m{number + 1} ended with {process.returncode}:\n{text}")
 
     async def state(self, number: int, seconds: float = 2) -> State | None:
-        """None when it does not answer in time."""
+        """Return a member's status, or None if the member does not respond in time."""
         try:
             answer = await self.ask(number, STATUS_PATH, b"", seconds)
         except (OSError, CallFailedError, TimeoutError):
@@ -193,26 +193,26 @@ class Members:
         )
 
     async def ask(self, number: int, path: str, message: bytes, seconds: float = 30) -> bytes:
-        """One call to one member, over a connection that is kept. Raises OSError, CallFailedError, TimeoutError."""
+        """Call one member over a cached connection. Raises OSError, CallFailedError or TimeoutError."""
         channel = self._channels.get(number)
         if channel is None or channel.lost:
             channel = self._channels[number] = await dial(self.urls[number], self.context)
         return await channel.ask(path, message, seconds)
 
     async def close(self) -> None:
-        self.stop()  # first: it needs no loop, so that nothing is left behind if the loop is cut short
+        self.stop()  # first, since it needs no event loop: a cancellation then leaves no process behind
         for channel in self._channels.values():
             await channel.close()
 
     def rss_bytes(self) -> float:
-        """Resident memory of a member, the mean of all."""
+        """Return the mean resident memory of the members."""
         return sum(self.rss_each()) / len(self._processes)
 
     def rss_each(self) -> list[int]:
         return [resident_bytes(pid) for pid in self.pids]
 
     def disk_bytes(self) -> float:
-        """What a data directory takes on the disk, the mean of all."""
+        """Return the mean disk usage of the members' data directories."""
         total = 0
         for number in range(self.size):
             for path in self.data_dir(number).rglob("*"):
@@ -234,7 +234,7 @@ def resident_bytes(pid: int) -> int:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
-    return 0  # it is ending
+    return 0  # the process is exiting
 
 
 def cpu_seconds(pids: list[int]) -> float:
@@ -251,7 +251,7 @@ def cpu_seconds(pids: list[int]) -> float:
 async def cluster(
     system: str, *, size: int = 3, tls: bool = False, admin: bool = False, flags: Sequence[str] = ()
 ) -> AsyncIterator[tuple[Members, int]]:
-    """A fresh, settled cluster and its leader's number; no process and no file is left behind."""
+    """Yield a new, settled cluster and its leader's number. Afterwards, remove its processes and files."""
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         members = Members(system, Path(folder), size=size, tls=tls, admin=admin, flags=flags)
         try:

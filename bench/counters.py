@@ -16,16 +16,16 @@ from kvstore.pb import rpc_pb2 as pb
 KEY: Final = b"counter"
 CLIENTS: Final = 50
 OPEN_LOOP_RATE: Final = 2000.0  # of the puts whose latency is measured
-KEYS_PER_SECOND: Final = 1_000_000 / 60  # that expire
+KEYS_PER_SECOND: Final = 1_000_000 / 60  # the rate at which keys expire
 TXN_KEYS: Final = 100
-LOAD_KEYS_PER_SECOND: Final = 7_500  # the least that is expected, so that no key expires before all are there
+LOAD_KEYS_PER_SECOND: Final = 7_500  # a low estimate, so that no key expires before all are loaded
 SLACK_SECONDS: Final = 5.0
 P99_RATIO_MAX: Final = 2.0
 RSS_RATIO_MAX: Final = 1.25
 
 
 async def contended(scene: Scene) -> Numbers:
-    """50 clients add to one key: with increments here, and with a compare-and-swap loop at etcd."""
+    """Let 50 clients add to one key: by increments on kvstore, and by a compare-and-swap loop on etcd."""
     if scene.members.system == "kvstore":
         message = txn.increment(KEY).SerializeToString()
         operation = Operation("/kvstore.v1.Keys/Increment", lambda: message, writes=1)
@@ -40,7 +40,7 @@ async def contended(scene: Scene) -> Numbers:
 
 
 async def _swap(connection: Connection, end: float) -> int:
-    """The best form of the loop: a txn that fails returns the new value, so an attempt is one call."""
+    """Run the fastest compare-and-swap loop: a failed txn returns the new value, so each attempt is one call."""
     done = number = revision = 0
     while time.perf_counter() < end:
         request = txn.txn([txn.mod_revision(KEY).equals(revision)], [txn.put(KEY, str(number + 1))], [txn.get(KEY)])
@@ -63,9 +63,9 @@ async def _ask(connection: Connection, path: str, message: bytes) -> bytes:
 
 
 async def expiry(scene: Scene) -> Numbers:
-    """Puts at a fixed rate, first before any key expires and then while a million do so in one minute.
+    """Measure puts at a fixed rate, first before any key expires, and then while a million expire in one minute.
 
-    Both windows have the same length, since a shorter one would see fewer of the flushes that the puts cause.
+    Both windows have the same length, since a shorter window would see fewer of the flushes that the puts cause.
     """
     count = scene.effort.keys // TXN_KEYS * TXN_KEYS
     seconds = count / KEYS_PER_SECOND

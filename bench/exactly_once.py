@@ -32,21 +32,21 @@ from kvstore.state.receipts import DIGEST_BYTES, generation_of
 from raft.types import Entry
 
 CLIENTS: Final = 50
-LOG_RATE: Final = 10_000  # writes in a second of log time
+LOG_RATE: Final = 10_000  # writes per second of log time
 ENTRY_WRITES: Final = 500
 
 _HEADER: Final = b"\x10" + h2.text(IDEMPOTENCY_KEY)  # never indexed
 
 
 class KeyedConnection:
-    """Sends a new timed key with each call, last and not indexed, as our client does."""
+    """Sends a new timed idempotency key with each call, as our client does: as the last header, and not indexed."""
 
     def __init__(self, connection: h2.Connection) -> None:
         self._connection = connection
         self._numbers = count(int.from_bytes(os.urandom(8), "big") >> 1)
 
     def call(self, path: str, message: bytes, done: h2.Done) -> None:
-        # The client's keys are random. These take less work, since the generator shares the cores with the members.
+        # The real client's keys are random. A counter is cheaper, and the generator shares the cores with the members.
         key = b"\x22@%012x.%020d" % (time.time_ns() // 1_000_000, next(self._numbers))  # with its length
         self._connection.call(path, message, done, _HEADER + key)
 

@@ -28,8 +28,10 @@ class NotInstalledError(Exception):
 async def run(
     *command: str, seconds: float, cwd: Path | None = None, environment: Mapping[str, str] | None = None
 ) -> tuple[int, str]:
-    """Returns the exit code and the output. Ends the process and its children after so many seconds. environment: is
-    added to ours."""
+    """Run a command, and return its exit code and output.
+
+    The process and its children are killed after `seconds`. `environment` is added to this process's environment.
+    """
     process = await asyncio.create_subprocess_exec(
         *command,
         stdout=asyncio.subprocess.PIPE,
@@ -51,7 +53,7 @@ async def run(
 
 
 async def h2load(scene: Scene, *, put: bool, connections: int = 100, each: int = 10) -> Numbers:
-    """The same request again and again, since h2load cannot vary it.
+    """Run h2load. It repeats a single request, since it cannot vary requests.
 
     h2load ignores the gRPC status, so the revision and the bytes received must show that the calls succeeded.
     """
@@ -89,7 +91,7 @@ async def h2load(scene: Scene, *, put: bool, connections: int = 100, each: int =
 
 
 async def check_perf(scene: Scene, *, load: str) -> Numbers:
-    """A minute of puts at the tool's own rate: whether it says PASS, and the slowest put."""
+    """Run `etcdctl check perf`, which puts for a minute at its own rate. Returns its verdict and its figures."""
     before = await scene.state()
     code, output = await run(
         *(str(BIN / "etcdctl"), f"--endpoints={','.join(scene.members.urls)}", "check", "perf", f"--load={load}"),

@@ -23,7 +23,7 @@ from bench.messages import Keys
 
 
 def table(rows: list[dict[str, Any]]) -> str:
-    """Median and longest gap of both systems."""
+    """Return a table of the median and the longest write outage of both systems."""
     lines = [
         "| no write goes through for, ms | kvstore median | longest | etcd median | longest | ratio of medians |",
         "|---|---|---|---|---|---|",

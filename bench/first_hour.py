@@ -31,7 +31,7 @@ START_SECONDS: Final = 60.0
 PAGES: Final = {"on": [], "off": ["--enable-ui=false"]}
 KIB: Final = 1024
 
-# Measures each store in the tests of the example project, and in twenty more.
+# Times the store fixtures in the example project's tests, and in twenty more tests.
 CONFTEST: Final = """
 import time, pytest
 
@@ -56,7 +56,7 @@ def test_each_store_is_empty(kvstore, number):
 
 
 class Table:
-    """Lines in plain words, as they come."""
+    """Prints results as they arrive, in aligned columns."""
 
     def title(self, text: str) -> None:
         print(f"\n{text}", flush=True)
@@ -84,7 +84,7 @@ def use_page(programs: Path, folder: Path, table: Table) -> None:
 
 
 def run_example(programs: Path, folder: Path, table: Table) -> None:
-    """The tests of examples/testing, copied as a user would."""
+    """Copy examples/testing as a user would, run its tests, and report how long the fixtures take."""
     project = folder / "project"
     shutil.copytree(ROOT / "examples" / "testing", project, ignore=shutil.ignore_patterns("__pycache__"))
     (project / "conftest.py").write_text(CONFTEST)
@@ -103,7 +103,7 @@ def run_example(programs: Path, folder: Path, table: Table) -> None:
 
 @final
 class Alone(Members):
-    """One member, as installed."""
+    """A single member that runs from the installed wheel."""
 
     def __init__(self, programs: Path, folder: Path, flags: list[str]) -> None:
         super().__init__("kvstore", folder, size=1)
@@ -114,7 +114,7 @@ class Alone(Members):
         return [*self._program, *super().command(number)[len(COMMANDS["kvstore"]) :], *self._flags]
 
     async def first_answer(self) -> float:
-        """Start it. Returns the seconds until it leads."""
+        """Start the member, and return the seconds until it is the leader."""
         began = time.perf_counter()
         self.start_member(0)
         while (state := await self.state(0)) is None or not state.leader:
@@ -125,14 +125,14 @@ class Alone(Members):
 
 
 def own_memory(pid: int) -> float:
-    """In MiB: all that only this process has, and its share of the rest."""
+    """Return a process's proportional set size (PSS) in MiB: its private memory and its share of shared memory."""
     found = re.search(r"^Pss:\s+(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.MULTILINE)
     assert found is not None
     return int(found[1]) / KIB
 
 
 async def one_turn(programs: Path, flags: list[str]) -> dict[str, float]:
-    """Of a new member."""
+    """Start a new member, and measure its start time, memory and put rate."""
     with tempfile.TemporaryDirectory(prefix="first-hour-") as folder:
         members = Alone(programs, Path(folder), flags)
         try:
@@ -147,7 +147,7 @@ async def one_turn(programs: Path, flags: list[str]) -> dict[str, float]:
 
 
 async def compare(programs: Path, rounds: int, table: Table) -> None:
-    """With the page and without it, in turns."""
+    """Compare members with and without the web UI, in alternating turns."""
     found: dict[str, list[dict[str, float]]] = {name: [] for name in PAGES}
     for number in range(rounds):
         for name in sorted(PAGES, reverse=number % 2 == 1):

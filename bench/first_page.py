@@ -16,7 +16,7 @@ FOLDERS: Final = 1000
 KEYS: Final = 100  # in each folder
 MIB: Final = 1 << 20
 HEBREW: Final = "\u05e9\u05dc\u05d5\u05dd"
-OVERRIDE: Final = "a\u202ecba"  # from there on, text would be shown from right to left
+OVERRIDE: Final = "a\u202ecba"  # contains the Unicode character that overrides the direction to right-to-left
 MARKUP: Final = "<img src=x onerror=document.title='owned'>"
 ODD: Final = {
     f"names/{MARKUP}": MARKUP,
@@ -25,8 +25,8 @@ ODD: Final = {
     "names/large": f"{'<b>é</b> ' * 7}\n" * (MIB // 71 + 1) + "the end",
     "names/color": "green",
 }
-SLIDER: Final = 1000  # steps, of 15 minutes here
-BETWEEN_SECONDS: Final = 6.0  # two changes that the slider can tell apart
+SLIDER: Final = 1000  # steps of the time slider, which spans 15 minutes here
+BETWEEN_SECONDS: Final = 6.0  # between two changes, so that the slider can tell them apart
 MINUTES: Final = 15 * 60.0
 WAIT_SECONDS: Final = 60
 TRIES: Final = 20
@@ -38,7 +38,7 @@ Times = dict[str, float]
 
 
 def fill(client: SyncClient) -> None:
-    """A thousand members, each with what it has to say in a hundred keys. The odd names take the place of a few."""
+    """Write a thousand folders of a hundred keys each. The keys with odd names replace a few of them."""
     for folder in range(FOLDERS):
         names = [f"members/{folder:04}/{key:02}" for key in range(KEYS - (len(ODD) if folder == 0 else 0))]
         write(client, {name: f"what {name} has to say" for name in names})
@@ -48,12 +48,12 @@ def fill(client: SyncClient) -> None:
 
 @retry(retry=retry_if_exception_type(ClientError), stop=stop_after_attempt(TRIES), wait=wait_fixed(1), reraise=True)
 def write(client: SyncClient, values: dict[str, str]) -> None:
-    """Again if the leader changes meanwhile, as it may on a busy machine."""
+    """Write the values in one transaction. Retries, because the leader may change on a busy machine."""
     client.txn(then=[txn.put(name, value) for name, value in values.items()])
 
 
 class Page:
-    """Somebody who uses the page. All times are in seconds, from what the person does until the page shows it."""
+    """Operates the web UI as a user would. Each time is in seconds, from an action until its result is shown."""
 
     def __init__(self, browser: Browser, url: str) -> None:
         self._browser = browser
@@ -64,7 +64,7 @@ class Page:
         self.times[what] = self._until(shown, action) / 1000
 
     def _until(self, shown: str, action: str = "") -> float:
-        """Milliseconds from the action, or from the beginning of the page, until the expression is true."""
+        """Return the milliseconds from `action`, or from the page load, until the expression `shown` is true."""
         found = self._browser.run(
             f"""new Promise((done) => {{
                 const all = (selector) => [...document.querySelectorAll(selector)];
@@ -85,7 +85,7 @@ class Page:
         return float(found)
 
     def use(self, client: SyncClient) -> Times:
-        """All that is measured and checked."""
+        """Run all checks, and return their times."""
         self._open()
         self._search()
         self._read_odd_names()
@@ -139,7 +139,7 @@ class Page:
             self._until(f"text('.value') === {json.dumps(name)}", f"click('.rows a', {json.dumps(name)})")
 
     def _go_back(self, client: SyncClient) -> None:
-        """To a time between two changes."""
+        """Move the time slider to a time between two changes."""
         began = time.time()
         write(client, {"names/color": "red"})
         time.sleep(BETWEEN_SECONDS)
@@ -165,6 +165,6 @@ class Page:
 
 
 def use(folder: Path, url: str, client: SyncClient) -> Times:
-    """Of a member that has the keys of `fill`. folder: for the browser's profile."""
+    """Operate the web UI of a member that has the keys of `fill`. `folder` holds the browser's profile."""
     with Browser(folder) as browser:
         return Page(browser, url).use(client)

@@ -1,7 +1,7 @@
-"""Checks with strace that both systems have a write on disk before they answer it.
+"""Checks with strace that both systems have a write on disk before they acknowledge it.
 
-One client sends one put at a time, so no two of them can share a sync. When a majority has synced a put, at least two
-of three members have made a system call for it.
+One client sends one put at a time, so no two puts can share a sync. When a majority has synced a put, at least two of
+three members have made a system call for it.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ ATTACH_SECONDS: Final = 10.0
 
 
 async def count(scene: Scene) -> Numbers:
-    """Syncs of all members together for one put."""
+    """Count the sync calls per put, summed over all members."""
     strace = shutil.which("strace")
     if strace is None:
         raise RefusedError("strace is not installed (Debian: apt install strace)")

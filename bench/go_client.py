@@ -18,7 +18,7 @@ SETTLE_SECONDS: Final = 20.0  # for the work that follows the last compaction, b
 
 
 async def load(scene: Scene, workload: str, clients: int, share: float = 0.0, **task: int) -> Numbers:
-    """`share` is the number of keys that the workload creates first, as a share of the million."""
+    """Run a workload of the Go program. `share` is the fraction of `effort.keys` that the workload creates first."""
     try:
         program = await asyncio.to_thread(built, "go", SOURCES) / "checker"
     except Missing as error:
@@ -47,7 +47,7 @@ async def load(scene: Scene, workload: str, clients: int, share: float = 0.0, **
 
 async def large_store(scene: Scene) -> Numbers:
     """Updates and lists 150,000 pods, and then measures the member's memory, disk space and restart."""
-    await measure.seed(scene, 100)  # the restart reads one of these
+    await measure.seed(scene, 100)  # the restart measurement reads one of these keys
     if not scene.effort.history and scene.members.system == "kvstore":
         async with Client(scene.members.urls) as client:
             await client.set_history_retention(size=0)

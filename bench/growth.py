@@ -40,7 +40,7 @@ Point = tuple[int, Numbers]
 
 
 async def keys(system: str, effort: Effort) -> AsyncIterator[Point]:
-    """A cluster for each number of keys."""
+    """Yield the results for each number of keys, each measured on a new cluster."""
     for count in [one for one in KEYS if one <= effort.keys]:
         async with cluster(system) as (members, leader):
             scene = Scene(members, leader, effort)
@@ -53,7 +53,7 @@ async def keys(system: str, effort: Effort) -> AsyncIterator[Point]:
 
 
 async def sizes(system: str, effort: Effort) -> AsyncIterator[Point]:
-    """A cluster for each number of members."""
+    """Yield the results for each number of members, each measured on a new cluster."""
     for size in MEMBERS:
         async with cluster(system, size=size) as (members, leader):
             scene = Scene(members, leader, effort)
@@ -62,7 +62,7 @@ async def sizes(system: str, effort: Effort) -> AsyncIterator[Point]:
 
 
 async def connections(system: str, effort: Effort) -> AsyncIterator[Point]:
-    """A cluster that gets more and more connections, with one call at a time on each."""
+    """Yield the results for each number of connections to one cluster, with one call in flight per connection."""
     async with cluster(system) as (members, leader):
         scene = Scene(members, leader, effort)
         await seed(scene, effort.seed)

@@ -1,12 +1,12 @@
 """A gRPC connection of the load generator for small unary calls, with as little CPU as Python allows.
 
-A general client needs more CPU for a call than the servers do, so on a small machine it would be what is measured.
-This one encodes the headers of a method once, and reads only the frame headers and the status of an answer. It tells
-the peer to use no header table, so equal trailers are equal bytes, and each has to be decoded only once. A call costs
-about half of what it does with `bench.channel`.
+A general client needs more CPU per call than the servers do, so on a small machine the benchmark would measure the
+client. This connection encodes the headers of a method once, and reads only the frame headers and the status of a
+response. It tells the peer to use no header table, so equal trailers are equal bytes and are decoded only once. A call
+costs about half as much as with `bench.channel`.
 
-It has no flow control: requests must be so small that those in flight fit into the 64 KiB that HTTP/2 allows at the
-start. It asserts that, and `bench.channel` takes larger ones.
+There is no flow control: the requests in flight must fit into HTTP/2's initial window of 64 KiB, which is asserted. Use
+`bench.channel` for larger requests.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ def header_block(scheme: str, authority: str, path: str) -> bytes:
 
 @functools.lru_cache(maxsize=1024)
 def status_in(block: bytes) -> int:
-    """The grpc-status in the last headers of an answer. An answer without a message has no others."""
+    """Return the grpc-status in a response's last header block. A response without a message has only that block."""
     headers = frame(HEADERS, END_HEADERS, 1, b"\x88")  # :status 200
     last = frame(HEADERS, END_HEADERS | END_STREAM, 1, block)
     for answer in (headers + last, last):
@@ -84,14 +84,15 @@ def _decoded(answer: bytes) -> int | None:
 
 
 def status_of(headers: nghttp2.Headers, default: int | None = None) -> int | None:
-    """grpc-status among headers or trailers."""
+    """Return the grpc-status in these headers or trailers, or `default`."""
     return next((int(value) for name, value in headers if name == b"grpc-status"), default)
 
 
 class Connection(asyncio.Protocol):
-    """`call(path, message, done)` calls done(status, response) at the end. Each turn of the loop sends in one write.
+    """A connection whose `call(path, message, done)` passes its result to `done(status, response)`.
 
-    When the connection is lost, all open calls end with UNAVAILABLE.
+    Each turn of the event loop sends its data in one write. If the connection is lost, all open calls fail with
+    UNAVAILABLE.
     """
 
     def __init__(self, scheme: str, authority: str) -> None:
@@ -100,7 +101,7 @@ class Connection(asyncio.Protocol):
         self._blocks: dict[str, bytes] = {}
         self._stream = 1
         self._calls: dict[int, Done] = {}
-        self._answers: dict[int, bytes | bytearray] = {}  # open streams of which data came, with the message's header
+        self._answers: dict[int, bytes | bytearray] = {}  # by stream: the data so far, with the message header
         self._out: list[bytes] = []
         self._buffer = b""
         self._send_window = WINDOW_START
@@ -109,8 +110,8 @@ class Connection(asyncio.Protocol):
         self._lost = self._loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one without being a subclass
-        # No header table: then equal headers are equal bytes. No push. Windows that never stop the server.
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass of this type
+        # No header table, so that equal headers are equal bytes. No server push. Windows too large to block the server.
         settings = struct.pack(">HIHIHI", 1, 0, 2, 0, 4, WINDOW_BIG)
         update = frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_BIG))
         self._transport.write(PREFACE + frame(SETTINGS, 0, 0, settings) + update)
@@ -123,7 +124,7 @@ class Connection(asyncio.Protocol):
             self._lost.set_result(None)
 
     def call(self, path: str, message: bytes, done: Done, header: bytes = b"") -> None:
-        """header: one more header, already encoded."""
+        """Start a unary call. `header` is an extra header, already encoded."""
         if self._lost.done():
             self._loop.call_soon(done, STATUS_UNAVAILABLE, b"")
             return
@@ -148,11 +149,11 @@ class Connection(asyncio.Protocol):
         self._calls[stream] = done
 
     async def close(self) -> None:
-        self._transport.abort()  # close() would wait for the peer's end of TLS
+        self._transport.abort()  # close() would wait for the peer's TLS shutdown
         await self._lost
 
     def _flush(self) -> None:
-        if not self._transport.is_closing():  # uvloop refuses
+        if not self._transport.is_closing():  # uvloop raises on a write to a closing transport
             self._transport.write(b"".join(self._out))
         self._out.clear()
 
@@ -182,7 +183,7 @@ class Connection(asyncio.Protocol):
         elif isinstance(before, bytearray):
             before += payload
         else:
-            self._answers[stream] = bytearray(before + payload)  # a large answer: the rest is appended in place
+            self._answers[stream] = bytearray(before + payload)  # a large response: the rest is appended in place
         self._received += len(payload)
         if self._received > WINDOW_BIG // 2:
             self._transport.write(frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", self._received)))

@@ -1,4 +1,4 @@
-"""A histogram of durations. Each bucket is 1 % wider than the one before, so a few thousand are enough for any."""
+"""A histogram of durations. Each bucket is 1 % wider than the previous one, so a few thousand cover any duration."""
 
 import math
 from collections import defaultdict
@@ -10,10 +10,10 @@ SECONDS_MIN = 1e-9
 
 
 class Histogram:
-    """`record(seconds)`, then `percentile(99)`."""
+    """Counts durations with `record(seconds)`, and returns percentiles with `percentile(99)`."""
 
     def __init__(self, buckets: Mapping[str, int] | None = None) -> None:
-        """buckets: what `to_json` gave."""
+        """`buckets` is a result of `to_json`."""
         self.buckets: defaultdict[int, int] = defaultdict(int)
         self.buckets.update({int(bucket): count for bucket, count in (buckets or {}).items()})
 
@@ -25,11 +25,11 @@ class Histogram:
         return sum(self.buckets.values())
 
     def percentile(self, percent: float) -> float:
-        """Seconds that so many of a hundred calls took at most, to 1 %; nan without any."""
+        """Return a percentile in seconds, accurate to 1 %, or NaN if the histogram is empty."""
         return self.percentiles([percent])[0]
 
     def percentiles(self, percents: Iterable[float]) -> list[float]:
-        """Several, in one pass; in rising order."""
+        """Return several percentiles in one pass. `percents` must be in ascending order."""
         ordered, found = sorted(self.buckets.items()), []
         place, below, total = -1, 0, self.count
         for percent in percents:

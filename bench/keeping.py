@@ -28,7 +28,7 @@ async def write_history(client: Client, scene: Scene, *, keep: bool) -> None:
     count = scene.effort.keys
     for _ in range(VERSIONS):
         await seed(replace(scene, keys=Keys(b"old/")), count // VERSIONS)
-    for _ in range(2):  # the second one waits for the removal of what the first has hidden
+    for _ in range(2):  # the second compaction waits until the rows that the first has hidden are removed
         revision = (await client.put("compacted")).header.revision
         await client.compact(revision, physical=True)
         while not keep and (await client.history_budget()).first_revision < revision:  # noqa: ASYNC110
@@ -59,7 +59,7 @@ async def measure(sides: dict[str, Prepare], effort: Effort, turns: int) -> None
                 await sides[name](client, scene)
         before = {name: cpu_seconds(scene.members.pids) for name, scene in scenes.items()}
         await compare({name: partial(puts, scene) for name, scene in scenes.items()}, turns)
-        # Medians would hide what RocksDB does now and then, and during the other cluster's turn.
+        # Medians would hide RocksDB's occasional background work, and its work during the other cluster's turn.
         a, b = [1e6 * (cpu_seconds(one.members.pids) - before[name]) / one.keys.count for name, one in scenes.items()]
         print(f"| CPU us for a put, mean of the whole run | {a:.1f} | {b:.1f} | {b / a:.2f} | |")
 

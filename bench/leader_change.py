@@ -1,7 +1,7 @@
-"""How long no write succeeds when the leader changes, planned or by kill -9.
+"""Measures how long no write succeeds when the leader changes, by a planned transfer or by kill -9.
 
-The members that stay get a put every few milliseconds, in turn, and a put may wait for its answer. So one is answered
-as soon as writes are possible again, and the longest time between two answers is the gap.
+The other members receive a put every few milliseconds, round-robin, and any number of puts may be waiting. So a put
+succeeds as soon as writes are possible again, and the longest time between two successful responses is the outage.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ MOVE_LEADER: Final = "/etcdserverpb.Maintenance/MoveLeader"
 
 
 class Writer:
-    """Puts at an even pace, in turn to some members, and notes when each was answered."""
+    """Sends puts at a steady rate, round-robin to some members, and records when each one succeeds."""
 
     def __init__(self, channels: list[Channel], keys: Keys) -> None:
         self._channels = channels
@@ -35,7 +35,7 @@ class Writer:
         self.failed: Counter[int] = Counter()  # by gRPC status
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Send puts until cancelled."""
         number = 0
         while True:
             self._channels[number % len(self._channels)].call(PUT, self._put.message(), self._done)
@@ -49,7 +49,7 @@ class Writer:
             self.answered.append(time.perf_counter())
 
     def gap(self) -> float:
-        """The longest time between two answers, in seconds."""
+        """Return the longest time between two successful responses, in seconds."""
         return max(later - earlier for earlier, later in zip(self.answered, self.answered[1:], strict=False))
 
 
@@ -93,7 +93,7 @@ async def _until_answered(writer: Writer, began: float) -> None:
     while time.perf_counter() - began < LIMIT_SECONDS:
         await asyncio.sleep(0.02)
         after = [one for one in writer.answered if one > began]
-        # The first answers may be from before the change took effect, so the gap may still be to come.
+        # The first responses may predate the change, so the outage may still be to come.
         changed = time.perf_counter() - began > 2 * ELECTION_MS / 1000 + AFTER_SECONDS
         if changed and len(after) > 10 and time.perf_counter() - after[-1] < 0.1:
             return
@@ -101,7 +101,7 @@ async def _until_answered(writer: Writer, began: float) -> None:
 
 
 async def killed(scene: Scene) -> Numbers:
-    """The row `failover`: the median gap of some kills."""
+    """Measure the row `failover`: the median write outage over several kills of the leader."""
     gaps = []
     for _ in range(scene.effort.kills):
         scene.leader, seen = await change(scene.members, scene.leader, "kill -9", scene.keys)

@@ -1,7 +1,7 @@
 """Do many leases survive a change of the leader? `python -m bench.leases --help`.
 
 A client grants the leases, each with a key, and renews all of them every third of their TTL. Then the leader is killed.
-A line of JSON says how many leases and keys were lost, for how long no renewal was answered, how much memory a member
+A line of JSON reports how many leases and keys were lost, for how long no renewal succeeded, how much memory a member
 needs for them, and how long its restart takes.
 """
 
@@ -24,19 +24,19 @@ from tests.support.cluster import Cluster, Member
 
 OPTIONS = [("grpc.use_local_subchannel_pool", 1)]
 PART = 200  # leases that are granted at the same time
-PARTS = 3  # renewals in a TTL
+PARTS = 3  # renewals per TTL
 
 
 class Keeper:
-    """Renews leases over one stream. When it breaks, another member gets a new one."""
+    """Renews leases over one stream. If the stream breaks, it opens a new stream to the next member."""
 
     def __init__(self, targets: list[str], ttl: int) -> None:
         self._targets = targets
-        self.leases: list[int] = []  # may grow
+        self.leases: list[int] = []  # may grow while `run` is running
         self._ttl = ttl
         self.answered: dict[int, float] = {}
         self.lost: set[int] = set()
-        self.gap = 0.0  # the longest time without an answer
+        self.gap = 0.0  # the longest time without a response
         self._last = time.monotonic()
 
     async def run(self) -> None:
@@ -58,7 +58,7 @@ class Keeper:
                 await asyncio.sleep(0.1)
 
     async def _write(self, call: Any) -> None:
-        """All at once after a break, then spread over a third of the TTL."""
+        """Renew all leases at once on a new stream, and from then on spread the renewals over a third of the TTL."""
         spread = 0.0
         while True:
             begun = time.monotonic()
@@ -89,7 +89,7 @@ class Keeper:
 
 
 async def make(targets: list[str], count: int, ttl: int, keepers: list[Keeper]) -> None:
-    """Grant the leases, bind a key to each, and hand them to the keepers, which have begun."""
+    """Grant the leases, attach a key to each, and distribute them among the running keepers."""
     done = 0
     async with grpc.aio.insecure_channel(targets[0]) as channel:
         lease: Any = LeaseStub(channel)

@@ -1,8 +1,8 @@
-"""The load generator. It checks every answer, and counts failures by their reason.
+"""The load generator. It checks every response, and counts failures by their reason.
 
-A closed loop keeps a number of calls in flight, and shows how much a system can do. An open loop starts calls at a
-fixed rate, and shows how long they take. There a call's time counts from when it was due, so a system that falls behind
-cannot hide this by slowing the generator down.
+A closed loop keeps a number of calls in flight, and measures throughput. An open loop starts calls at a fixed rate, and
+measures latency. In an open loop, a call's latency counts from when the call was due, so a system that falls behind
+cannot hide that by slowing the generator down.
 """
 
 import asyncio
@@ -21,8 +21,8 @@ from bench.clusters import cpu_seconds
 from bench.histogram import Histogram
 
 WARM_UP_SECONDS: Final = 0.5
-DRAIN_SECONDS: Final = 60.0  # without an answer; then the calls in flight count as failed
-FAILURES_MAX: Final = 100  # then the loop ends, since the row is refused anyway
+DRAIN_SECONDS: Final = 60.0  # after this long without a response, the calls in flight count as failed
+FAILURES_MAX: Final = 100  # the loop stops after this many failures, since the row is refused anyway
 OPEN_LOOP_TICK: Final = 0.001
 DIALS_AT_ONCE: Final = 100
 
@@ -41,8 +41,8 @@ class Operation:
 
     path: str
     message: Callable[[], bytes]
-    writes: int = 0  # by how much a success moves the revision
-    right: Callable[[bytes], bool] = bool  # checks the response; an empty one is never right
+    writes: int = 0  # by how much a successful call raises the revision
+    right: Callable[[bytes], bool] = bool  # validates the response; the default rejects an empty one
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Measured:
     """The result of one window. Times are in seconds."""
 
     done: int
-    writes: int  # also those of the warm-up; the revision must have risen by as many
+    writes: int  # including those of the warm-up; the revision must have risen by this number
     failed: dict[str, int]  # by reason
     seconds: float
     histogram: Histogram
@@ -59,11 +59,11 @@ class Measured:
 
 
 class Window:
-    """What is counted between two moments."""
+    """Measures latencies and CPU time from its creation until `close`."""
 
     def __init__(self, pids: list[int]) -> None:
         gc.collect()
-        gc.freeze()  # nothing that is there already is looked at while the window is open
+        gc.freeze()  # so that the garbage collector skips all existing objects during the window
         self._pids = pids
         self.histogram = Histogram()
         self._server, self._own, self._began = cpu_seconds(pids), time.process_time(), time.perf_counter()
@@ -87,15 +87,15 @@ class Load:
         self.answered = 0
         self._record = Histogram().record
         self._open = 0
-        self._left: int | None = None  # calls still to begin; None: until stopped
+        self._left: int | None = None  # calls still to start; None: no limit
         self._ended = asyncio.Event()
 
     async def closed(self, in_flight: int, seconds: float, warm_up: float = WARM_UP_SECONDS) -> Measured:
-        """Keeps this many calls in flight for so many seconds."""
+        """Keep `in_flight` calls in flight for `seconds`."""
         self._begin(in_flight)
         deadline = time.perf_counter() + DRAIN_SECONDS
         await self._until(warm_up)
-        # The warm-up includes a first answer to each call. Polling costs less than an event for each answer.
+        # The warm-up lasts until `in_flight` responses have arrived. Polling is cheaper than an event per response.
         while self.answered < in_flight and not self._ended.is_set() and time.perf_counter() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(OPEN_LOOP_TICK)
         window = self._window()
@@ -106,7 +106,7 @@ class Load:
         return dataclasses.replace(measured, writes=self.writes, failed=dict(self.failed))
 
     async def counted(self, in_flight: int, count: int) -> Measured:
-        """Keeps `in_flight` calls in flight until `count` are answered."""
+        """Keep `in_flight` calls in flight until `count` calls have finished."""
         window = self._window()
         self._left = count
         self._begin(min(in_flight, count))
@@ -119,7 +119,7 @@ class Load:
         return window.close(self.writes, self.failed)
 
     async def paced(self, rate: float, seconds: float) -> Measured:
-        """Starts `rate` calls a second, whether they are answered or not."""
+        """Start `rate` calls per second, without waiting for responses."""
         window = self._window()
         began = time.perf_counter()
         number, last = 0, int(rate * seconds)
@@ -143,7 +143,7 @@ class Load:
             _Slot(self, self._connections[number % len(self._connections)]).send()
 
     async def _until(self, seconds: float) -> None:
-        """Waits for so many seconds, or until failures have ended the loop."""
+        """Wait for `seconds`, or until the run has stopped."""
         try:
             await asyncio.wait_for(self._ended.wait(), seconds)
         except TimeoutError:

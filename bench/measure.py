@@ -1,6 +1,6 @@
-"""Measurements on a running cluster. Each function is one and returns its numbers by name.
+"""Measurements on a running cluster. Each measurement is a function that returns its figures by name.
 
-A measurement raises RefusedError when a call failed, or when the revision has not risen by the number of puts. Except
+A measurement raises RefusedError if a call has failed, or if the revision has not risen by the number of puts. Except
 in the follower rows, connections go to the leader of both systems.
 """
 
@@ -33,15 +33,15 @@ class Effort:
     """How long a measurement takes, and how much data it uses."""
 
     seconds: float = 5.0  # of each window
-    warm_up: float = WARM_UP_SECONDS  # before it
+    warm_up: float = WARM_UP_SECONDS  # seconds before each window
     keys: int = 1_000_000  # in the rows with a million keys
     seed: int = 20_000  # keys that exist before the small rows begin
     watchers: int = 1000
     kills: int = 3  # in a round of the failover row
     h2load: int = 100_000  # requests
     tasks: int = 1000  # submitted at a time
-    updates: int = 10  # of each object in the large store
-    history: bool = True  # whether kvstore keeps what is compacted there, as it does by default
+    updates: int = 10  # per object in the large store
+    history: bool = True  # whether kvstore keeps that store's compacted history, as it does by default
 
 
 QUICK: Final = Effort(seconds=1.0, keys=20_000, seed=5000, watchers=100, kills=1, h2load=5000, tasks=200, updates=2)
@@ -86,7 +86,7 @@ async def closed(
     follower: bool = False,
     large: bool = False,
 ) -> Numbers:
-    """A closed loop with `each` calls in flight on every connection."""
+    """Run a closed loop with `each` calls in flight on every connection."""
     return await _driven(
         scene,
         pick(scene.keys),
@@ -98,7 +98,7 @@ async def closed(
 
 
 async def paced(scene: Scene, *, rate: float, connections: int = 50) -> Numbers:
-    """Puts at a fixed rate. The time of each counts from when it was due."""
+    """Put at a fixed rate. Each latency counts from when the put was due."""
     put = scene.keys.put()
     numbers = await _driven(
         scene,
@@ -111,7 +111,7 @@ async def paced(scene: Scene, *, rate: float, connections: int = 50) -> Numbers:
 
 
 async def counted(scene: Scene, *, count: int | None = None, connections: int = 100, each: int = 10) -> Numbers:
-    """Puts `count` new keys, by default the million."""
+    """Put `count` new keys, by default `effort.keys`."""
     put = scene.keys.put()
     return await _driven(
         scene,
@@ -143,7 +143,7 @@ async def _driven(
 
 
 def check(measured: Measured, before: State, after: State) -> None:
-    """Raises RefusedError unless all calls succeeded and the revision shows the same."""
+    """Raise RefusedError unless all calls succeeded and the revision has risen by the number of writes."""
     if measured.failed:
         raise RefusedError("calls failed: " + ", ".join(f"{count} x {why}" for why, count in measured.failed.items()))
     moved = after.revision - before.revision
@@ -168,13 +168,13 @@ def as_numbers(measured: Measured) -> Numbers:
 
 
 async def idle(scene: Scene) -> Numbers:
-    """Memory of new members."""
+    """Measure the memory of idle, empty members."""
     await asyncio.sleep(REST_SECONDS)
     return {"rss_mb": scene.members.rss_bytes() / MIB}
 
 
 async def sizes(scene: Scene) -> Numbers:
-    """Memory and disk space after the load."""
+    """Measure memory and disk space after the load."""
     await asyncio.sleep(REST_SECONDS)
     return {"rss_mb": scene.members.rss_bytes() / MIB, "disk_mb": scene.members.disk_bytes() / MIB}
 
@@ -186,7 +186,7 @@ async def total(scene: Scene) -> Numbers:
 
 
 async def restart(scene: Scene) -> Numbers:
-    """Kills and starts all members: the seconds until a linearizable read finds its key."""
+    """Kill and restart all members, and measure the seconds until a linearizable read finds its key."""
     members = scene.members
     members.stop()
     began = time.perf_counter()

@@ -1,7 +1,6 @@
-"""Requests as bytes, made without protobuf to save CPU, and checks of their responses.
+"""Encodes requests without protobuf, to save CPU, and checks their responses.
 
-Keys are numbered in the order of their puts and never used twice. So each put is of a new key, and each get of an
-existing one.
+Keys are numbered in the order of their puts and never reused. So each put creates a key, and each get finds a key.
 """
 
 import itertools
@@ -23,12 +22,12 @@ MIX_WRITES: Final = 0.2
 
 
 def field(number: int, value: bytes) -> bytes:
-    """A field that is bytes or a message."""
+    """Encode a field of type bytes or message."""
     return varint(number << 3 | 2) + varint(len(value)) + value
 
 
 def fields(message: bytes) -> list[tuple[int, int | bytes]]:
-    """The fields of a message that has only numbers and bytes."""
+    """Decode a message that has only varint and length-delimited fields."""
     found: list[tuple[int, int | bytes]] = []
     place = 0
     while place < len(message):
@@ -48,7 +47,7 @@ class Keys:
     def __init__(self, prefix: bytes = b"bench/") -> None:
         self.prefix = prefix
         self._written = itertools.count()
-        self.count = 0  # puts begun
+        self.count = 0  # puts that have been started
         self._read = itertools.count()
 
     def key(self, number: int) -> bytes:
@@ -66,7 +65,7 @@ class Keys:
 
     def put(self, value_bytes: int = VALUE_BYTES) -> Operation:
         starts = len(POOL) - value_bytes
-        first = self.key(0)  # all are of one length
+        first = self.key(0)  # all keys have the same length
         key_head, head = field(1, first)[: -len(first)], field(2, b"v" * value_bytes)[:-value_bytes]
 
         def message() -> bytes:
@@ -82,7 +81,7 @@ class Keys:
         return Operation(RANGE, lambda: head + self.known() + tail, right=_has_value)
 
     def mix(self) -> Callable[[], Operation]:
-        """One put in five, the others linearizable gets."""
+        """Return a function that picks a put one time in five, and otherwise a linearizable get."""
         put, get, chance = self.put(), self.get(), random.Random(1).random
         return lambda: put if chance() < MIX_WRITES else get
 
@@ -100,8 +99,8 @@ class Keys:
     def range(self, count: int) -> Operation:
         """Reads `count` consecutive keys with their values."""
         starts = itertools.count()
-        floor = count * (VALUE_BYTES + len(self.key(0)))  # bytes that the answer must have at least
-        last = b"\x20" + varint(count)  # its last field: how many keys there are
+        floor = count * (VALUE_BYTES + len(self.key(0)))  # the minimum size of a response
+        last = b"\x20" + varint(count)  # the response's last field, `count`
 
         def message() -> bytes:
             start = next(starts) * STRIDE % max(1, self.count - UNSURE - count)

@@ -2,7 +2,7 @@
 
 It has no network protocol for clients, so its calls start inside the leader and cost no RPC. Of its two ways of sending
 (a batch in each period, or each entry at once) the faster one counts. It promises less than kvstore: nothing syncs its
-journal, a memory-mapped file, so an answered write survives kill -9 but no power failure.
+journal, a memory-mapped file, so an acknowledged write survives kill -9 but not a power failure.
 
     python -m bench.peer ADDRESS,PARTNER,PARTNER JOURNAL BATCH    one member, which reads commands from stdin
 """
@@ -159,7 +159,7 @@ class Loop:
 
 
 def member(order: str, journal: str, batch: str) -> None:
-    """One process. The command "look" tells its state, "load" runs the puts."""
+    """Run one member. The command "look" returns its status, and "load" runs the puts."""
     from pysyncobj import SyncObj, SyncObjConf  # type: ignore[import-untyped]
     from pysyncobj.batteries import ReplDict  # type: ignore[import-untyped]
 

@@ -19,7 +19,7 @@ DOTS_PER_INCH: Final = 80  # keeps the pictures of the manual small
 
 
 def figure(width: float, height: float, *, rows: int = 1, columns: int = 1) -> tuple["Figure", list[Any]]:
-    """A figure and its axes. Loads matplotlib only now, since that takes a while."""
+    """Return a new figure and its axes. matplotlib is imported here because importing it is slow."""
     import matplotlib as mpl
 
     mpl.use("Agg")
@@ -63,7 +63,7 @@ def _better(ratio: float, row: Row) -> float:
 
 
 def latencies(results: list[Result], rows: list[Row]) -> list[Path]:
-    """The percentiles of some rows as curves, over all rounds."""
+    """Plot the latency percentiles of some rows as curves, over all rounds."""
     names = [name for name in LATENCY_ROWS if name in {row.measure for row in rows}]
     found = {name: _merged(results, name) for name in names}
     drawn = [name for name in names if found[name]]
@@ -101,8 +101,8 @@ class Panel:
     x: str
     y: str
     curves: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
-    logarithmic: bool = True  # of x
-    from_zero: bool = True  # of y
+    logarithmic: bool = True  # whether the x axis is logarithmic
+    from_zero: bool = True  # whether the y axis starts at zero
 
 
 def panels(found: list[Panel], name: str, *, columns: int = 2, folder: Path | None = None) -> list[Path]:

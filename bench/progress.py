@@ -1,4 +1,4 @@
-"""Prints a line for each result, and on a terminal also one that says what is running."""
+"""Prints a line for each result. On a terminal, a status line also shows the running measurement."""
 
 import sys
 import time
@@ -23,7 +23,7 @@ NUMBERS: Final = [  # field, format
     ("generator_share", "generator {:.0%} of a core"),
 ]
 FAILURES: Final = ("refused", "not_served", "not_installed", "note")
-BUSY: Final = 0.9  # of a core; above it the generator may be the limit
+BUSY: Final = 0.9  # of a core; a generator that uses more may be the bottleneck
 
 
 class Progress:
@@ -59,7 +59,7 @@ class Progress:
 
 
 def describe(result: dict[str, Any]) -> str:
-    """A result in one line."""
+    """Format a result as one line."""
     for kind in FAILURES[:-1]:
         if kind in result:
             return f"{kind.replace('_', ' ')}: {' '.join(result[kind].split())[:300]}"

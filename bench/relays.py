@@ -16,7 +16,7 @@ EFFORT: Final = Effort(seconds=1.0, warm_up=0.0, seed=5000)
 
 
 async def turn(scene: Scene, row: str) -> list[float]:
-    """Calls a second, and the microseconds that one takes of the leader's process and of its relays."""
+    """Return calls per second, and the CPU microseconds per call in the leader's process and in its relays."""
     leader = scene.members.pids[scene.leader]
     groups = [[leader], [child.pid for child in psutil.Process(leader).children()]]
     before = [cpu_seconds(pids) for pids in groups]

@@ -50,7 +50,7 @@ class Side:
     cpu_us: float | None = None
     batch: float | None = None
     rounds: int = 0
-    said: str = ""  # what the tool itself says: PASS or FAIL
+    said: str = ""  # an external tool's own verdict: PASS or FAIL
     failure: str = ""  # why there is no value
 
 
@@ -76,9 +76,9 @@ class Line:
 
     @property
     def met(self) -> str:
-        """Whether the row is good enough: aim, yes, no or no (p99).
+        """Whether the row meets its target: "aim", "yes", "no" or "no (p99)".
 
-        Without figures it says why, and where no ratio is asked for, what the tools say.
+        A row without figures has the reason instead, and a row without a target has the external tools' verdicts.
         """
         failure = self.ours.failure or self.other.failure
         if failure:
@@ -97,7 +97,7 @@ class Line:
 
 
 def side(results: list[Result], system: str, row: Row) -> Side:
-    """The figures of a system. If one round was refused, there are none."""
+    """Return a system's figures for a row. There are none if any round has failed."""
     found = [one for one in results if one["system"] == system and one["measure"] == row.measure]
     failures = [label for one in found for kind, label in FAILURES.items() if kind in one]
     if failures:
@@ -180,7 +180,7 @@ def summary(found: list[Line]) -> str:
 
 
 def refused(results: list[Result]) -> list[str]:
-    """The reasons of all refusals."""
+    """Return a line with the reason for each refused measurement."""
     return [
         f"{one['system']} {one['measure']}, round {one['round'] + 1}: {one['refused']}"
         for one in results

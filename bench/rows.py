@@ -28,7 +28,7 @@ class Stage:
 
     size: int = 3
     tls: bool = False
-    seeded: bool = False  # with some keys
+    seeded: bool = False  # the cluster starts with some keys
     first: str = ""  # the measurement that must come first, since the others need its keys
 
 
@@ -59,12 +59,15 @@ class Measure:
     name: str
     stage: str
     run: Run
-    once: bool = False  # in the first round only: it takes minutes, or always gives the same
+    once: bool = False  # in the first round only, because it takes minutes or its result does not vary
 
 
 @dataclass(frozen=True)
 class Row:
-    """A line of the table. `must` and `aim` are the least ratios of ours to the other's, or the largest if `lower`."""
+    """A line of the table.
+
+    `must` and `aim` are targets for the ratio of kvstore to the other system: minimums, or maximums if `lower` is set.
+    """
 
     name: str
     what: str
@@ -79,7 +82,7 @@ class Row:
 
 
 def one(operation: Callable[[Keys], Operation]) -> Callable[[Keys], Callable[[], Operation]]:
-    """Always the same operation."""
+    """Return a picker that always chooses the same operation."""
 
     def pick(keys: Keys) -> Callable[[], Operation]:
         chosen = operation(keys)
@@ -156,7 +159,7 @@ _MEASURES: Final = [
 ]
 MEASURES: Final = {one.name: one for one in _MEASURES}
 
-# Beside both other systems. Ours must not be slower than Celery.
+# Each is compared with Celery and with RQ. kvstore must not be slower than Celery.
 _TASKS: Final = [
     ("submit-1", "submit, 1 client", "submit_1"),
     ("submit-20", "submit, 20 clients", "submit_20"),
@@ -293,7 +296,7 @@ IN_FLIGHT: Final = {"put-1": 1, "put-50": 50, "put-1000": 1000}  # calls, in the
 
 
 def chosen(text: str, rows: list[Row] = ROWS) -> list[Row]:
-    """The rows whose names are in the list, or begin so. Raises ValueError with all names if there are none."""
+    """Return the rows that a comma-separated list of names or prefixes selects. Raises ValueError for unknown ones."""
     if not text:
         return rows
     names: set[str] = set()

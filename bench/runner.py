@@ -1,4 +1,4 @@
-"""Runs the measurements round by round, and keeps each result at once, so that Ctrl-C loses none.
+"""Runs the measurements round by round, and stores each result at once, so that Ctrl-C loses no result.
 
 The systems take turns, so that a slow minute of the machine affects all of them.
 """
@@ -41,7 +41,7 @@ class Runner:
         self._progress = progress
         self.results: list[Result] = []
         self._round = 0
-        self._turn = asyncio.Lock()  # whoever has waited longest is next
+        self._turn = asyncio.Lock()  # fair, so the systems alternate
 
     async def run(self, needed: Wanted, rounds: int) -> None:
         for number in range(rounds):
@@ -102,7 +102,7 @@ class Runner:
         self._add(system, one.name, numbers)
 
     async def _elsewhere(self, system: str, todo: list[Measure]) -> None:
-        """On systems that have nothing in common with etcd."""
+        """Run measurements on a system that does not have etcd's API."""
         for one in todo:
             self._progress.begin(system, one.name)
             try:

@@ -51,7 +51,7 @@ EVER: Final = b"\x08\x01\x20" + b"\xff" * 9 + b"\x01"  # a comparison that is al
 
 
 def mixed() -> Callable[[], Operation]:
-    """Of ten calls, three are puts, three linearizable gets, two serializable gets, one a transaction, one a range."""
+    """Return a picker for this mix of ten calls: 3 puts, 3 linearizable gets, 2 serializable gets, 1 txn, 1 range."""
     value = field(2, b"v" * VALUE_BYTES)
 
     def key() -> bytes:
@@ -95,7 +95,7 @@ def folder_bytes(folder: Path) -> int:
 
 
 async def look(members: Members, backups: Path) -> Sample:
-    """The largest values of all members; of the data directories, the mean."""
+    """Sample the resources: the maximum over all members, except for the data directory, which is the mean."""
     processes = [Path(f"/proc/{pid}") for pid in members.pids]
     each = [await asyncio.to_thread(metrics, url) for url in members.urls]
 
@@ -221,7 +221,7 @@ def main() -> int:
         print(f"{sample['phase']:6} {sample['minute']:6.1f} min  {'  '.join(shown)}", flush=True)
 
     async def measure(backups: Path) -> None:
-        # The benchmarks raise the quota, which 0 undoes.
+        # Other benchmarks raise the quota; a value of 0 restores the default.
         flags = [f"--quota-backend-bytes={options.quota * MIB}", f"--backup-url={backups.as_uri()}"]
         async with cluster("kvstore", admin=True, flags=flags) as (members, _):
             try:

@@ -17,8 +17,8 @@ from kvstore.tasks import App, Worker, current
 
 DOCUMENTS: Final = 250
 DOCUMENT_BYTES: Final = 128 << 10
-RATE: Final = 25.0  # per second, of each kind of program but the documents
-WRITERS: Final = 20  # of each kind; so many that slow responses do not lower the rate
+RATE: Final = 25.0  # writes per second of each kind of program, except documents
+WRITERS: Final = 20  # for each kind of program; enough that slow responses do not lower the rate
 TTL_SECONDS: Final = 10.0
 SESSIONS: Final = "sessions/"
 TOPIC: Final = "orders"
@@ -65,7 +65,7 @@ class Programs:
             self.done[name] += 1
 
     async def _document(self, number: int) -> None:
-        """The value compresses to about a quarter, as JSON does."""
+        """Put a value that compresses to about a quarter, as JSON does."""
         await self._client.put(f"documents/{number % DOCUMENTS}", random.randbytes(DOCUMENT_BYTES // 4) * 4)
 
     async def _session(self, number: int) -> None:

@@ -17,9 +17,9 @@ FILLED_MINUTES: Final = 2 * RETENTION_MS / 60_000  # idempotency keys and messag
 
 class Resource(NamedTuple):
     title: str
-    share: float = 0.0  # by which the mean may rise
-    slack: float = 0.0  # and by how much more
-    kept: str = ""  # why it cannot level off within the run, and is not judged
+    share: float = 0.0  # the fraction by which the mean may rise
+    slack: float = 0.0  # an absolute rise that is allowed on top of that
+    kept: str = ""  # if set, the reason why the resource cannot level off within the run, and is not judged
 
 
 RESOURCES: Final = {
@@ -40,7 +40,7 @@ def thirds(samples: list[Sample]) -> list[list[Sample]]:
 
 
 def why_not_shown(samples: list[Sample]) -> str:
-    """Why the last two thirds are not those of a steady state; "" if they are."""
+    """Return why the last two thirds of the run are not a steady state, or "" if they are."""
     first = thirds(samples)[0]
     if not first or first[-1]["minute"] < FILLED_MINUTES:
         return f"the first third must last {FILLED_MINUTES:.0f} minutes, for which idempotency keys accumulate"

@@ -19,15 +19,15 @@ WATCH: Final = "/etcdserverpb.Watch/Watch"
 GRANT, REVOKE = "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseRevoke"
 KEEP_ALIVE: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 WATCHES_EACH: Final = 10  # on a stream; each stream has its own connection
-AHEAD: Final = 20  # puts whose events have not reached all watchers
-ARRIVE_SECONDS: Final = 60.0  # without an event; then the measurement fails
+AHEAD: Final = 20  # the most puts whose events have not reached all watchers yet
+ARRIVE_SECONDS: Final = 60.0  # the measurement fails after this long without an event
 LEASES: Final = 50
 TTL_SECONDS: Final = 600
 
 
 @functools.lru_cache(maxsize=1024)
 def events_in(message: bytes) -> int:
-    """The number of events in a WatchResponse (field 11). Watchers of the same keys get equal bytes, counted once."""
+    """Count the events (field 11) of a WatchResponse. Cached, since watchers of the same keys get equal bytes."""
     count = place = 0
     while place < len(message):
         tag = message[place]
@@ -107,12 +107,12 @@ class Watcher:
 
 
 def after(prefix: bytes) -> bytes:
-    """The first key behind all keys with the prefix."""
+    """Return the first key after all keys with this prefix."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 class FanOut:
-    """Puts to a watched prefix. A new put starts when fewer than AHEAD have not reached all watchers."""
+    """Puts to a watched prefix, with at most AHEAD puts whose events have not reached all watchers."""
 
     def __init__(self, connection: Connection, put: Operation, watchers: int) -> None:
         self._connection = connection
@@ -132,7 +132,7 @@ class FanOut:
         self._stopped = True
 
     def arrived(self, events: int) -> None:
-        """A watcher has got this many events."""
+        """Count the events that a watcher has received, and start more puts if there is room."""
         self.delivered += events
         while not self._stopped and self._begun * self._watchers - self.delivered < AHEAD * self._watchers:
             self._begun += 1
@@ -150,7 +150,7 @@ class FanOut:
 
 
 async def fan_out(scene: Scene) -> Numbers:
-    """Events per second of all watchers of one prefix."""
+    """Measure the events per second that all watchers of one prefix receive together."""
     prefix, count = b"fan-out/", scene.effort.watchers
     channels = [await dial(scene.leader_url, scene.members.context) for _ in range(count // WATCHES_EACH)]
     [putting] = await connect([scene.leader_url], 1, scene.members.context)
@@ -188,7 +188,7 @@ def event_numbers(events: int, measured: Measured) -> Numbers:
 
 
 async def full_rate(scene: Scene, *, connections: int = 100, each: int = 10) -> Numbers:
-    """One watcher during puts at full speed. The measurement ends when it has the last event."""
+    """Measure one watcher during puts at full speed, until it has received the last event."""
     prefix = b"full-rate/"
     put = Keys(prefix).put()
     watching = await dial(scene.leader_url, scene.members.context)
@@ -211,7 +211,7 @@ async def full_rate(scene: Scene, *, connections: int = 100, each: int = 10) -> 
 
 
 async def catch_up(scene: Scene) -> Numbers:
-    """A watch that starts in the past and gets the events of the newer half of the keys."""
+    """Measure a watch that starts in the past and receives the events of the newer half of the keys."""
     due = scene.keys.count // 2
     start = (await scene.state()).revision - due + 1
     watching = await dial(scene.leader_url, scene.members.context)
@@ -227,7 +227,7 @@ async def catch_up(scene: Scene) -> Numbers:
 
 
 async def keep_alives(scene: Scene) -> Numbers:
-    """Renewals per second of some leases, each with its own connection and renewed as soon as it is answered."""
+    """Measure keep-alives per second. Each lease has its own connection, and is renewed in a closed loop."""
     granted = pb.LeaseGrantRequest(TTL=TTL_SECONDS).SerializeToString()
     ask = scene.members.ask
     leases = [pb.LeaseGrantResponse.FromString(await ask(scene.leader, GRANT, granted)).ID for _ in range(LEASES)]
@@ -253,7 +253,7 @@ async def keep_alives(scene: Scene) -> Numbers:
 
 
 class Keeper:
-    """Renews a lease over a stream, `pause` seconds after each answer."""
+    """Renews a lease over a stream, `pause` seconds after each response."""
 
     def __init__(self, channel: Channel, lease: int, *, pause: float = 0.0) -> None:
         self._pause = pause

@@ -55,7 +55,7 @@ async def turn(scene: Scene, name: str) -> Numbers:
 
 
 def cached(path: Path) -> mmap.mmap:
-    """Reads a file into the page cache, and locks it there if it may: some systems drop idle pages within a minute."""
+    """Read a file into the page cache, and lock it there if permitted: some systems drop idle pages within a minute."""
     with path.open("rb") as file:
         mapped = partial(mmap.mmap, file.fileno(), 0, prot=mmap.PROT_READ)
         try:

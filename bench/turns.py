@@ -1,4 +1,4 @@
-"""Two clusters measured in many short turns, to tell a difference of a few percent on a machine whose speed varies."""
+"""Compares two clusters in many short, alternating turns, to resolve a few percent on a machine of varying speed."""
 
 import statistics
 from collections.abc import Awaitable, Callable
@@ -7,13 +7,15 @@ from typing import Final
 
 Numbers = dict[str, float]
 TURNS: Final = 200
-TURN: Final = {"seconds": 0.2, "warm_up": 0.05}  # of an Effort
+TURN: Final = {"seconds": 0.2, "warm_up": 0.05}  # fields of an Effort
 
 
 async def compare(sides: dict[str, Callable[[], Awaitable[Numbers]]], turns: int) -> None:
-    """Prints a table. Its ratio is the median of those of each turn: the second side's figure by the first one's."""
+    """Print a table of both sides. Each ratio is the median, over all turns, of the second side divided by
+    the first.
+    """
     found: dict[str, list[Numbers]] = {name: [] for name in sides}
-    for turn in range(-(turns // 8), turns):  # at first the stores still sort what they have just been given
+    for turn in range(-(turns // 8), turns):  # warm-up turns, while the stores still compact their initial data
         for name in sides if turn % 2 else reversed(sides):
             numbers = await sides[name]()
             if turn >= 0:

@@ -42,7 +42,7 @@ async def measure(name: str, save: Callable[[], None], executor: ThreadPoolExecu
     stopping = False
 
     async def spin() -> None:
-        while not stopping:  # as other requests would: 200 us of Python at a time
+        while not stopping:  # imitates other requests, with 200 us of Python at a time
             end = time.perf_counter() + 200e-6
             while time.perf_counter() < end:
                 pass

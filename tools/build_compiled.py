@@ -1,4 +1,4 @@
-"""`make build`: writes the compiled wheel to dist/, or to the folder that is given, by the switch in setup.py.
+"""`make build`: writes the compiled wheel to dist/, or to the given folder, by setting COMPILE_KVSTORE for setup.py.
 
 It also leaves a copy of the checkout in build/compiled with the wheel unpacked over it, where tests and benchmarks run
 with the compiled modules.

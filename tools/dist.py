@@ -24,7 +24,7 @@ from tools.build_compiled import copy_checkout
 DIST: Final = ROOT / "dist"
 LOCK: Final = ROOT / "requirements-dev.lock"
 QUICKSTART: Final = ROOT / "docs" / "quickstart.md"
-FIRST_PORT: Final = 2379  # on that page
+FIRST_PORT: Final = 2379  # the first client port in the quickstart
 
 
 def build(source: Path, kind: str, to: Path, *, compiled: bool = False) -> Path:
@@ -54,7 +54,7 @@ def repair(wheel: Path, auditwheel: Path) -> Path:
 
 
 def install(package: Path, scratch: Path) -> Path:
-    """Return the folder of programs of a new environment with this package."""
+    """Install the package into a new virtual environment, and return that environment's folder of programs."""
     print(f"\n=== {package.name}", flush=True)
     folder = Path(tempfile.mkdtemp(dir=scratch))
     return installed(folder, "--refresh-package", package.name.partition("-")[0], package)
@@ -119,7 +119,7 @@ def run_cibuildwheel_test(sdist: Path, programs: Path) -> None:
 
 
 def main(tools: Path, scratch: Path) -> None:
-    """tools: the folder with auditwheel and twine."""
+    """Build and check the release. `tools` is the folder that has auditwheel and twine."""
     shutil.rmtree(DIST, ignore_errors=True)
     checkout = scratch / "checkout"  # a copy, because setuptools would reuse the file list of an earlier build
     copy_checkout(checkout)

@@ -1,6 +1,7 @@
-"""Writes kubernetes.yaml, which is what the chart makes of its defaults, for who does not use Helm.
+"""Writes deploy/kubernetes.yaml, the chart rendered with its default values, for users who do not use Helm.
 
-Its first line holds a digest of the chart and of the rest, so that a test without helm sees when one has changed alone.
+The file's first line holds a digest of the chart and of the rest of the file. A test can therefore detect, without
+helm, that only one of the two has changed.
 """
 
 import hashlib

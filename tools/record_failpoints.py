@@ -24,7 +24,7 @@ class Place:
 
 
 def places() -> list[Place]:
-    """All calls, in the order of files and lines."""
+    """Return all calls of failpoints, file by file."""
     found = []
     for folder in ("raft", "kvstore"):
         for file in sorted((ROOT / folder).rglob("*.py")):
@@ -48,7 +48,7 @@ def table() -> str:
 
 
 def page() -> str:
-    """The page with a fresh table."""
+    """Return the page with a regenerated table."""
     return filled(PAGE, "points", table())
 
 

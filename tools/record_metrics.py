@@ -49,7 +49,7 @@ def row(family: Metric) -> str:
 
 
 def page() -> str:
-    """The page with a fresh table."""
+    """Return the page with a regenerated table."""
     rows = ["| Metric | Type | Labels | Description |", "|---|---|---|---|", *sorted(map(row, families()))]
     return filled(PAGE, "metrics", "\n".join(["", *rows, ""]))
 

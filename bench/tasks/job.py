@@ -1,4 +1,4 @@
-"""The task of all systems: it notes when it was sent and when it began. It needs Python only, and runs anywhere."""
+"""The task that all systems run. It records when it was submitted and when it started, and has no dependencies."""
 
 import os
 import struct
@@ -15,5 +15,5 @@ def note(sent: float) -> None:
 
 
 def wanted() -> tuple[int, int, float]:
-    """Of a producer's command line: how many tasks, by how many at once, and the seconds between two."""
+    """Return a producer's arguments: the number of tasks, the concurrency, and the pause between tasks in seconds."""
     return int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])

@@ -25,7 +25,7 @@ async def main() -> None:
                 await asyncio.sleep(pause)
 
     async with app:
-        await app.client.status()  # connected
+        await app.client.status()  # connect before the timing starts
         began = time.perf_counter()
         await asyncio.gather(*[submit(count // at_once) for _ in range(at_once)])
         print(time.perf_counter() - began)

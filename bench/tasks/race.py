@@ -26,9 +26,9 @@ HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[1]
 VENV: Final = ROOT / "build" / "bench-tasks"
 OURS: Final = "kvstore"
-PAUSE: Final = 0.05  # between two tasks that are sent to see when they begin
+PAUSE: Final = 0.05  # seconds between the tasks that measure the time to start
 WORKERS: Final = (1, 20)
-AHEAD: Final = 3  # tasks that a worker takes beside the one that it runs, as Celery's does by default
+AHEAD: Final = 3  # tasks that a worker prefetches, as Celery's worker does by default
 START_SECONDS: Final = 30.0
 SECONDS_MAX: Final = 300.0
 
@@ -38,7 +38,7 @@ async def ours(scene: Scene) -> Numbers:
 
 
 async def others(name: str, effort: Effort) -> Numbers:
-    """Of Celery or RQ, on a new Redis."""
+    """Measure Celery or RQ on a new Redis server."""
     await _install()
     async with _redis() as target:
         return await _race(name, target, effort)
@@ -59,7 +59,7 @@ async def _install() -> None:
 
 @contextlib.asynccontextmanager
 async def _redis() -> AsyncIterator[str]:
-    """Yields where it is."""
+    """Run a Redis server, and yield its URL."""
     program = shutil.which("redis-server")
     if program is None:
         raise NotInstalledError("redis-server is not installed (Debian: apt install redis-server)")
@@ -91,7 +91,7 @@ async def _reach(port: int) -> None:
 
 
 async def _race(name: str, target: str, effort: Effort) -> Numbers:
-    """Tasks are submitted, done by 1 worker and by 20, and then come one by one, to see how soon they begin."""
+    """Measure the submit rate, and then the completion rate and the time to start at concurrency 1 and 20."""
     count, found = effort.tasks, dict[str, float]()
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         system = System(name, target, Path(folder) / "stamps")
@@ -106,7 +106,7 @@ async def _race(name: str, target: str, effort: Effort) -> Numbers:
                 waits = sorted([1000 * (began - sent) for sent, began in await system.began(count // 4)])
                 found[f"start_p50_{workers}"] = waits[len(waits) // 2]
                 found[f"start_p99_{workers}"] = waits[len(waits) * 99 // 100]
-        if name != "rq":  # which takes nothing ahead
+        if name != "rq":  # RQ cannot prefetch
             await system.submit(2 * count, 20)
             async with system.working(1, AHEAD):
                 found["complete_ahead"] = await system.rate(2 * count)
@@ -115,7 +115,7 @@ async def _race(name: str, target: str, effort: Effort) -> Numbers:
 
 class System:
     def __init__(self, name: str, target: str, stamps: Path) -> None:
-        """target: where it stores its tasks. stamps: the file in which they note when they began."""
+        """`target` is the URL of the system's store. The tasks record their start times in the file `stamps`."""
         self.name = name
         self._stamps = stamps
         self._environment = {"BENCH_TARGET": target, "BENCH_STAMPS": str(stamps)}
@@ -139,7 +139,7 @@ class System:
         return ["-m", "rq.cli", "worker-pool", "-n", str(workers), "-u", self._environment["BENCH_TARGET"], "-q"]
 
     async def submit(self, count: int, at_once: int, pause: float = 0.0) -> float:
-        """Tasks a second."""
+        """Submit `count` tasks, and return the rate per second."""
         program = ["-m", "bench.tasks.on_kvstore"] if self.name == OURS else [str(HERE / f"on_{self.name}.py")]
         command = [self._python, *program, str(count), str(at_once), str(pause)]
         code, output = await run(*command, seconds=SECONDS_MAX, cwd=self._cwd, environment=self._environment)
@@ -165,12 +165,12 @@ class System:
             await process.wait()
 
     async def rate(self, count: int) -> float:
-        """Tasks begun in a second."""
+        """Wait for `count` tasks to start, and return the starts per second."""
         done = [began for _, began in await self.began(count)]
         return (len(done) - 1) / (done[-1] - done[0])
 
     async def began(self, count: int) -> list[tuple[float, float]]:
-        """(sent, began) of so many tasks, once they are all there."""
+        """Wait for `count` tasks to start, and return the submit time and the start time of each."""
         deadline = time.monotonic() + SECONDS_MAX
         while not self._stamps.exists() or self._stamps.stat().st_size < count * STAMPS.size:
             if time.monotonic() > deadline:

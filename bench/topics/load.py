@@ -23,7 +23,7 @@ Note = Callable[[bytes], None]
 class System(Protocol):
     """`client` is the number of a connection. Consumers are running in the background when a call returns."""
 
-    is_durable: bool  # it has subscriptions
+    is_durable: bool  # the system has durable subscriptions
 
     async def connect(self, clients: int) -> None: ...
     async def make(self, topic: str) -> None: ...
@@ -74,7 +74,7 @@ class Race:
         print(json.dumps(found))
 
     async def _publish(self, topic: str, count: int) -> None:
-        """As fast as they are taken."""
+        """Publish `count` messages as fast as the system accepts them."""
         left = iter(range(count))
 
         async def many(client: int) -> None:
@@ -84,7 +84,7 @@ class Race:
         await asyncio.gather(*[many(number % self._clients) for number in range(self._clients * self._each)])
 
     async def _one_reader(self, topic: str, read: Callable[[int, str, Note], Awaitable[None]]) -> dict[str, float]:
-        """Half as many messages follow at half the rate, to see how soon they are read."""
+        """Measure the publish rate, and then the delivery latency with half as many messages at half the rate."""
         system, tally = self._system, Tally()
         await system.make(topic)
         await read(1, topic, tally.note)
@@ -96,7 +96,7 @@ class Race:
         began = time.perf_counter()
         async with asyncio.TaskGroup() as group:
             for number in range(self._count // 2):
-                due = began + number / offered  # a wait counts from here, also if this process is late
+                due = began + number / offered  # latency counts from here, even if this process is late
                 if due > time.perf_counter():
                     await asyncio.sleep(due - time.perf_counter())
                 group.create_task(system.publish(number % self._clients, topic, repr(due).encode()))

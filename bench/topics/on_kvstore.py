@@ -1,4 +1,4 @@
-"""Our topics, for `bench.topics`; or puts and watches of the same keys, where the members are etcd's."""
+"""The topic workload on kvstore's topics. On etcd, it uses puts and watches of the same keys."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ class Members:
         await asyncio.gather(*[client.status() for client in self._clients])
 
     async def make(self, topic: str) -> None:
-        """A topic is there with its first message."""
+        """Do nothing, since a topic's first message creates it."""
 
     async def publish(self, client: int, topic: str, value: bytes) -> None:
         await self._clients[client].publish(topic, value)

@@ -36,7 +36,7 @@ class JetStream:
     async def follow(self, client: int, topic: str, note: Note) -> None:
         async def handle(message: Msg) -> None:
             note(message.data)
-            if not reader.pending_msgs:  # one for all that have come together
+            if not reader.pending_msgs:  # one acknowledgement for all messages that arrived together
                 await message.ack()
 
         options = ConsumerConfig(ack_policy=AckPolicy.ALL, max_ack_pending=-1)

@@ -1,7 +1,7 @@
-"""Our topics beside NATS JetStream: messages published in a second, and how soon they are read.
+"""Compares kvstore's topics with NATS JetStream: publish rate and delivery latency.
 
-Both have three servers, and a message is on the disks of two before it is acknowledged (sync_interval: always). Each
-system gets its own client for Python. The server of NATS is built from its Go module, into the user's cache.
+Both have three servers, and a message is on two disks before it is acknowledged (sync_interval: always). Each system
+uses its own Python client. The NATS server is built from its Go module, into the user's cache.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ SERVERS: Final = 3
 START_SECONDS: Final = 60.0
 SECONDS_MAX: Final = 600.0
 
-_rates: dict[str, float] = {}  # what NATS has taken in this round: waits can only be compared under the same load
+_rates: dict[str, float] = {}  # NATS's publish rates in this round; latencies are comparable only at equal load
 
 
 async def ours(scene: Scene) -> Numbers:
@@ -60,7 +60,7 @@ async def _race(program: list[str], system: str, target: str, effort: Effort) ->
 
 
 async def _install() -> str:
-    """Returns the Python that has the client."""
+    """Install the NATS server and client, and return the Python that has the client."""
     python = str(CACHE / "venv" / "bin" / "python")
     steps = []
     if shutil.which("nats-server", path=str(CACHE)) is None:
@@ -82,7 +82,7 @@ async def _install() -> str:
 
 @contextlib.asynccontextmanager
 async def _servers() -> AsyncIterator[str]:
-    """Yields where clients find them."""
+    """Run three NATS servers, and yield their client URLs."""
     ports = free_ports(2 * SERVERS)
     clients, routes = ports[:SERVERS], ports[SERVERS:]
     peers = ", ".join([f'"nats://127.0.0.1:{port}"' for port in routes])
