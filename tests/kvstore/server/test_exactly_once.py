@@ -11,7 +11,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY, KEY_REUSED, KEYED_METHODS, RETENTION_MS
-from kvstore.errors import Code, KvError
+from kvstore.errors import Code
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.mvcc import schema
