@@ -7,15 +7,9 @@ import re
 from pathlib import Path
 from typing import Final
 
-from kvstore.server.queues import cron
-from kvstore.services.queues import checks as task_checks
-from kvstore.services.queues import dispatch, subscriptions, workers
-from kvstore.services.queues import tasks as task_service
-from kvstore.state.queues import assignment, attempts, clearing, limits, options, reads, staging, submission, timers
-from kvstore.state.queues import tasks as task_state
-
 from kvstore.auth import manage
-from kvstore.backup import codec, save
+from kvstore.backup.complete import codec
+from kvstore.backup.etcd import save
 from kvstore.client import topics as client_topics
 from kvstore.common import duration_limit, idempotency, memory_budget, task_options, topics, transactions
 from kvstore.mvcc import entry_cost, store, ttls
@@ -26,10 +20,17 @@ from kvstore.server.data import backups
 from kvstore.server.maintenance import alarms, history_retention, quota
 from kvstore.server.members import membership
 from kvstore.server.requests import batcher
+from kvstore.server.tasks import cron
 from kvstore.services import auth, downloads, kv, lease, lock_queue, writes
 from kvstore.services.history import service as history
+from kvstore.services.tasks import checks as task_checks
+from kvstore.services.tasks import service as task_service
+from kvstore.services.tasks import workers
+from kvstore.services.topics import dispatch, subscriptions
 from kvstore.settings.config import ServerConfig
-from kvstore.state import checks, cluster_time, draining, expiry, quota_commands, receipts
+from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
+from kvstore.state.tasks import attempts, clearing, limits, options, reads, staging, submission, timers
+from kvstore.state.tasks.ledger import assignment
 from raft.transport.base import SPEED_MAX
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"
@@ -100,7 +101,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "tasks in a group | {}": [task_checks.GROUP_MAX],
     "at most {} s apart": [staging.IDLE_SECONDS],
     "queues; workers; schedules | {}; {}; {}": [limits.QUEUES_ALL_MAX, limits.WORKERS_MAX, limits.SCHEDULES_MAX],
-    "{} per worker, {} per cluster": [task_checks.CAPACITY_MAX, task_state.RUNNING_MAX],
+    "{} per worker, {} per cluster": [task_checks.CAPACITY_MAX, queue_commands.RUNNING_MAX],
     "queues per worker | {}": [task_checks.QUEUES_MAX],
     "rate limit | {} to {} per second": [task_checks.RATE_MIN, task_checks.RATE_MAX],
     "task list | {} tasks or {}": [task_service.LISTED_MAX, size(reads.PAGE_BYTES)],
@@ -158,9 +159,12 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "{} for all users and roles, and {} permissions": [size(auth.TABLE_BYTES_MAX), auth.PERMISSIONS_MAX],
     "{} bytes; only the hash": [passwords.BYTES_MAX],
     # Tasks in one log entry
-    "one entry starts | {}": [task_state.STARTS_MAX],
+    "one entry starts | {}": [queue_commands.STARTS_MAX],
     "from feature level 2 on | {}": [clearing.STEP_MAX],
-    "in the cluster | {} | Tasks wait, but every queue may still run {}": [task_state.RUNNING_MAX, assignment.SHARE],
+    "in the cluster | {} | Tasks wait, but every queue may still run {}": [
+        queue_commands.RUNNING_MAX,
+        assignment.SHARE,
+    ],
     "copy or remove | {}": [size(timers.DUE_BYTES_MAX)],
     "accepted earlier | {}": [2 * limits.QUEUES_ALL_MAX],
     # Transactions that write
