@@ -6,7 +6,7 @@
 While authentication is enabled, the RPC server consults the `Guard` (rpc/server/base.py) before each handler. The rules
 for all methods are in one table (kvstore/auth/methods.py). A token may have been issued by a member that has applied
 more than this one. The token contains the index that this member must apply before it knows the token, and the call
-waits for that. kvstore/DESIGN.md lists what a service must do.
+waits for that. kvstore/auth/DESIGN.md lists what a service must do.
 """
 
 import asyncio

@@ -184,7 +184,7 @@ def headings(page: Path) -> set[str]:
 
 
 def test_relative_links_and_anchors_resolve() -> None:
-    for page in (*PAGES, *ROOT.glob("*.md"), ROOT / "deploy" / "README.md"):
+    for page in (*PAGES, *ROOT.glob("*.md"), ROOT / "deploy" / "README.md", *ROOT.glob("kvstore/**/DESIGN.md")):
         for path, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
             target = page.parent / path if path else page
             assert target.exists(), f"{page.name}: {path}"

@@ -55,7 +55,8 @@ def requests(directories: list[Path]) -> Iterator[Request]:
         assert len(versions) == 1, f"the members have {len(versions)} versions of entry {index}"
         _, kind, data = versions.pop()
         for request in decode_batch(data).requests if kind is EntryKind.COMMAND and data else ():
-            # A forwarded request is not applied if a later one from its member has overtaken it (kvstore/DESIGN.md).
+            # A forwarded request is not applied if a later one from its member has overtaken it
+            # (kvstore/server/requests/DESIGN.md).
             if (request.boot, request.sequence) > newest.get(request.member, (0, 0)):
                 newest[request.member] = request.boot, request.sequence
                 yield request
