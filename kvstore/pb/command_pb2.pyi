@@ -529,7 +529,7 @@ Global___ClusterVersion: _TypeAlias = ClusterVersion  # noqa: Y015
 
 @_typing.final
 class FeatureLevel(_message.Message):
-    """From this request on, all members apply entries by the rules of this level (kvstore/state/features.py)."""
+    """From this request on, all members apply entries by the rules of this level (kvstore/state/cluster/features.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
