@@ -152,7 +152,7 @@ class Request(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     AUTH_REVISION_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
-    CLAIM_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_TAG_FIELD_NUMBER: _builtins.int
     PUT_FIELD_NUMBER: _builtins.int
     DELETE_RANGE_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
@@ -196,7 +196,7 @@ class Request(_message.Message):
     auth_revision: _builtins.int
     request_id: _builtins.str
     """Chosen by the client, and kept in the history."""
-    claim: _builtins.bytes
+    idempotency_tag: _builtins.bytes
     """The idempotency tag, which identifies the idempotency key and the request. From feature level 3 on."""
     @_builtins.property
     def put(self) -> _rpc_pb2.PutRequest: ...
@@ -277,7 +277,7 @@ class Request(_message.Message):
         user: _builtins.str = ...,
         auth_revision: _builtins.int = ...,
         request_id: _builtins.str = ...,
-        claim: _builtins.bytes = ...,
+        idempotency_tag: _builtins.bytes = ...,
         put: _rpc_pb2.PutRequest | None = ...,
         delete_range: _rpc_pb2.DeleteRangeRequest | None = ...,
         txn: _rpc_pb2.TxnRequest | None = ...,
@@ -313,7 +313,7 @@ class Request(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "keys", b"keys", "keys_expiry", b"keys_expiry", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "quota", b"quota", "task", b"task", "time", b"time", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_revision", b"auth_revision", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "boot", b"boot", "claim", b"claim", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "keys", b"keys", "keys_expiry", b"keys_expiry", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member", b"member", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "quota", b"quota", "request_id", b"request_id", "sequence", b"sequence", "task", b"task", "time", b"time", "txn", b"txn", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_revision", b"auth_revision", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "boot", b"boot", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "idempotency_tag", b"idempotency_tag", "keys", b"keys", "keys_expiry", b"keys_expiry", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member", b"member", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "quota", b"quota", "request_id", b"request_id", "sequence", b"sequence", "task", b"task", "time", b"time", "txn", b"txn", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["put", "delete_range", "txn", "compaction", "member_publish", "lease_grant", "lease_revoke", "lease_checkpoint", "member_update", "alarm", "downgrade", "cluster_version", "auth_enable", "auth_disable", "auth_user_add", "auth_user_delete", "auth_user_change_password", "auth_user_grant_role", "auth_user_revoke_role", "auth_role_add", "auth_role_delete", "auth_role_grant_permission", "auth_role_revoke_permission", "authenticate", "task", "history", "ack", "feature_level", "time", "keys", "keys_expiry", "quota"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015

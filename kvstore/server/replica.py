@@ -48,7 +48,7 @@ class Replica(Protocol):
         """Never raises. Each `done` is called exactly once, on the loop, and possibly before this returns."""
 
     async def propose_one(
-        self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = "", *, claim: bytes = b""
+        self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = "", *, tag: bytes = b""
     ) -> AppliedResult:
         """Returns when the request has been applied here. Raises KvError."""
 

@@ -294,7 +294,7 @@ class KvServer:
     def propose(self, proposals: list[Proposal]) -> None:
         """Never raises. Each `done` is called exactly once, on the loop, and possibly before this returns."""
         if not self.features.has_level:
-            proposals = self.features.hold_claims(proposals)
+            proposals = self.features.hold_tagged(proposals)
         if self._batcher.add(proposals, self.now()):
             self.node.wake()
 
@@ -307,11 +307,11 @@ class KvServer:
         request_id: str = "",
         timeout: float | None = None,
         *,
-        claim: bytes = b"",
+        tag: bytes = b"",
     ) -> AppliedResult:
         """Raises KvError."""
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self.propose([Proposal(op, raw, Answer(answer), user, auth_revision, request_id, timeout, claim)])
+        self.propose([Proposal(op, raw, Answer(answer), user, auth_revision, request_id, timeout, tag)])
         result = await answer
         if isinstance(result, KvError):
             raise result.fresh()

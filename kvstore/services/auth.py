@@ -17,7 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.rpc_pb2_grpc import AuthServicer
 from kvstore.rpc.server.generated import ContextCaller
-from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify
 from kvstore.state.command import Op
@@ -52,16 +52,16 @@ class AuthService(AuthServicer):
     ) -> pb.ResponseHeader:
         """Propose a change. A request that sets a password comes without it, and `hashed` is added to it here.
 
-        A quick digest of a password could be searched for it, and its hash differs in each attempt. So the claim covers
-        neither, and the password of a repeat is checked against the first hash, which apply returns.
+        A quick digest of a password could be searched for it, and its hash differs in each attempt. So the idempotency
+        tag covers neither, and the password of a repeat is checked against the first hash, which apply returns.
         """
         who = identify(self._server, context)
-        claim = claim_of(ContextCaller(context), bytes([op, bool(hashed)]), request.SerializeToString())
+        tag = idempotency_tag_of(ContextCaller(context), bytes([op, bool(hashed)]), request.SerializeToString())
         if isinstance(request, pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest):
             request.hashedPassword = hashed
         if op in _GROWING:
             _check_room(self._server.auth.table, request)
-        result = await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision, claim=claim)
+        result = await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision, tag=tag)
         if result.body and not await self._server.auth.passwords.fits(password, b64decode(result.body)):
             raise KEY_REUSED.fresh()
         return self._server.header_message(result.revision)

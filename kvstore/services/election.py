@@ -25,7 +25,7 @@ from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalMethods
 from kvstore.server.auth import Auth
 from kvstore.server.user_quotas import client_of
-from kvstore.services.lock_queue import Claim, Queue, Waiters, new_lease
+from kvstore.services.lock_queue import Contender, Queue, Waiters, new_lease
 from kvstore.services.loopback import InnerClient
 
 MISSING_LEADER: Final = KvError(Code.UNKNOWN, '"leader" field must be provided')
@@ -44,27 +44,27 @@ class ElectionService(ElectionServicer):
         """Returns when the caller leads, however long that takes. As at etcd, the header is from when it joined."""
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
-            claim, joined = await queue.join(request.lease, request.value)
+            contender, joined = await queue.join(request.lease, request.value)
             if not joined.succeeded and joined.responses[0].response_range.kvs[0].value != request.value:
                 try:
-                    await self._proclaim(claim, request.value)
+                    await self._proclaim(contender, request.value)
                 except KvError:
-                    await claim.delete()  # as etcd, which resigns: the next in the queue goes on
+                    await contender.delete()  # as etcd, which resigns: the next in the queue goes on
                     raise
             # The lease may have ended while the caller waited. etcd does not check that, and reports a victory.
-            if not (await queue.wait_first(claim)).kvs:
+            if not (await queue.wait_first(contender)).kvs:
                 raise NOT_LEADER.fresh()
-        leader = LeaderKey(name=request.name, key=claim.key, rev=claim.revision, lease=claim.lease)
+        leader = LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)
         return CampaignResponse(header=joined.header, leader=leader)
 
     async def Proclaim(self, request: ProclaimRequest, context: Any) -> ProclaimResponse:
-        claim = _claim(self._inner(context), request)
-        if not claim.lease:
-            claim.lease = await new_lease(self._inner(context))
-        return await self._proclaim(claim, request.value)
+        contender = _contender(self._inner(context), request)
+        if not contender.lease:
+            contender.lease = await new_lease(self._inner(context))
+        return await self._proclaim(contender, request.value)
 
-    async def _proclaim(self, claim: Claim, value: bytes) -> ProclaimResponse:
-        put = await claim.put(value)
+    async def _proclaim(self, contender: Contender, value: bytes) -> ProclaimResponse:
+        put = await contender.put(value)
         if not put.succeeded:
             raise NOT_LEADER.fresh()
         return ProclaimResponse(header=put.header)
@@ -85,12 +85,12 @@ class ElectionService(ElectionServicer):
 
     async def Resign(self, request: ResignRequest, context: Any) -> ResignResponse:
         """As at etcd, this also succeeds for one that no longer leads."""
-        return ResignResponse(header=(await _claim(self._inner(context), request).delete()).header)
+        return ResignResponse(header=(await _contender(self._inner(context), request).delete()).header)
 
 
-def _claim(inner: InnerClient, request: ProclaimRequest | ResignRequest) -> Claim:
-    """The claim that the answer to Campaign named."""
+def _contender(inner: InnerClient, request: ProclaimRequest | ResignRequest) -> Contender:
+    """The contender that the answer to Campaign named."""
     if not request.HasField("leader"):
         raise MISSING_LEADER.fresh()
     leader = request.leader
-    return Claim(inner, leader.key, leader.rev, leader.lease)
+    return Contender(inner, leader.key, leader.rev, leader.lease)

@@ -35,7 +35,7 @@ from kvstore.pb.rpc_pb2 import CompactionRequest, RangeRequest, TxnRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
-from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, is_only_learner
 from kvstore.services.writes import Writes, request_id_of
@@ -126,9 +126,9 @@ class KvService:
         """Compact, and answer once what history has forgotten is removed from this member."""
         try:
             who = self._server.auth.identify(call)
-            claim = claim_of(call, bytes([Op.COMPACTION]), call.request)
+            tag = idempotency_tag_of(call, bytes([Op.COMPACTION]), call.request)
             result = await self._server.propose_one(
-                Op.COMPACTION, call.request, who.user, who.revision, request_id=request_id_of(call), claim=claim
+                Op.COMPACTION, call.request, who.user, who.revision, request_id=request_id_of(call), tag=tag
             )
             target = self._server.store.first_revision
             while self._server.compactor.done_revision < target and not call.cancelled:  # noqa: ASYNC110

@@ -31,7 +31,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.rpc.server.base import UNEXPECTED, Call, Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
-from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.kv import parsed
@@ -123,14 +123,14 @@ class LeaseService:
         who = NOBODY
         for call, raw in calls:
             try:
-                claim = claim_of(call, bytes([op]), call.request)
+                tag = idempotency_tag_of(call, bytes([op]), call.request)
                 if auth is not None:
                     who = auth.identify(call)
             except KvError as error:
                 call.fail(error)
                 continue
             done = partial(self._done, call)
-            proposals.append(Proposal(op, raw, done, who.user, who.revision, request_id, claim=claim))
+            proposals.append(Proposal(op, raw, done, who.user, who.revision, request_id, tag=tag))
         self._server.propose(proposals)
 
     def _done(self, call: Call, result: Result) -> None:

@@ -28,14 +28,14 @@ class LockService(LockServicer):
         """Returns when the caller has the lock, however long that takes. A lease that has it already gets it again."""
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
-            claim, joined = await queue.join(request.lease, b"")
+            contender, joined = await queue.join(request.lease, b"")
             holder = joined.responses[1].response_range.kvs
-            if not holder or holder[0].create_revision == claim.revision:
-                return LockResponse(header=joined.header, key=claim.key)
-            own = await queue.wait_first(claim)
+            if not holder or holder[0].create_revision == contender.revision:
+                return LockResponse(header=joined.header, key=contender.key)
+            own = await queue.wait_first(contender)
         if not own.kvs:
             raise SESSION_EXPIRED.fresh()
-        return LockResponse(header=own.header, key=claim.key)
+        return LockResponse(header=own.header, key=contender.key)
 
     async def Unlock(self, request: UnlockRequest, context: Any) -> UnlockResponse:
         deleted = await self._inner(context).delete_range(DeleteRangeRequest(key=request.key))

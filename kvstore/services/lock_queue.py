@@ -1,12 +1,12 @@
 """The queue of contenders for a lock or an election, built on plain keys (etcd client/v3/concurrency).
 
-    name/<lease in hexadecimal>     created once, bound to the claimant's lease; the oldest key holds the lock, or leads
+    name/<lease in hexadecimal>     created once, bound to the contender's lease; the oldest key holds the lock or leads
 
-A claimant waits until no key is older than its own. It watches only the newest of the older keys, so a deletion wakes
-one claimant and not all of them.
+A contender waits until no key is older than its own. It watches only the newest of the older keys, so a deletion wakes
+one contender and not all of them.
 
 The Python client has the same queue (client/recipes/lock_queue.py). There, every step is retried until a member
-responds or the session is lost. Here, a call that fails or is cancelled withdraws the claim and deletes its key, even
+responds or the session is lost. Here, a call that fails or is cancelled deletes its contender's key, even
 if the key was still being created. The key is left to expire with its lease only if the whole process exits.
 """
 
@@ -77,8 +77,8 @@ async def _quietly(work: Coroutine[Any, Any, Any]) -> None:
 
 
 @final
-class Claim:
-    """One claimant's key. The revision that created it is its place in the queue."""
+class Contender:
+    """A contender for a lock or an election. Its key's create revision is its position in the queue."""
 
     def __init__(self, inner: InnerClient, key: bytes, revision: int, lease: int) -> None:
         self._inner = inner
@@ -111,40 +111,40 @@ class Queue:
         self._inner = inner
         self._prefix = name + b"/"
 
-    async def join(self, lease: int, value: bytes) -> tuple[Claim, TxnResponse]:
+    async def join(self, lease: int, value: bytes) -> tuple[Contender, TxnResponse]:
         """Create the key (`succeeded`), or find it if the lease has it already. Returns who is first, too."""
         if not lease:
             lease = await new_lease(self._inner)
-        claim = Claim(self._inner, b"%b%x" % (self._prefix, lease), 0, lease)
+        contender = Contender(self._inner, b"%b%x" % (self._prefix, lease), 0, lease)
         first = RequestOp(request_range=self._first())
         request = TxnRequest(
-            compare=[Compare(key=claim.key, target=Compare.CREATE, create_revision=0)],
-            success=[RequestOp(request_put=PutRequest(key=claim.key, value=value, lease=lease)), first],
-            failure=[RequestOp(request_range=RangeRequest(key=claim.key)), first],
+            compare=[Compare(key=contender.key, target=Compare.CREATE, create_revision=0)],
+            success=[RequestOp(request_put=PutRequest(key=contender.key, value=value, lease=lease)), first],
+            failure=[RequestOp(request_range=RangeRequest(key=contender.key)), first],
         )
         answer = asyncio.ensure_future(self._inner.txn(request))
         try:
             response = await asyncio.shield(answer)
         except asyncio.CancelledError:
-            self._waiters.tidy(_abandon(claim, answer))
+            self._waiters.tidy(_abandon(contender, answer))
             raise
-        claim.revision = _created(response)
-        return claim, response
+        contender.revision = _created(response)
+        return contender, response
 
     async def first(self) -> RangeResponse:
         """The oldest key: whoever created it holds the lock, or leads."""
         return await self._inner.range(self._first())
 
-    async def wait_first(self, claim: Claim) -> RangeResponse:
-        """Wait until no key is older, and read the claim's key, whose lease may have ended in the meantime.
+    async def wait_first(self, contender: Contender) -> RangeResponse:
+        """Wait until no key is older, and read the contender's key, whose lease may have ended in the meantime.
 
-        If that fails, or the caller is gone, the claim is deleted.
+        If that fails, or the caller is gone, the contender's key is deleted.
         """
         try:
-            await self._wait_first(claim.revision)
-            return await claim.get()
+            await self._wait_first(contender.revision)
+            return await contender.get()
         except BaseException:
-            self._waiters.tidy(claim.delete())
+            self._waiters.tidy(contender.delete())
             raise
 
     async def _wait_first(self, revision: int) -> None:
@@ -216,9 +216,9 @@ def _created(response: TxnResponse) -> int:
     )
 
 
-async def _abandon(claim: Claim, answer: "asyncio.Future[TxnResponse]") -> None:
+async def _abandon(contender: Contender, answer: "asyncio.Future[TxnResponse]") -> None:
     """The caller left while its key was being created: delete it. One that existed before is not touched."""
     response = await answer
     if response.succeeded:
-        claim.revision = _created(response)
-        await claim.delete()
+        contender.revision = _created(response)
+        await contender.delete()

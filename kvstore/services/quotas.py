@@ -16,7 +16,7 @@ from kvstore.pb.quota_pb2 import (
 )
 from kvstore.pb.quota_pb2_grpc import QuotasServicer
 from kvstore.rpc.server.generated import ContextCaller
-from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify
 from kvstore.state.command import Op
@@ -58,8 +58,8 @@ class QuotaService(QuotasServicer):
         """Return the encoded response. Raises KvError."""
         who = identify(self._server, context)
         raw = command.SerializeToString()
-        claim = claim_of(ContextCaller(context), bytes([Op.QUOTA]), raw)
-        result = await self._server.propose_one(Op.QUOTA, raw, who.user, who.revision, claim=claim)
+        tag = idempotency_tag_of(ContextCaller(context), bytes([Op.QUOTA]), raw)
+        result = await self._server.propose_one(Op.QUOTA, raw, who.user, who.revision, tag=tag)
         return self._server.header(result.revision) + result.body
 
 

@@ -28,7 +28,7 @@ from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.server.background import Background
-from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.state.applier import Result
@@ -143,7 +143,7 @@ class Writes:
         for call in calls:
             try:
                 request_id = request_id_of(call)
-                claim = claim_of(call, method, call.request)
+                tag = idempotency_tag_of(call, method, call.request)
                 if auth is not None:
                     who = auth.identify(call)
                     user, revision = who.user, who.revision
@@ -151,7 +151,7 @@ class Writes:
                 call.fail(error)
                 continue
             raw = field(tag, call.request) if tag else call.request
-            proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, None, claim))
+            proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, None, tag))
         if proposals:
             self._server.propose(proposals)
 

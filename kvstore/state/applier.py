@@ -195,14 +195,14 @@ class Applier:
         runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
         if runs and _are_new(group, runs) and (group.quotas is None or not _has_quota(group.quotas, runs)):
             self._begin_entry(group, time_of(entry.data))
-            claims = [claim for run in runs for claim in run.claims]
+            tags = [tag for run in runs for tag in run.tags]
             revisions: list[int] = []
-            if not claims:
+            if not tags:
                 return await self._apply_plain_puts_fast(group, entry, runs, revisions)
-            names = self.receipts.new_names(claims) if group.feature_level >= schema.LEVEL_WRITES else None
+            names = self.receipts.new_names(tags) if group.feature_level >= schema.LEVEL_WRITES else None
             if names is not None:
                 results = await self._apply_plain_puts_fast(group, entry, runs, revisions)
-                self.receipts.remember_puts(names, claims, _claimed_revisions(runs, revisions))
+                self.receipts.remember_puts(names, tags, _tagged_revisions(runs, revisions))
                 return results
         return await self._apply_batch(group, entry)
 
@@ -281,7 +281,7 @@ class Applier:
             seen = identity
             group.user = request.user
             revision = group.current_revision
-            has_key = bool(request.claim) and group.feature_level >= schema.LEVEL_WRITES
+            has_key = bool(request.idempotency_tag) and group.feature_level >= schema.LEVEL_WRITES
             result = self._try_fast(group, request, ours, has_key) if fast_path_ok else None
             if result is None:
                 result = await (
@@ -315,32 +315,32 @@ class Applier:
             return try_fast_path(group, self.tasks, request, ours)
         if not request.HasField("put"):
             return None
-        claim, user = request.claim, request.user
-        result = self.receipts.recall(claim, user)
+        tag, user = request.idempotency_tag, request.user
+        result = self.receipts.recall(tag, user)
         if result is None and (result := try_fast_path(group, self.tasks, request, True)) is not None:
-            self.receipts.remember(claim, user, group.current_revision, b"", False, None)
+            self.receipts.remember(tag, user, group.current_revision, b"", False, None)
         return result
 
     async def _apply_once(
         self, group: WriteGroup, request: Request, term: int, position: int, ours: bool, origins: list[bytes]
     ) -> Result:
         """Apply a request with an idempotency key, or answer it from its receipt."""
-        receipts, claim, user = self.receipts, request.claim, request.user
-        earlier = receipts.recall(claim, user)
+        receipts, tag, user = self.receipts, request.idempotency_tag, request.user
+        earlier = receipts.recall(tag, user)
         if earlier is not None:
             return (await self._refuse_repeat(group, request) if group.auth.table.enabled else None) or earlier
         reads = reads_of(txn_in(request))
-        is_small = not reads or await are_small(group, reads, receipts.response_bytes_max(claim))
+        is_small = not reads or await are_small(group, reads, receipts.response_bytes_max(tag))
         group.begin_keyed_request(is_metered=not is_small)
         result = await self._apply_request(group, request, term, position, ours or is_small, origins)
         group.is_metered = True
         if isinstance(result, AppliedResult) and is_small:
             body = result.body or _password_hash(request)
-            receipts.remember(claim, user, result.revision, body, bool(reads), group.txn_succeeded)
+            receipts.remember(tag, user, result.revision, body, bool(reads), group.txn_succeeded)
         elif isinstance(result, AppliedResult) or result.message.startswith(errors.APPLIED):
-            receipts.remember(claim, user, group.current_revision, None, True, group.txn_succeeded)
+            receipts.remember(tag, user, group.current_revision, None, True, group.txn_succeeded)
         else:
-            receipts.remember_refusal(claim, user, result)
+            receipts.remember_refusal(tag, user, result)
         return result
 
     async def _refuse_repeat(self, group: WriteGroup, request: Request) -> KvError | None:
@@ -423,7 +423,7 @@ def _named_keys(requests: list[Request]) -> list[bytes]:
 
 
 def _password_hash(request: Request) -> bytes:
-    """A claim's digest leaves the password out, so a repeat's password is checked against this (services/auth.py)."""
+    """An idempotency tag omits the password, so a repeat's password is checked against this (services/auth.py)."""
     return (request.auth_user_add.hashedPassword or request.auth_user_change_password.hashedPassword).encode()
 
 
@@ -437,14 +437,14 @@ def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
     return True
 
 
-def _claimed_revisions(runs: list[Run], revisions: list[int]) -> list[int]:
-    """Return the revisions of the puts with a claim, given those of all puts."""
-    claimed: list[int] = []
+def _tagged_revisions(runs: list[Run], revisions: list[int]) -> list[int]:
+    """Return the revisions of the puts with an idempotency tag, given those of all puts."""
+    tagged: list[int] = []
     first = 0
     for run in runs:
-        claimed += [revisions[first + at] for at in run.claimed]
+        tagged += [revisions[first + at] for at in run.tagged]
         first += len(run.keys)
-    return claimed
+    return tagged
 
 
 def _has_quota(quotas: QuotaChanges, runs: list[Run]) -> bool:

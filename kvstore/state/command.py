@@ -100,20 +100,20 @@ def encode_request(
     user: str = "",
     auth_revision: int = 0,
     request_id: str = "",
-    claim: bytes = b"",
+    tag: bytes = b"",
 ) -> bytes:
     """Encode a Request. raw: the encoded message of `op`, which is copied as it is."""
-    return encode_tail(encode_head(member, boot), op, raw, sequence, user, auth_revision, request_id, claim)
+    return encode_tail(encode_head(member, boot), op, raw, sequence, user, auth_revision, request_id, tag)
 
 
 def encode_tail(
-    head: bytes, op: Op, raw: bytes, sequence: int, user: str, auth_revision: int, request_id: str, claim: bytes = b""
+    head: bytes, op: Op, raw: bytes, sequence: int, user: str, auth_revision: int, request_id: str, tag: bytes = b""
 ) -> bytes:
     """Encode a Request whose head comes from `encode_head`."""
     if not (user or auth_revision or request_id):
-        if claim:
-            size = varint(len(claim))
-            return b"".join((head, varint(sequence), b"\x3a", size, claim, _OP_TAGS[op], varint(len(raw)), raw))
+        if tag:
+            size = varint(len(tag))
+            return b"".join((head, varint(sequence), b"\x3a", size, tag, _OP_TAGS[op], varint(len(raw)), raw))
         return b"".join((head, varint(sequence), _OP_TAGS[op], varint(len(raw)), raw))
     parts = [head, varint(sequence)]
     if user:
@@ -122,8 +122,8 @@ def encode_tail(
         parts += (b"\x28", varint(auth_revision))
     if request_id:
         parts.append(field(b"\x32", request_id.encode()))
-    if claim:
-        parts += (b"\x3a", varint(len(claim)), claim)
+    if tag:
+        parts += (b"\x3a", varint(len(tag)), tag)
     parts += (_OP_TAGS[op], varint(len(raw)), raw)
     return b"".join(parts)
 

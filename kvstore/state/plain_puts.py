@@ -18,7 +18,7 @@ _NO: Final = -1
 
 # Tags
 _REQUEST: Final = 0x1A
-_CLAIM: Final = 0x3A
+_IDEMPOTENCY_TAG: Final = 0x3A
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
 _PUT: Final = 0x82  # of Request.op; 0x01 follows
@@ -55,9 +55,9 @@ class Run:
         self.sequences: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
-        self.claims: list[bytes] = []  # of the puts with an idempotency key
-        self.claimed: list[int] = []  # the positions of these puts
-        self.guards: dict[int, Guard] = {}  # by position. A guarded put with a claim is not recognised
+        self.tags: list[bytes] = []  # of the puts with an idempotency key
+        self.tagged: list[int] = []  # the positions of these puts
+        self.guards: dict[int, Guard] = {}  # by position. A guarded put with an idempotency tag is not recognised
 
 
 def is_plain_put(raw: bytes) -> bool:
@@ -109,12 +109,12 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
     if sequence <= (run.sequences[-1] if run.sequences else 0):
         return _NO
     is_guarded = data[at] == _TXN
-    if data[at] == _CLAIM:
-        start, at = _content(data, at, _CLAIM)
+    if data[at] == _IDEMPOTENCY_TAG:
+        start, at = _content(data, at, _IDEMPOTENCY_TAG)
         if at <= start:
             return _NO
-        run.claims.append(data[start:at])
-        run.claimed.append(len(run.keys))
+        run.tags.append(data[start:at])
+        run.tagged.append(len(run.keys))
     start, op_end = _content(data, at + 1, 0x01)
     if op_end != end or not (is_guarded or data[at] == _PUT):
         return _NO

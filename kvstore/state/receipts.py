@@ -1,8 +1,8 @@
 """Exactly-once writes: apply remembers the outcome of a request that has an idempotency key (Raft thesis, 6.3).
 
-The member that receives such a request gives it a claim, and apply stores a receipt under the claim's key and user:
+The member that receives such a request adds an idempotency tag. Apply stores a receipt under the tag's key and user:
 
-    claim      DIGEST GENERATION KEY        the digest is that of the client's request
+    tag        DIGEST GENERATION KEY        the digest is that of the client's request
     receipt    DIGEST KIND REVISION REST    KIND is _INLINE with the response, a status code with the error's message,
                                             or _APART with the outcome of a txn's compares; the response may have a row
 
@@ -24,7 +24,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.state.txn import AppliedResult
 
 DIGEST_BYTES: Final = 8
-OPAQUE: Final = b"\xff" * GENERATION_BYTES  # the generation in the claim of a key without a time
+OPAQUE: Final = b"\xff" * GENERATION_BYTES  # the generation in the idempotency tag of a key without a time
 INLINE_BYTES_MAX: Final = 512  # a response up to this size is always kept
 RESPONSES_BYTES_MAX: Final = 128 << 20  # of the larger responses in one generation
 # One response may take this part of what is left, so that a few large ones leave room for many smaller ones.
@@ -66,19 +66,19 @@ class Receipts:
             self._kept = [generation_of(max(0, number + step) * RETENTION_MS) for step in (-1, 0, 1)]
             self.rows.keep_only(self._kept)
 
-    def _names(self, claim: bytes, user: str) -> list[bytes]:
+    def _names(self, tag: bytes, user: str) -> list[bytes]:
         """Return the names under which an earlier receipt may be. A new one gets the first; [] refuses the key."""
-        generation = claim[DIGEST_BYTES:_KEY_AT]
+        generation = tag[DIGEST_BYTES:_KEY_AT]
         if user:
-            claim += b"\0" + user.encode()  # a key has no zero bytes
+            tag += b"\0" + user.encode()  # a key has no zero bytes
         if generation != OPAQUE:
-            return [claim[DIGEST_BYTES:]] if generation in self._kept else []
-        previous, key = self._kept[0], claim[_KEY_AT:]
+            return [tag[DIGEST_BYTES:]] if generation in self._kept else []
+        previous, key = self._kept[0], tag[_KEY_AT:]
         return [self._kept[1] + key, previous + key] if self.rows.has_generation(previous) else [self._kept[1] + key]
 
-    def recall(self, claim: bytes, user: str) -> AppliedResult | KvError | None:
+    def recall(self, tag: bytes, user: str) -> AppliedResult | KvError | None:
         """Return the result for a request that must not be applied, or None if its key is new."""
-        names = self._names(claim, user)
+        names = self._names(tag, user)
         if not names:
             self.out_of_time += 1
             return KEY_OUT_OF_TIME
@@ -86,7 +86,7 @@ class Receipts:
             receipt = self.rows.receipt(name)
             if receipt is None:
                 continue
-            if receipt[:DIGEST_BYTES] != claim[:DIGEST_BYTES]:
+            if receipt[:DIGEST_BYTES] != tag[:DIGEST_BYTES]:
                 self.reused += 1
                 return KEY_REUSED
             self.repeats += 1
@@ -104,48 +104,48 @@ class Receipts:
             return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES[rest])
         return AppliedResult(revision, response)
 
-    def response_bytes_max(self, claim: bytes) -> int:
-        """Return the size of the largest response that would be kept for this claim."""
-        used = self.rows.response_bytes(self._names(claim, "")[0][:GENERATION_BYTES])
+    def response_bytes_max(self, tag: bytes) -> int:
+        """Return the size of the largest response that would be kept for this tag."""
+        used = self.rows.response_bytes(self._names(tag, "")[0][:GENERATION_BYTES])
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
-    def remember_refusal(self, claim: bytes, user: str, error: KvError) -> None:
+    def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
         """Remember it, because an earlier attempt that is still under way must not succeed after the caller saw it."""
         if error.code not in _PASSING and error != errors.AUTH_OLD_REVISION:
-            self._put(self._names(claim, user)[0], claim, int(error.code), 0, error.message.encode())
+            self._put(self._names(tag, user)[0], tag, int(error.code), 0, error.message.encode())
 
     def remember(
-        self, claim: bytes, user: str, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
+        self, tag: bytes, user: str, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
     ) -> None:
         """Remember an applied request. `body` is None if not all members have built the response.
 
         A response with values gets a row of its own, so that an erasure can remove it and leave the receipt.
         succeeded: whether the compares of the request's txn held; None without a txn.
         """
-        name = self._names(claim, user)[0]
+        name = self._names(tag, user)[0]
         if body is not None and not has_values and len(body) <= INLINE_BYTES_MAX:
-            self._put(name, claim, _INLINE, revision, body)
+            self._put(name, tag, _INLINE, revision, body)
             return
-        if body is not None and len(body) <= self.response_bytes_max(claim):
+        if body is not None and len(body) <= self.response_bytes_max(tag):
             self.rows.put_response(name, body)
-        self._put(name, claim, _APART, revision, b"" if succeeded is None else bytes([succeeded]))
+        self._put(name, tag, _APART, revision, b"" if succeeded is None else bytes([succeeded]))
 
-    def _put(self, name: bytes, claim: bytes, kind: int, revision: int, rest: bytes) -> None:
-        self.rows.put_receipts([name], [_RECEIPT.pack(claim, kind, revision) + rest])
+    def _put(self, name: bytes, tag: bytes, kind: int, revision: int, rest: bytes) -> None:
+        self.rows.put_receipts([name], [_RECEIPT.pack(tag, kind, revision) + rest])
 
     # The fast path for plain puts, which have no user and an empty response
 
-    def new_names(self, claims: list[bytes]) -> list[bytes] | None:
-        """Return the name for each claim's receipt, or None unless all keys are new, different and acceptable."""
-        names = looked = [claim[DIGEST_BYTES:] for claim in claims]
+    def new_names(self, tags: list[bytes]) -> list[bytes] | None:
+        """Return the name for each tag's receipt, or None unless all keys are new, different and acceptable."""
+        names = looked = [tag[DIGEST_BYTES:] for tag in tags]
         generation = min(names)[:GENERATION_BYTES]
         if not (generation in self._kept and max(names).startswith(generation)):
-            each = [self._names(claim, "") for claim in claims]
+            each = [self._names(tag, "") for tag in tags]
             if not all(each):
                 return None
             names, looked = [one[0] for one in each], [name for one in each for name in one]
         return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else names
 
-    def remember_puts(self, names: list[bytes], claims: list[bytes], revisions: list[int]) -> None:
-        pack = _RECEIPT.pack  # which keeps only the digest of a claim
-        self.rows.put_receipts(names, [pack(claim, _INLINE, revisions[at]) for at, claim in enumerate(claims)])
+    def remember_puts(self, names: list[bytes], tags: list[bytes], revisions: list[int]) -> None:
+        pack = _RECEIPT.pack  # which keeps only the digest of an idempotency tag
+        self.rows.put_receipts(names, [pack(tag, _INLINE, revisions[at]) for at, tag in enumerate(tags)])

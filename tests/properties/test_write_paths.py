@@ -78,10 +78,10 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
         encoded = []
         for _ in range(rng.choice([1, 1, 3])):
             request = carry(operation(rng), attempts) if rng.random() < 0.95 else KeysExpiry(limit=2)
-            claim = bytes(8) + OPAQUE + b"%d" % rng.randrange(200) if rng.random() < 0.3 else b""
+            tag = bytes(8) + OPAQUE + b"%d" % rng.randrange(200) if rng.random() < 0.3 else b""
             state.sequence += 1
             raw = request.SerializeToString()
-            encoded.append(encode_request(OPS[type(request)], raw, MEMBER, 1, state.sequence, claim=claim))
+            encoded.append(encode_request(OPS[type(request)], raw, MEMBER, 1, state.sequence, tag=tag))
         await state.feed([Entry(state.store.applied_index + 1, encode_batch(number * 50_000_000, encoded))])
     events = [(one.revision, [(event.event, event.prev) for event in one.events]) for one in state.sinks.revisions]
     kinds = (schema.LATEST, schema.EVENT, schema.RECORD, schema.TTL, schema.TTL_RECORD, schema.QUOTA)

@@ -88,12 +88,12 @@ class Eraser:
             if one.no_room:
                 raise KvError(Code.RESOURCE_EXHAUSTED, f"{one.no_room} (on member {one.name})")
 
-    async def propose(self, wanted: Erasure, who: Identity, claim: bytes = b"") -> Erasure:
+    async def propose(self, wanted: Erasure, who: Identity, tag: bytes = b"") -> Erasure:
         """Return the erasure as it was recorded. Raises KvError."""
         command = HistoryCommand(erase=wanted)
         command.erase.time = self._replica.agreed_time()
         raw = command.SerializeToString()
-        result = await self._replica.propose_one(Op.HISTORY, raw, who.user, who.revision, claim=claim)
+        result = await self._replica.propose_one(Op.HISTORY, raw, who.user, who.revision, tag=tag)
         return Erasure.FromString(result.body)
 
     async def progress_of_all(self) -> list[ErasureProgress]:

@@ -169,9 +169,9 @@ class FeatureGate:
         await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
         log.info("raised the feature level", level=schema.LEVEL_NEWEST)
 
-    def hold_claims(self, proposals: list[Proposal]) -> list[Proposal]:
+    def hold_tagged(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that need not wait. Those with an idempotency key are proposed at LEVEL_WRITES only."""
-        held = [one for one in proposals if one.claim]
+        held = [one for one in proposals if one.idempotency_tag]
         if not held or self._replica.store.feature_level >= schema.LEVEL_WRITES:
             return proposals
 
@@ -185,7 +185,7 @@ class FeatureGate:
                 self._replica.propose(held)
 
         self._background.start(propose())
-        return [one for one in proposals if not one.claim]
+        return [one for one in proposals if not one.idempotency_tag]
 
     async def prefer_level(self) -> None:
         """Try to raise the level for a request that works at any level but is safer at the newest.

@@ -46,7 +46,7 @@ WAITING_REQUESTS_MAX: Final = 10_000  # of our own clients, from arrival to answ
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # not yet handed to the node; as much again for forwarded requests
 FORWARDED_REQUESTS_MAX: Final = 20_000  # not yet handed to the node
 ENTRIES_UNAPPLIED_MAX: Final = 1  # then requests gather: measured, twice the puts at half the CPU of no limit
-CLAIM_BYTES_MAX: Final = 150  # an idempotency key must not make a request too large
+IDEMPOTENCY_TAG_BYTES_MAX: Final = 150  # an idempotency key must not make a request too large
 NOT_HANDED_OUT: Final = -1
 SLOT_SECONDS: Final = 0.25  # deadlines are looked at so often
 TOO_DEEP: Final = KvError(
@@ -186,10 +186,12 @@ class Batcher(ProposalSource):
                 proposal.user,
                 proposal.auth_revision,
                 proposal.request_id,
-                proposal.claim,
+                proposal.idempotency_tag,
             )
-            claim_bytes = len(proposal.claim) + 2 if proposal.claim else 0  # with its tag and length
-            if len(data) - claim_bytes > self._request_bytes_max:
+            tag_bytes = (
+                len(proposal.idempotency_tag) + 2 if proposal.idempotency_tag else 0
+            )  # with the field's number and length
+            if len(data) - tag_bytes > self._request_bytes_max:
                 proposal.done(REQUEST_TOO_LARGE)
                 continue
             self._sequence = sequence
@@ -332,7 +334,7 @@ class Batcher(ProposalSource):
         return (
             len(self._forwarded) < FORWARDED_REQUESTS_MAX
             and self._forwarded_bytes < WAITING_BYTES_MAX
-            and size <= self._request_bytes_max + CLAIM_BYTES_MAX
+            and size <= self._request_bytes_max + IDEMPOTENCY_TAG_BYTES_MAX
         )
 
     def _drop_forwarded(self) -> None:

@@ -12,7 +12,7 @@ from kvstore.state.command import Op
 class Proposal:
     """`done` is called exactly once, on the event loop, with a result or a KvError."""
 
-    __slots__ = ("auth_revision", "claim", "done", "op", "raw", "request_id", "timeout", "user")
+    __slots__ = ("auth_revision", "done", "idempotency_tag", "op", "raw", "request_id", "timeout", "user")
 
     def __init__(
         self,
@@ -23,7 +23,7 @@ class Proposal:
         auth_revision: int = 0,
         request_id: str = "",
         timeout: float | None = None,
-        claim: bytes = b"",
+        tag: bytes = b"",
     ) -> None:
         self.op = op
         self.raw = raw  # the encoded request as the client sent it
@@ -32,7 +32,7 @@ class Proposal:
         self.auth_revision = auth_revision
         self.request_id = request_id
         self.timeout = timeout  # seconds; None: the server's request timeout
-        self.claim = claim  # of the call's idempotency key (claims.py)
+        self.idempotency_tag = tag  # empty if the call has no idempotency key (idempotency_tags.py)
 
 
 @final

@@ -28,7 +28,7 @@ from kvstore.pb import history_pb2 as pb
 from kvstore.pb.history_pb2_grpc import HistoryServicer
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.rpc.server.generated import ContextCaller
-from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import client_of
 from kvstore.services.history.follow import follow
@@ -175,8 +175,8 @@ class HistoryService(HistoryServicer):
         )
         await server.eraser.check_possible()
         response = await preview(store, wanted)
-        claim = claim_of(ContextCaller(context), b"erase", request.SerializeToString())
-        erasure = wanted if request.dry_run else await server.eraser.propose(wanted, who, claim)
+        tag = idempotency_tag_of(ContextCaller(context), b"erase", request.SerializeToString())
+        erasure = wanted if request.dry_run else await server.eraser.propose(wanted, who, tag)
         response.erasure.CopyFrom(erasure)
         response.header.CopyFrom(server.header_message(store.current_revision))
         return response

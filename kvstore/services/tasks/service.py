@@ -22,7 +22,7 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import Login
 from kvstore.server.background import Background
 from kvstore.server.members.features import BATCHED_ACKS, TASKS
-from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.server.tasks.cron import first_time
@@ -179,9 +179,9 @@ class TaskService:
                 check_early(server.store, server.tasks.ledger, command, who)
         if name != "complete_many":
             raw = field(_TAGS[name], request.SerializeToString())
-            claim = claim_of(call, name.encode(), call.request)
-            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, claim)]
-        # Several commands cannot share a claim, and their fencing tokens make these safe to repeat.
+            tag = idempotency_tag_of(call, name.encode(), call.request)
+            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, tag)]
+        # Several commands cannot share an idempotency tag, and their fencing tokens make these safe to repeat.
         tag, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
         return [
             Proposal(

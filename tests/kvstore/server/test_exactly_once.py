@@ -150,8 +150,10 @@ async def test_repeated_request_is_checked_against_the_password_and_current_perm
         assert (
             await refused(root("Auth/UserAdd", pb.AuthUserAddRequest(name="ann", password=other), "ann")) == KEY_REUSED
         )
-    claims = {proposal.claim for proposal in member.server.proposed if proposal.claim.endswith(b"ann")}
-    assert len(claims) == 1, "a claim depends on the password"
+    tags = {
+        proposal.idempotency_tag for proposal in member.server.proposed if proposal.idempotency_tag.endswith(b"ann")
+    }
+    assert len(tags) == 1, "an idempotency tag depends on the password"
     permission = Permission(permType=Permission.READWRITE, key=b"a")
     await root("Auth/RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name="ann", perm=permission))
     await root("Auth/AuthEnable", pb.AuthEnableRequest())

@@ -196,10 +196,10 @@ class FakeServer:
             await self._applied.wait()
 
     async def propose_one(
-        self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = "", *, claim: bytes = b""
+        self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = "", *, tag: bytes = b""
     ) -> AppliedResult:
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self.propose([Proposal(op, raw, future.set_result, user, auth_revision, request_id, claim=claim)])
+        self.propose([Proposal(op, raw, future.set_result, user, auth_revision, request_id, tag=tag)])
         result = await asyncio.shield(future)
         if isinstance(result, KvError):
             raise result
@@ -222,7 +222,7 @@ class FakeServer:
                         proposal.user,
                         proposal.auth_revision,
                         proposal.request_id,
-                        proposal.claim,
+                        proposal.idempotency_tag,
                     )
                 )
             self.entries += 1

@@ -130,7 +130,7 @@ async def test_key_is_deleted_if_the_contender_cancels_during_the_final_read(
 ) -> None:
     reading = asyncio.Event()
 
-    async def hang(claim: lock_queue.Claim) -> None:
+    async def hang(contender: lock_queue.Contender) -> None:
         reading.set()
         await asyncio.Event().wait()
 
@@ -138,7 +138,7 @@ async def test_key_is_deleted_if_the_contender_cancels_during_the_final_read(
     await peer.lock(1)
     second = peer.lock(2)
     await peer.until(b"a/1", b"a/2")
-    monkeypatch.setattr(lock_queue.Claim, "get", hang)
+    monkeypatch.setattr(lock_queue.Contender, "get", hang)
     await peer.unlock(1)
     await reading.wait()
     second.cancel()

@@ -20,7 +20,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.pb.keys_pb2 import KeysOp
-from kvstore.server.requests.claims import claim_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import encode_batch, encode_request
 from kvstore.state.plain_puts import runs_of
@@ -57,8 +57,8 @@ class Pair:
         sequences, wrapped = range(self.first.sequence + 1, self.first.sequence + 1 + len(writes)), []
         for sequence, (request, key) in zip(sequences, writes, strict=True):
             op, raw = OPS[type(request)], request.SerializeToString()
-            claim = claim_of(SimpleNamespace(text=lambda _, key=key: key), bytes([op]), raw)  # type: ignore[arg-type]
-            wrapped.append(encode_request(op, raw, MEMBER, 1, sequence, user, claim=claim))
+            tag = idempotency_tag_of(SimpleNamespace(text=lambda _, key=key: key), bytes([op]), raw)  # type: ignore[arg-type]
+            wrapped.append(encode_request(op, raw, MEMBER, 1, sequence, user, tag=tag))
         self.first.sequence += len(writes)
         self.entries.append(Entry(len(self.entries) + 1, encode_batch(self.time_ms * 1_000_000, wrapped)))
         await self.first.feed(self.entries[-1:])
@@ -120,7 +120,7 @@ async def test_repeat_within_one_entry_is_applied_once(pair: Pair, request_: pb.
 
 async def test_fast_path_stores_the_same_receipt_as_the_general_path(pair: Pair) -> None:
     await pair.apply((PUT, "a"), (PUT, ""), (PUT, "k" * 128))
-    assert [run.claimed for run in runs_of(pair.entries[-1].data)] == [[0, 2]]
+    assert [run.tagged for run in runs_of(pair.entries[-1].data)] == [[0, 2]]
     await pair.apply((PUT, "b"), (pb.DeleteRangeRequest(key=b"none"), ""))
     fast, general = [pair.store.get(row) or b"" for row in pair.rows()[:2]]
     assert fast[:-1] + bytes([5]) == general  # only the revision differs

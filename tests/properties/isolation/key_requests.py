@@ -137,7 +137,7 @@ def inspect_leases(world: World, user: User) -> Request:
     return Request("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease, keys=True), allowed)
 
 
-def claim(world: World, user: User) -> Request:
+def contend(world: World, user: User) -> Request:
     """Return a Lock or Campaign request. Both queue the contender's key under the name."""
     name, lease = world.pick(LOCK_NAMES, user.may_write), world.pick_lease(user)
     key = b"%b/%x" % (name, lease)
@@ -148,12 +148,12 @@ def claim(world: World, user: User) -> Request:
     return Request("Election/Campaign", message, allowed)
 
 
-def change_claim(world: World, user: User) -> Request:
+def change_contender(world: World, user: User) -> Request:
     """Return a request that releases or updates the lock or election key of any user's contender."""
-    claims = [kv for key, kv in world.state.keys.items() if key.startswith(LOCK_NAMES)]
-    if not claims:
-        return claim(world, user)
-    kv = world.rng.choice(claims)
+    contenders = [kv for key, kv in world.state.keys.items() if key.startswith(LOCK_NAMES)]
+    if not contenders:
+        return contend(world, user)
+    kv = world.rng.choice(contenders)
     leader = election.LeaderKey(key=kv.key, rev=kv.create_revision, lease=kv.lease)
     allowed = user.may_read(kv.key) and user.may_write(kv.key)
     if world.chance(0.5):
@@ -188,7 +188,7 @@ WEIGHTS: Final = {
     revoke_lease: 1.5,
     keep_lease_alive: 1,
     inspect_leases: 1.5,
-    claim: 2,
-    change_claim: 2,
+    contend: 2,
+    change_contender: 2,
     observe: 1.5,
 }

@@ -47,10 +47,10 @@ class Writes:
 
     def _check_keys(self, before: State, user: User | None, ended: list[Call]) -> None:
         world = self._world
-        claimants = [call.user for call in ended if call.request.method in ("Lock/Lock", "Election/Campaign")]
+        contenders = [call.user for call in ended if call.request.method in ("Lock/Lock", "Election/Campaign")]
         for key, old, new in changed(before.keys, world.state.keys):
             has_expired = user is None and new is None and old.lease and old.lease not in world.state.leases
-            is_withdrawn = new is None and any(claimant.may_write(key) for claimant in claimants)
+            is_withdrawn = new is None and any(contender.may_write(key) for contender in contenders)
             if has_expired or is_withdrawn:
                 continue
             if user is None or not user.may_write(key):

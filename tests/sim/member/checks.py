@@ -70,7 +70,7 @@ class Truth:
             self.repeated += 1
             return
         seen[request.member] = identity
-        key = request.claim[_KEY_AT:].decode()
+        key = request.idempotency_tag[_KEY_AT:].decode()
         if key and not self._is_new(key):
             return
         request_id = request.request_id or key or _value_of(request)

@@ -51,7 +51,7 @@ def seeds() -> list[bytes]:
         *(data for _, data in raw),
         *(one.SerializeToString() for one in (kv, RangeRequest(key=b"k"), RangeRequest(key=b"k", serializable=True))),
         command.encode_batch(9, wrapped),
-        command.encode_batch(9, [command.encode_request(*raw[0], 7, 1, 1, claim=b"claim")]),
+        command.encode_batch(9, [command.encode_request(*raw[0], 7, 1, 1, tag=b"tag")]),
         *(codec.encode_batch([one]) for one in peers),
     ]
 
@@ -89,10 +89,12 @@ def _check_batch(data: bytes) -> bool:
         return False
     batch, expected = RequestBatch.FromString(data), RequestBatch(format=command.FORMAT, time=time_of(data))
     for run in runs:
-        claims = dict(zip(run.claimed, run.claims, strict=True))
+        tags = dict(zip(run.tagged, run.tags, strict=True))
         for at, (sequence, key, value) in enumerate(zip(run.sequences, run.keys, run.values, strict=True)):
             assert key
-            request = expected.requests.add(member=run.member, boot=run.boot, sequence=sequence, claim=claims.get(at))
+            request = expected.requests.add(
+                member=run.member, boot=run.boot, sequence=sequence, idempotency_tag=tags.get(at)
+            )
             if guard := run.guards.get(at):
                 whole = Request.FromString(data[guard.start : guard.end])
                 request.txn.CopyFrom(_guarded(key, value, guard.mod_revision, bool(whole.txn.failure)))

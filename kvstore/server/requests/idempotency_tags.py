@@ -1,4 +1,4 @@
-"""Turns a call's idempotency key into the claim that goes into the log with its request (state/receipts.py)."""
+"""Makes the idempotency tag of a call, which goes into the log with its request (state/receipts.py)."""
 
 import re
 from functools import lru_cache
@@ -17,7 +17,7 @@ from kvstore.state.receipts import DIGEST_BYTES, OPAQUE, generation_of
 _TIMED: Final = re.compile(r"@[0-9a-f]{12}\.")
 _TIME_LENGTH: Final = 14
 _hasher: Final = blake2b(digest_size=DIGEST_BYTES).copy
-# The requests with transactions, by the method that their services pass to `claim_of`.
+# The requests with transactions, by the method that their services pass to `idempotency_tag_of`.
 _MESSAGES: Final[dict[bytes, Any]] = {
     bytes([Op.PUT]): PutRequest,
     bytes([Op.DELETE_RANGE]): DeleteRangeRequest,
@@ -30,8 +30,8 @@ _MESSAGES: Final[dict[bytes, Any]] = {
 }
 
 
-def claim_of(caller: Caller, method: bytes, request: bytes) -> bytes:
-    """Return the claim, or b"" if the call has no key. Raises KvError.
+def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
+    """Return the idempotency tag, or b"" if the call has no key. Raises KvError.
 
     method: tells apart requests of different methods that have the same bytes. None may be a prefix of another.
     request: as the client sent it, since what a member fills in differs between attempts. It must not hold a password.
