@@ -11,7 +11,7 @@ from kvstore.auth import manage
 from kvstore.backup.complete import codec
 from kvstore.backup.etcd import save
 from kvstore.client import topics as client_topics
-from kvstore.common import duration_limit, idempotency, memory_budget, task_options, topics, transactions
+from kvstore.common import durations, idempotency, memory_budget, task_rules, topics, transactions
 from kvstore.mvcc import entry_cost, store, ttls
 from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.rpc.server import rate_limits
@@ -38,7 +38,7 @@ NUMBER: Final = r"\d(?:[\d,.]*\d)?(?: [KMG]iB)?"
 DEFAULTS: Final = ServerConfig()
 MINUTE_MS: Final = 60_000
 DAY_MS: Final = 86_400_000
-YEARS_MAX: Final = duration_limit.DURATION_MS_MAX / (365 * DAY_MS)
+YEARS_MAX: Final = durations.DURATION_MS_MAX / (365 * DAY_MS)
 GENERATION_MINUTES: Final = idempotency.RETENTION_MS / MINUTE_MS
 
 
@@ -96,7 +96,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "a stored error | {} characters": [attempts.ERROR_LENGTH_MAX],
     "a progress text | {} characters": [workers.PROGRESS_LENGTH_MAX],
     "tasks in one request | {}": [transactions.TASKS_MAX],
-    "| {}, nested at most {} deep": [size(task_options.HANDLER_BYTES_MAX), task_options.HANDLER_DEPTH_MAX],
+    "| {}, nested at most {} deep": [size(task_rules.HANDLER_BYTES_MAX), task_rules.HANDLER_DEPTH_MAX],
     "one request replaces | {}": [submission.REPLACED_MAX],
     "tasks in a group | {}": [task_checks.GROUP_MAX],
     "at most {} s apart": [staging.IDLE_SECONDS],

@@ -6,7 +6,7 @@ from numbers import Real
 from typing import Final, TypeAlias
 
 from kvstore.client.errors import InvalidRequest
-from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.durations import DURATION_MS_MAX
 
 Duration: TypeAlias = float | timedelta  # a number is in seconds
 

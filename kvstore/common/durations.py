@@ -1,7 +1,10 @@
-"""Durations as settings and command-line options write them: Go's syntax, with days and weeks added."""
+"""The limit on durations, and their syntax in settings and options: that of Go, with days and weeks added."""
 
 import re
 from typing import Final
+
+# 100 years, so that a time plus a duration fits into 64 bits of nanoseconds. Apply depends on this limit.
+DURATION_MS_MAX: Final = 100 * 365 * 86_400_000
 
 _DAY: Final = 86400.0
 UNIT_SECONDS: Final = {

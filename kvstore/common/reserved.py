@@ -14,7 +14,7 @@ MEMBER_QUEUE: Final = "kvstore/member/"  # + member id: jobs that only this memb
 BACKUP_QUEUE: Final = "kvstore/backup"
 
 # Task ids
-QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the requested id (task_ids.py)
+QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the requested id (task_rules.py)
 
 # Request ids
 WORKER_LEASE: Final = "kvstore/worker"  # a worker asks for its lease, which is granted even while the store is full

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvstore import errors
-from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError

@@ -8,7 +8,7 @@ The limits are therefore enforced from the start, and refuse no write that the c
 from typing import Final
 
 from kvstore import errors
-from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.common.topics import check_name
 from kvstore.errors import Code, KvError

@@ -11,7 +11,7 @@ from typing import Any, Final, TypedDict
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
 from kvstore.client.task_ids import is_chosen
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
-from kvstore.common.task_options import handler_problem
+from kvstore.common.task_rules import handler_problem
 from kvstore.pb.tasks_pb2 import Task
 
 NAME_BYTES_MAX: Final = 128  # of a queue name, an id or a unique key

@@ -21,7 +21,7 @@ from kvstore.client.tasks.groups import PART_TASKS, submit_in_parts
 from kvstore.client.tasks.work import WorkStream
 from kvstore.client.types import TxnResult
 from kvstore.common import levels
-from kvstore.common.task_options import newest_option
+from kvstore.common.task_rules import newest_option
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysTxnRequest

@@ -9,7 +9,7 @@ import grpc.aio
 
 from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error, wait_for_quota, with_jitter
 from kvstore.client.errors import ClientError, QuotaExceeded, RateLimited, Unavailable
-from kvstore.common.starts import needs_start
+from kvstore.common.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
 CONNECT_SECONDS: Final = 2.0

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_ids import message_prefixes
+from kvstore.common.task_rules import message_prefixes
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.history.records import Records

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from kvstore.auth.table import Identity
-from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_options import handler_problem, newest_option
+from kvstore.common.task_rules import handler_problem, newest_option
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema

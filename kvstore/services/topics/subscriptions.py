@@ -6,10 +6,10 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.auth.table import Identity
-from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_ids import message_prefixes
+from kvstore.common.task_rules import message_prefixes
 from kvstore.common.topics import foreign_syntax, pattern_prefix
 from kvstore.errors import FUTURE_REVISION, KvError
 from kvstore.mvcc import schema

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.auth.table import Identity
-from kvstore.common.duration_limit import DURATION_MS_MAX
+from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (

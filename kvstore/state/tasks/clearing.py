@@ -7,7 +7,7 @@ Until it is complete, `LedgerQueue.clearing` is set, and the queue neither assig
 from typing import Final
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_ids import message_prefixes
+from kvstore.common.task_rules import message_prefixes
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.tasks.ledger.assignment import DELIVERIES
 from kvstore.state.tasks.ledger.queue_state import Queue

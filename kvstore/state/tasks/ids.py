@@ -5,7 +5,7 @@ A task whose id is taken by a task of another queue is created under a qualified
 
 from collections.abc import Sequence
 
-from kvstore.common.task_ids import qualified
+from kvstore.common.task_rules import qualified
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows

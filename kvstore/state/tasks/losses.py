@@ -8,7 +8,7 @@ kills workers is therefore dead-lettered after a bounded number of attempts, and
 
 from typing import Final
 
-from kvstore.common.starts import needs_start, runs_at_most_once
+from kvstore.common.task_rules import needs_start, runs_at_most_once
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.lifecycle import Lifecycle

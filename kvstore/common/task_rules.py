@@ -1,8 +1,10 @@
-"""Rules for the options of tasks that both clients and members check."""
+"""Rules for tasks on which clients, workers and members must agree: their options, their starts and their ids."""
 
 from collections.abc import Iterable
+from hashlib import blake2b
 from typing import Final
 
+from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import Task
 
 # Apply reads a failure handler with its task's other options, and one entry may dead-letter thousands of tasks.
@@ -32,3 +34,31 @@ def newest_option(tasks: Iterable[Task]) -> str:
         if task.deadline_ms or task.allow_failures:
             return "deadline" if task.deadline_ms else "allow_failures"
     return ""
+
+
+def runs_at_most_once(task: Task) -> bool:
+    return task.HasField("retries") and not task.retries
+
+
+def needs_start(task: Task, is_suspect: bool) -> bool:
+    """Whether a worker may run the attempt only after the cluster has stored its start.
+
+    Storing a start costs a log entry, so it is done only where a timeout or the count of attempts depends on it.
+    """
+    return bool(is_suspect or task.run_timeout_ms or task.heartbeat_timeout_ms) or runs_at_most_once(task)
+
+
+def qualified(queue: str, id_: str) -> str:
+    """Return the id that a task gets when a task of another queue already has the id that it requested."""
+    return f"{QUALIFIED_ID}{blake2b(queue.encode(), digest_size=8).hexdigest()}/{id_}"
+
+
+def message_prefixes(subscription: str) -> tuple[str, str]:
+    """Return the two prefixes that the ids of a subscription's messages can have: the usual and the qualified one."""
+    own = f"{subscription}/"
+    return own, qualified(SUBSCRIPTION_QUEUE + subscription, own)
+
+
+def asked_id(id_: str) -> str:
+    """Return the id that the task's submitter requested."""
+    return id_.removeprefix(QUALIFIED_ID).partition("/")[2] if id_.startswith(QUALIFIED_ID) else id_
