@@ -73,13 +73,13 @@ class Writes:
     async def stop(self) -> None:
         await self._background.stop()
 
-    def write(self, op: Op, calls: list[Call], tag: bytes = b"") -> list[tuple[Call, Any]]:
+    def write(self, op: Op, calls: list[Call], arm: bytes = b"") -> list[tuple[Call, Any]]:
         """Handle calls of the KV and Keys services. Returns the valid txns that only read, which need no log entry."""
         reads: list[tuple[Call, Any]] = []
         writes: list[tuple[Call, tuple[AnyTxn, bool]]] = []
         for call in calls:
             try:
-                request = _MESSAGES[op].FromString(field(tag, call.request) if tag else call.request)
+                request = _MESSAGES[op].FromString(field(arm, call.request) if arm else call.request)
                 txn = txn_of(request)
                 assert txn is not None
                 is_txn = op is Op.TXN or (op is Op.KEYS and request.HasField("request_txn"))
@@ -99,9 +99,9 @@ class Writes:
         admitted = [
             call
             for call, (txn, is_costly) in writes
-            if self.admit(call, [txn], is_costly, level, partial(self.propose, op, [call], tag))
+            if self.admit(call, [txn], is_costly, level, partial(self.propose, op, [call], arm))
         ]
-        self.propose(op, admitted, tag)
+        self.propose(op, admitted, arm)
         return reads
 
     def _has_space(self, call: Call, txn: AnyTxn) -> bool:
@@ -135,9 +135,9 @@ class Writes:
         self._background.start(self._admit_slowly(call, txns if is_costly else [], level, later))
         return False
 
-    def propose(self, op: Op, calls: list[Call], tag: bytes = b"") -> None:
-        """Propose valid calls, and answer each with its result. With a `tag`, a request becomes that field of `op`."""
-        proposals, method = [], bytes([op]) + tag
+    def propose(self, op: Op, calls: list[Call], arm: bytes = b"") -> None:
+        """Propose valid calls, and respond with their results. `arm` is the KeysOp field that wraps each request."""
+        proposals, method = [], bytes([op]) + arm
         auth = self._server.auth if self._server.store.auth.enabled else None
         user, revision, done = NOBODY.user, NOBODY.revision, self.respond
         for call in calls:
@@ -150,7 +150,7 @@ class Writes:
             except KvError as error:
                 call.fail(error)
                 continue
-            raw = field(tag, call.request) if tag else call.request
+            raw = field(arm, call.request) if arm else call.request
             proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, None, tag))
         if proposals:
             self._server.propose(proposals)

@@ -182,10 +182,10 @@ class TaskService:
             tag = idempotency_tag_of(call, name.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, tag)]
         # Several commands cannot share an idempotency tag, and their fencing tokens make these safe to repeat.
-        tag, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
+        arm, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
         return [
             Proposal(
-                Op.TASK, field(tag, one.SerializeToString()), partial(answer, at), who.user, who.revision, request_id
+                Op.TASK, field(arm, one.SerializeToString()), partial(answer, at), who.user, who.revision, request_id
             )
             for at, one in enumerate(request.attempts)
         ]
