@@ -6,11 +6,12 @@ import random
 import subprocess
 from pathlib import Path
 
+import google_crc32c
+
 from kvstore.backup.etcd.schema import split_revision
 from kvstore.client import Client
 from kvstore.client import txn as ops
 from kvstore.client.types import KeyValue
-from kvstore.common.crc32c import crc32c
 from kvstore.pb.kv_pb2 import KeyValue as KeyValueMessage
 from tests.kvstore.backup.programs import ETCD, ETCDCTL, ETCDUTL
 from tests.support import nursery
@@ -183,7 +184,7 @@ def etcd_hash_kv(rows: dict[bytes, bytes], revision: int, compact: int) -> int:
         main = split_revision(row)[0]
         if main <= revision and (main > compact or row in keep or not keep):
             parts += (row, value)
-    return crc32c(b"".join(parts))
+    return google_crc32c.value(b"".join(parts))
 
 
 def restore(snapshot: Path, *flags: str) -> str:

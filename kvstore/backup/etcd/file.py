@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import google_crc32c
+
 from kvstore.backup.etcd import schema
 from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
-from kvstore.common.crc32c import crc32c
 
 HASH_BYTES: Final = 32
 SECTOR_BYTES: Final = 512  # the size of a database is a multiple of this
@@ -87,10 +88,10 @@ def status(path: Path, on_progress: OnProgress) -> SnapshotStatus:
     with open_database(path) as reader:
         try:
             for bucket in reader.buckets:
-                value = crc32c(bucket, value)
+                value = google_crc32c.extend(value, bucket)
                 for rows in reader.rows(bucket):
                     page = b"".join([part for row in rows for part in row])
-                    value = crc32c(page, value)
+                    value = google_crc32c.extend(value, page)
                     total += len(rows)
                     on_progress(len(page))
                     if bucket == schema.KEY:

@@ -12,7 +12,7 @@ from pathlib import Path
 from struct import Struct
 from typing import Final
 
-from kvstore.common.crc32c import crc32c
+import google_crc32c
 
 _HEAD_BYTES: Final = 30
 _RECORD: Final = Struct("<QQQII")
@@ -36,7 +36,7 @@ def corrupt_blob(folder: Path, row: bytes) -> str:
                 if head.startswith(_MAGIC) and at + _RECORD.size == size:
                     break
                 key_bytes, value_bytes, _, head_crc, _ = _RECORD.unpack(head)
-                if _masked(crc32c(head[:24])) != head_crc:
+                if _masked(google_crc32c.value(head[:24])) != head_crc:
                     return f"{path} offset {at}"
                 key = file.read(key_bytes)
                 if key >= row and (not locations or key <= nearest):
@@ -50,4 +50,4 @@ def _is_whole(path: Path, at: int) -> bool:
     with path.open("rb") as file:
         file.seek(at)
         key_bytes, value_bytes, _, _, crc = _RECORD.unpack(file.read(_RECORD.size))
-        return bool(_masked(crc32c(file.read(key_bytes + value_bytes))) == crc)
+        return bool(_masked(google_crc32c.value(file.read(key_bytes + value_bytes))) == crc)
