@@ -24,6 +24,7 @@ from typing import Any, Unpack, get_args, get_origin
 import typer
 
 from kvstore.cli.commands import app
+from kvstore.client.former_names import CLIENT_ALIASES
 from kvstore.gateway.json.routes import ROUTES
 from kvstore.kvctl.main import build
 from kvstore.kvctl.settings import ENVIRONMENT_PREFIXES, OPTIONS
@@ -79,6 +80,8 @@ def _module(module: ModuleType) -> Iterator[str]:
         for name, value in vars(module).items()
         if not name.startswith("_") and getattr(value, "__module__", "") == module.__name__
     ]
+    if module.__name__ in CLIENT_ALIASES:
+        public = [*public, CLIENT_ALIASES[module.__name__]]
     for name in public:
         value = getattr(module, name)
         path = f"{module.__name__}.{name}"

@@ -44,7 +44,7 @@ SECTIONS: Final = {
     "History": {
         "kvstore.client.history": "PastKeys Differences Past Difference CaughtUp HistoryRetention",
         "kvstore.client.quotas": "Quotas PrefixQuota UserQuota TopicLimits",
-        "kvstore.client.erasure": "EraseResult Erasure Erasures ErasureProgress",
+        "kvstore.client.history.erasure": "EraseResult Erasure Erasures ErasureProgress",
     },
     "Results": {"kvstore.client.types": ""},
     "Errors": {"kvstore.client.errors": ""},
@@ -142,8 +142,13 @@ def is_documented(node: Function) -> bool:
     return bool(text) and not node.name.startswith("_") and node.name not in INTERNAL and "The former" not in str(text)
 
 
+def lineage(cls: type) -> list[type]:
+    """Return the class after its base classes, which are in the order of their declaration."""
+    return [*(one for base in cls.__bases__ for one in lineage(base)), cls]
+
+
 def describe_class(path: str, cls: type) -> Iterator[str]:
-    own = [base for base in reversed(cls.__mro__) if base.__module__.startswith("kvstore")]
+    own = [base for base in lineage(cls) if base.__module__.startswith("kvstore")]
     if issubclass(cls, Exception):
         own = [cls]
         yield f"Subclass of `{cls.__bases__[0].__name__}`."

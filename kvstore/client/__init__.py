@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from kvstore.client import errors, txn
     from kvstore.client.client import Client
     from kvstore.client.consumer import DeadLetter
-    from kvstore.client.erasure import EraseResult, Erasure, ErasureProgress, Erasures
     from kvstore.client.errors import ClientError, MessagesPruned, NotANumber, OutOfBounds
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
+    from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
     from kvstore.client.lease import KeepAlive
     from kvstore.client.quotas import PrefixQuota, Quotas, TopicLimits, UserQuota
     from kvstore.client.recipes.election import Election
@@ -70,6 +70,7 @@ __all__ = [
     "Change",
     "Client",
     "ClientError",
+    "ClusterTime",
     "CompactResult",
     "DeadLetter",
     "DeleteResult",
@@ -98,6 +99,7 @@ __all__ = [
     "LeaseTtl",
     "Lock",
     "Member",
+    "MemberClock",
     "MemberList",
     "Message",
     "MessagesPruned",
@@ -107,8 +109,6 @@ __all__ = [
     "Peer",
     "PeerLink",
     "PeerList",
-    "ClusterTime",
-    "MemberClock",
     "PrefixQuota",
     "PutResult",
     "Quotas",
@@ -116,12 +116,12 @@ __all__ = [
     "Shipping",
     "SnapshotPart",
     "Status",
-    "SyncClient",
     "SubmitResult",
+    "SyncClient",
+    "TopicLimits",
     "TtlChange",
     "TtlResult",
     "TxnResult",
-    "TopicLimits",
     "UserQuota",
     "Watch",
     "WatchResponse",
@@ -129,34 +129,8 @@ __all__ = [
     "txn",
 ]
 
-_MODULES = {
-    "CaughtUp": "history",
-    "Client": "client",
-    "ClientError": "errors",
-    "DeadLetter": "consumer",
-    "Difference": "history",
-    "Differences": "history",
-    "Election": "recipes.election",
-    "EraseResult": "erasure",
-    "Erasure": "erasure",
-    "ErasureProgress": "erasure",
-    "Erasures": "erasure",
-    "HistoryBudget": "history",
-    "HistoryRetention": "history",
-    "KeepAlive": "lease",
-    "Lock": "recipes.lock",
-    "MessagesPruned": "errors",
-    "NotANumber": "errors",
-    "OutOfBounds": "errors",
-    "PastKeys": "history",
-    "PrefixQuota": "quotas",
-    "Quotas": "quotas",
-    "Session": "recipes.session",
-    "SyncClient": "sync",
-    "TopicLimits": "quotas",
-    "UserQuota": "quotas",
-    "Watch": "watch",
-}
+# The modules that are searched for those names, in this order. The first two do not import grpc.
+_MODULES = "errors types history history.erasure quotas lease watch recipes consumer client sync"
 
 
 def __getattr__(name: str) -> Any:
@@ -164,4 +138,5 @@ def __getattr__(name: str) -> Any:
         return importlib.import_module(f"kvstore.client.{name}")
     if name not in __all__:
         raise AttributeError(f"module 'kvstore.client' has no attribute {name!r}")
-    return getattr(importlib.import_module(f"kvstore.client.{_MODULES.get(name, 'types')}"), name)
+    modules = (importlib.import_module(f"kvstore.client.{module}") for module in _MODULES.split())
+    return next(getattr(module, name) for module in modules if hasattr(module, name))

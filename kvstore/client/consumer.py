@@ -30,9 +30,10 @@ from kvstore.client.errors import (
     StaleAttempt,
     Unavailable,
 )
+from kvstore.client.history import HistoryCalls
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.topics import TopicClient
 from kvstore.client.topics.failures import error_text, failure_of
 from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.topics.inbox import Inbox
@@ -66,7 +67,7 @@ class DeadLetter:
     message: Message | None  # None if the message was pruned or erased, or its key is longer than 1,024 bytes
 
 
-async def dead_letters(client: TopicClient, tasks: TaskCalls, name: str) -> AsyncGenerator[DeadLetter, None]:
+async def dead_letters(client: HistoryCalls, tasks: TaskCalls, name: str) -> AsyncGenerator[DeadLetter, None]:
     after, is_empty = "", True
     while True:
         page, after = await tasks.find(QUEUE + name, "failed", after=after)
@@ -99,7 +100,7 @@ class Consumer:
 
     def __init__(
         self,
-        client: TopicClient,
+        client: KeysAndLeases,
         task_calls: TaskCalls,
         request: pb.TaskSetSubscriptionRequest,
         prefetch: int,

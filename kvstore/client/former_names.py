@@ -1,7 +1,8 @@
-"""Lets programs import the modules of `kvstore.client` and `kvstore.tasks` by their names in version 0.2."""
+"""Lets programs import modules and classes of `kvstore.client` and `kvstore.tasks` by their names in version 0.2."""
 
 import importlib
 import sys
+from collections.abc import Callable
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Final
@@ -10,6 +11,7 @@ from typing import Any, Final
 _MOVED: Final = {
     "client.blocking": "background_loop direct_gets parking",
     "client.calls": "attempts call_context=context credentials endpoints hedge idempotency keyed_write",
+    "client.history": "erasure",
     "client.recipes": "claims=lock_queue election lock lock_queue session",
     "client.tasks": "completions task_groups=groups work",
     "client.topics": "failures gaps inbox subscription_options=options subscription_session=session throttling",
@@ -25,6 +27,25 @@ CURRENT_NAMES: Final = {
     for folder, names in _MOVED.items()
     for name in names.split()
 }
+# The former base classes of `Client`, by module. Each of these names is an alias of `Client`.
+CLIENT_ALIASES: Final = {
+    "kvstore.client.history": "HistoryClient",
+    "kvstore.client.history.erasure": "ErasureClient",
+    "kvstore.client.kv": "KvClient",
+    "kvstore.client.quotas": "QuotaClient",
+    "kvstore.client.topics": "TopicClient",
+}
+
+
+def client_alias(module: str) -> Callable[[str], Any]:
+    """Return a `__getattr__` that provides a module's alias of `Client`. A plain import would be an import cycle."""
+
+    def find(name: str) -> Any:
+        if name != CLIENT_ALIASES[module]:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return importlib.import_module("kvstore.client.client").Client
+
+    return find
 
 
 class FormerNames:

@@ -1,21 +1,17 @@
-"""Keys, watches and leases: the base class of Client, on which locks and elections are built."""
+"""The client's calls that read, write and watch keys."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import suppress
-from functools import partial
-from types import TracebackType
-from typing import Any, Final, Self, Unpack
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Any, Final, Unpack
 
-from kvstore import rpc
 from kvstore.client import txn as ops
-from kvstore.client.blocking.direct_gets import DirectGets
 from kvstore.client.calls import Calls, Stream, with_header
-from kvstore.client.calls.credentials import Credentials
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.commits import commit, of_keys_service
 from kvstore.client.durations import Duration
-from kvstore.client.errors import ClientError, Compacted, LeaseNotFound, Unavailable, Unimplemented
-from kvstore.client.lease import KeepAlive, LeaseHub, keep_alive_once
+from kvstore.client.errors import ClientError, Compacted, Unavailable, Unimplemented
+from kvstore.client.former_names import client_alias
+from kvstore.client.lease import LeaseCalls
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
     Bytes,
@@ -24,11 +20,6 @@ from kvstore.client.types import (
     GetResult,
     Header,
     KeyValue,
-    LeaseGrant,
-    LeaseKept,
-    LeaseList,
-    LeaseRevoked,
-    LeaseTtl,
     PutResult,
     TtlResult,
     TxnResult,
@@ -37,7 +28,6 @@ from kvstore.client.types import (
 )
 from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
 from kvstore.common import levels
-from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import history_pb2, keys_pb2, rpc_pb2
 
 TIMEOUT_SECONDS: Final = 5.0
@@ -45,51 +35,11 @@ DIAL_TIMEOUT_SECONDS: Final = 2.0
 STALENESS_SECONDS_MAX: Final = 1e9
 
 
-class KvClient:
-    """The calls for keys, watches and leases. `Client` inherits them and documents the constructor."""
+class KeyCalls:
+    """The part of `Client` for keys and watches."""
 
-    def __init__(
-        self,
-        endpoints: str | Sequence[str] = ("127.0.0.1:2379",),
-        *,
-        timeout: float = TIMEOUT_SECONDS,
-        dial_timeout: float = DIAL_TIMEOUT_SECONDS,
-        tls: rpc.ChannelTls | None = None,
-        user: str = "",
-        password: str = "",
-        make_channel: Callable[[str], Any] | None = None,
-        retry_writes: bool = True,
-    ) -> None:
-        # A client for another event loop. A caller's own channels may not work there.
-        self._connect_again: Callable[[], KvClient] | None = None
-        if make_channel is None:
-            self._connect_again = partial(KvClient, endpoints, tls=tls, user=user, password=password)
-            # grpcio cannot be told to accept any certificate.
-            front = "native" if tls is not None and not tls.verify else None
-            make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=front)
-        self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)
-        self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
-        # For the blocking client. It must not bypass a caller's own channels.
-        self._direct_gets = None if self._connect_again is None else DirectGets(self._pool)
-        self._watches = WatchHub(self._pool, dial_timeout)
-        self._leases = LeaseHub(self._pool, dial_timeout)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self.close()
-
-    async def close(self) -> None:
-        """Close all watches and connections, and stop renewing leases. `async with` calls this on exit."""
-        self._pool.is_closed = True
-        await self._watches.close()
-        await self._leases.close()
-        await self._pool.close()
-
-    # ---- keys ----
+    _calls: Calls
+    _watches: WatchHub
 
     async def get(
         self,
@@ -277,8 +227,6 @@ class KvClient:
         request = rpc_pb2.CompactionRequest(revision=revision, physical=physical)
         return CompactResult(Header.of((await self._calls.mutate(lambda e: e.kv.Compact, request, timeout)).header))
 
-    # ---- streams ----
-
     def watch(
         self,
         key: Bytes,
@@ -361,62 +309,16 @@ class KvClient:
                     return await self._calls.open(lambda e: e.history.StateAt, past, timeout), lambda m: m.kvs
             raise
 
-    # ---- leases ----
 
-    async def lease_grant(
-        self, ttl: int, lease: int = 0, *, idempotency_key: str | None = None, timeout: float | None = None
-    ) -> LeaseGrant:
-        """Create a lease. Pass the result's `id` to `put` to have a key deleted when the lease expires.
+class KeysAndLeases(KeyCalls, LeaseCalls):
+    """The two parts of `Client` on which sessions, locks and topics are built.
 
-        ttl: the seconds until the lease expires unless it is renewed. The server may grant more; see the result's
-            `ttl`.
-        lease: the id to use, or 0 to let the server choose one.
-        idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
-        """
-        request = rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease)
-        return LeaseGrant.of(await self._calls.mutate(lambda e: e.lease.LeaseGrant, request, timeout, idempotency_key))
+    It has no code. Those modules use it as the type of a client, because importing `Client` would be an import cycle.
+    """
 
-    async def lease_revoke(self, lease: int, *, timeout: float | None = None) -> LeaseRevoked:
-        """Revoke a lease and delete its keys atomically.
+    _pool: EndpointPool
+    # Returns a second client, for another event loop. It is None if the caller makes its own channels.
+    _connect_again: Callable[[], AbstractAsyncContextManager[LeaseCalls]] | None
 
-        lease: the lease id. Raises `NotFound` if there is no such lease.
-        """
-        request = rpc_pb2.LeaseRevokeRequest(ID=lease)
-        response = await self._calls.mutate(lambda e: e.lease.LeaseRevoke, request, timeout)
-        return LeaseRevoked(Header.of(response.header))
 
-    async def lease_time_to_live(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseTtl:
-        """Return the seconds that a lease has left in the result's `ttl`, which is -1 if there is no such lease.
-
-        lease: the lease id.
-        keys: also return the keys attached to the lease.
-        """
-        request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=keys)
-        return LeaseTtl.of(await self._calls.read(lambda e: e.lease.LeaseTimeToLive, request, timeout))
-
-    async def leases(self, *, timeout: float | None = None) -> LeaseList:
-        """Return the ids of all leases."""
-        request = rpc_pb2.LeaseLeasesRequest()
-        return LeaseList.of(await self._calls.read(lambda e: e.lease.LeaseLeases, request, timeout))
-
-    async def lease_keep_alive_once(self, lease: int, *, timeout: float | None = None) -> LeaseKept:
-        """Renew a lease once, for its full TTL.
-
-        lease: the lease id. Raises `NotFound` if there is no such lease.
-        """
-        request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
-        # Renewal is idempotent, so it is retried like a read.
-        kept = LeaseKept.of(await self._calls.read(keep_alive_once, request, timeout))
-        if not kept.ttl:
-            raise LeaseNotFound(LEASE_NOT_FOUND.message)
-        return kept
-
-    def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> KeepAlive:
-        """Renew a lease in the background during an `async with` block.
-
-        lease: the lease id. Raises `NotFound` if there is no such lease.
-        timeout: the seconds to wait for the first renewal before raising `Unavailable`.
-
-        Renewal continues across leader changes. Use `session` to also grant and revoke the lease.
-        """
-        return KeepAlive(self._leases, lease, timeout or self._calls.timeout)
+__getattr__ = client_alias(__name__)  # provides `KvClient`

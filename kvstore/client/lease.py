@@ -1,4 +1,4 @@
-"""Lease keep-alives. All leases of a client share one stream.
+"""The client's calls for leases, and keep-alives. All leases of a client are renewed over one stream.
 
 Each lease is renewed every third of its TTL. If the stream breaks, or the member is unreachable or has no leader, the
 client immediately renews all leases on the next member, which forwards renewals to the leader. A lease therefore
@@ -18,9 +18,10 @@ from typing import Any, Final, Self, TypeAlias
 
 import grpc.aio
 
+from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, NotFound, Overloaded, Unavailable
-from kvstore.client.types import LeaseKept
+from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Overloaded, Unavailable
+from kvstore.client.types import Header, LeaseGrant, LeaseKept, LeaseList, LeaseRevoked, LeaseTtl
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
@@ -28,6 +29,71 @@ RENEWALS_PER_TTL: Final = 3
 RESPONSE_SECONDS_MAX: Final = 2.0  # without a response, before the client tries another member
 POLL_SECONDS: Final = 0.25
 _Once: TypeAlias = Callable[..., Awaitable[rpc_pb2.LeaseKeepAliveResponse]]
+
+
+class LeaseCalls:
+    """The part of `Client` for leases."""
+
+    _calls: Calls
+    _leases: "LeaseHub"
+
+    async def lease_grant(
+        self, ttl: int, lease: int = 0, *, idempotency_key: str | None = None, timeout: float | None = None
+    ) -> LeaseGrant:
+        """Create a lease. Pass the result's `id` to `put` to have a key deleted when the lease expires.
+
+        ttl: the seconds until the lease expires unless it is renewed. The server may grant more; see the result's
+            `ttl`.
+        lease: the id to use, or 0 to let the server choose one.
+        idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
+        """
+        request = rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease)
+        return LeaseGrant.of(await self._calls.mutate(lambda e: e.lease.LeaseGrant, request, timeout, idempotency_key))
+
+    async def lease_revoke(self, lease: int, *, timeout: float | None = None) -> LeaseRevoked:
+        """Revoke a lease and delete its keys atomically.
+
+        lease: the lease id. Raises `NotFound` if there is no such lease.
+        """
+        request = rpc_pb2.LeaseRevokeRequest(ID=lease)
+        response = await self._calls.mutate(lambda e: e.lease.LeaseRevoke, request, timeout)
+        return LeaseRevoked(Header.of(response.header))
+
+    async def lease_time_to_live(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseTtl:
+        """Return the seconds that a lease has left in the result's `ttl`, which is -1 if there is no such lease.
+
+        lease: the lease id.
+        keys: also return the keys attached to the lease.
+        """
+        request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=keys)
+        return LeaseTtl.of(await self._calls.read(lambda e: e.lease.LeaseTimeToLive, request, timeout))
+
+    async def leases(self, *, timeout: float | None = None) -> LeaseList:
+        """Return the ids of all leases."""
+        request = rpc_pb2.LeaseLeasesRequest()
+        return LeaseList.of(await self._calls.read(lambda e: e.lease.LeaseLeases, request, timeout))
+
+    async def lease_keep_alive_once(self, lease: int, *, timeout: float | None = None) -> LeaseKept:
+        """Renew a lease once, for its full TTL.
+
+        lease: the lease id. Raises `NotFound` if there is no such lease.
+        """
+        request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
+        # Renewal is idempotent, so it is retried like a read.
+        kept = LeaseKept.of(await self._calls.read(keep_alive_once, request, timeout))
+        if not kept.ttl:
+            raise LeaseNotFound(LEASE_NOT_FOUND.message)
+        return kept
+
+    def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> "KeepAlive":
+        """Renew a lease in the background during an `async with` block.
+
+        lease: the lease id. Raises `NotFound` if there is no such lease.
+        timeout: the seconds to wait for the first renewal before raising `Unavailable`.
+
+        Renewal continues across leader changes. Use `session` to also grant and revoke the lease.
+        """
+        return KeepAlive(self._leases, lease, timeout or self._calls.timeout)
 
 
 class KeepAlive:

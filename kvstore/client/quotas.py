@@ -9,8 +9,9 @@ for quota in (await client.quotas()).prefixes:
 from dataclasses import dataclass
 from typing import SupportsIndex, final
 
+from kvstore.client.calls import Calls
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.erasure import ErasureClient
+from kvstore.client.former_names import client_alias
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.common import levels
 from kvstore.pb import quota_pb2 as pb
@@ -77,8 +78,10 @@ class Quotas:
     topics: tuple[TopicLimits, ...] = ()
 
 
-class QuotaClient(ErasureClient):
-    """The calls for quotas, which `Client` inherits."""
+class QuotaCalls:
+    """The part of `Client` for quotas and the limits of topics."""
+
+    _calls: Calls
 
     async def quotas(self, *, timeout: float | None = None) -> Quotas:
         """Return the quotas with their usage. Requires kvstore.
@@ -170,3 +173,6 @@ def _check_limits(bits: int, **limits: object) -> None:
             raise TypeError(f"{name} must be an integer, not {limit!r}")
         if not 0 <= int(limit) < 1 << bits:
             raise ValueError(f"{name} must be between 0 and {(1 << bits) - 1}, not {limit}")
+
+
+__getattr__ = client_alias(__name__)  # provides `QuotaClient`

@@ -22,7 +22,8 @@ from kvstore.client.calls import Calls
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
-from kvstore.client.history import HistoryClient, Time
+from kvstore.client.history import Time
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import error_text, failure_of
 from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
@@ -57,7 +58,7 @@ class Subscription:
 
     def __init__(
         self,
-        client: HistoryClient,
+        client: KeysAndLeases,
         calls: Calls,
         task_calls: TaskCalls,
         name: str,

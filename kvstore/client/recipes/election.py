@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Self
 
 from kvstore.client.errors import ClientError, NotLeader
-from kvstore.client.kv import KvClient
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes import lock_queue
 from kvstore.client.recipes.lock_queue import Claim, Claimant
 from kvstore.client.recipes.session import SESSION_TTL, Session
@@ -27,7 +27,9 @@ from kvstore.client.types import Bytes, KeyValue
 class Election(Claimant):
     """A leader election, returned by `Client.election`. Enter it to campaign; observing does not require that."""
 
-    def __init__(self, client: KvClient, name: Bytes, ttl: int = SESSION_TTL, session: Session | None = None) -> None:
+    def __init__(
+        self, client: KeysAndLeases, name: Bytes, ttl: int = SESSION_TTL, session: Session | None = None
+    ) -> None:
         super().__init__(client, name, ttl, session)
         self._client = client
 

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from kvstore.client.errors import ClientError
-from kvstore.client.kv import KvClient
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.lock_queue import Claim, Claimant
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, Header
@@ -29,7 +29,7 @@ class Lock(Claimant):
     the same name and session do not exclude each other.
     """
 
-    def __init__(self, client: KvClient, name: Bytes, ttl: int = LOCK_TTL, session: Session | None = None) -> None:
+    def __init__(self, client: KeysAndLeases, name: Bytes, ttl: int = LOCK_TTL, session: Session | None = None) -> None:
         super().__init__(client, name, ttl, session)
         self._stack = AsyncExitStack()
 

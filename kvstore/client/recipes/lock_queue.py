@@ -15,7 +15,7 @@ from typing import Any
 
 from kvstore.client import txn
 from kvstore.client.errors import CLIENT_CLOSED, Compacted, SessionExpired
-from kvstore.client.kv import KvClient
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
 
@@ -83,7 +83,7 @@ class Claim:
 class Claimant(ABC):
     """The base of Lock and Election: a claim, and a session that is either private or shared."""
 
-    def __init__(self, client: KvClient, name: Bytes, ttl: int, session: Session | None) -> None:
+    def __init__(self, client: KeysAndLeases, name: Bytes, ttl: int, session: Session | None) -> None:
         """Use `session`, which must outlive this object, or create a session with `ttl` if it is None."""
         self._own_session = session is None
         self._session = Session(client, ttl) if session is None else session
@@ -119,12 +119,12 @@ class Claimant(ABC):
     def _not_held(self) -> Exception: ...
 
 
-async def first(client: KvClient, name: Bytes) -> GetResult:
+async def first(client: KeysAndLeases, name: Bytes) -> GetResult:
     """Return the oldest key, whose owner holds the lock or is the leader."""
     return await client.get(_prefix_of(name), **_FIRST)
 
 
-async def wait_deleted(client: KvClient, key: bytes, revision: int) -> None:
+async def wait_deleted(client: KeysAndLeases, key: bytes, revision: int) -> None:
     """Wait until a key that existed at `revision` is deleted. Also returns if later revisions were compacted."""
     async with client.watch(key, start_revision=revision + 1, only="DELETE") as watch:
         try:
@@ -135,7 +135,7 @@ async def wait_deleted(client: KvClient, key: bytes, revision: int) -> None:
             raise SessionExpired(CLIENT_CLOSED) from None
 
 
-async def observe(client: KvClient, name: Bytes) -> AsyncIterator[GetResult]:
+async def observe(client: KeysAndLeases, name: Bytes) -> AsyncIterator[GetResult]:
     """Yield the current holder, and then every new value and every new holder. Compacted values are skipped."""
     last = None
     while True:

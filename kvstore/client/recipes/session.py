@@ -11,7 +11,7 @@ from typing import Final, Self, TypeVar
 
 from kvstore.client.calls import with_header
 from kvstore.client.errors import CLIENT_CLOSED, ClientError, SessionExpired, Unavailable
-from kvstore.client.kv import KvClient
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.lease import KeepAlive
 from kvstore.common.reserved import WORKER_LEASE
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
@@ -30,7 +30,7 @@ class Session:
         a response. A new leader extends all leases. This is safe only for work that the cluster fences, unlike a lock.
     """
 
-    def __init__(self, client: KvClient, ttl: int = SESSION_TTL, *, outlasts_outages: bool = False) -> None:
+    def __init__(self, client: KeysAndLeases, ttl: int = SESSION_TTL, *, outlasts_outages: bool = False) -> None:
         self.client = client
         self.lease = 0  # the lease id, which `put` takes to attach a key to the session
         self._ttl = ttl

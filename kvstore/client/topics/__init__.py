@@ -4,12 +4,14 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from kvstore.client import txn
+from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed
-from kvstore.client.history import HistoryClient
+from kvstore.client.former_names import client_alias
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common import topics
 from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
@@ -43,10 +45,15 @@ class Published:
     repeated: bool  # the id was a duplicate, so nothing was published
 
 
-class TopicClient(HistoryClient):
-    """The calls for topics and event streams, which `Client` inherits."""
+class TopicCalls:
+    """The part of `Client` that publishes to topics and event streams. It uses the client's keys and leases."""
 
+    _calls: Calls
     _ids: tuple[int, float] = (0, 0.0)  # the lease for new message ids, and the loop time until which to use it
+
+    @property
+    def _kv(self) -> KeysAndLeases:
+        return cast(KeysAndLeases, self)
 
     async def publish(
         self,
@@ -81,7 +88,7 @@ class TopicClient(HistoryClient):
             return Published(result.header.revision, repeated=False)
         when = [] if expected is None else [txn.version(put.key).equals(expected)]
         if not id:
-            done = await self.txn(when, [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
+            done = await self._kv.txn(when, [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
         else:
             done = await self._publish_once(topics.id_key(topic, id), when, put, timeout)
             if not done.succeeded and (known := done.responses[0].kvs):  # type: ignore[union-attr]
@@ -108,14 +115,14 @@ class TopicClient(HistoryClient):
         """Return the lease for id markers. Each lease is used for ten minutes and expires ten minutes later."""
         now = asyncio.get_running_loop().time()
         if now >= self._ids[1]:
-            self._ids = ((await self.lease_grant(2 * ID_SECONDS)).id, now + ID_SECONDS)
+            self._ids = ((await self._kv.lease_grant(2 * ID_SECONDS)).id, now + ID_SECONDS)
         return self._ids[0]
 
     async def topics(self, *, timeout: float | None = None) -> list[str]:
         """Return the names of all topics that have messages."""
         found: list[str] = []
         first, end = TOPIC_KEYS, TOPIC_KEYS[:-1] + b"0"
-        while kvs := (await self.get(first, end, limit=1, keys_only=True, timeout=timeout)).kvs:
+        while kvs := (await self._kv.get(first, end, limit=1, keys_only=True, timeout=timeout)).kvs:
             name = kvs[0].key[len(TOPIC_KEYS) :].partition(b"/")[0]
             if topics.split_key(kvs[0].key) is not None:
                 found.append(name.decode(errors="replace"))
@@ -161,7 +168,7 @@ class TopicClient(HistoryClient):
     ) -> int:
         """version_key: remembers the version, so that deleting the last events does not lower it."""
         while True:  # it is repeated only if another append has succeeded
-            stored = [] if version_key is None else (await self.get(version_key, timeout=timeout)).kvs
+            stored = [] if version_key is None else (await self._kv.get(version_key, timeout=timeout)).kvs
             last = await self._last_event(stream, timeout)
             if stored and stored[0].value.isdigit():
                 last = max(last, int(stored[0].value))
@@ -174,12 +181,14 @@ class TopicClient(HistoryClient):
             if version_key is not None:
                 when.append(txn.mod_revision(version_key).equals(stored[0].mod_revision if stored else 0))
                 puts.append(txn.put(version_key, str(last + len(events))))
-            if (await self.txn(when, puts, timeout=timeout)).succeeded:
+            if (await self._kv.txn(when, puts, timeout=timeout)).succeeded:
                 return last + len(events)
 
     async def _last_event(self, stream: str, timeout: float | None) -> int:
         first, end, limit = _event_key(stream, 0), _event_key(stream, _EVENTS_MAX), 1
-        while kvs := (await self.get(first, end, order="descend", limit=limit, keys_only=True, timeout=timeout)).kvs:
+        while kvs := (
+            await self._kv.get(first, end, order="descend", limit=limit, keys_only=True, timeout=timeout)
+        ).kvs:
             for kv in kvs:
                 if len(kv.key) == len(first) and kv.key[-_EVENT_DIGITS:].isdigit():
                     return int(kv.key[-_EVENT_DIGITS:])
@@ -194,3 +203,6 @@ def _check_expected(expected: object) -> None:
 
 def _event_key(stream: str, number: int) -> bytes:
     return to_bytes(f"{stream}/{number:0{_EVENT_DIGITS}}")
+
+
+__getattr__ = client_alias(__name__)  # provides `TopicClient`

@@ -13,7 +13,7 @@ from math import inf
 from typing import Final, final
 
 from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired, Unavailable
-from kvstore.client.kv import KvClient
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.tasks.work import WorkStream, must_confirm
 from kvstore.client.topics.failures import error_text
@@ -31,7 +31,7 @@ PRUNED: Final = "the message was pruned from the history, or erased"
 @final
 class Inbox:
     def __init__(
-        self, client: KvClient, tasks: TaskCalls, queue: str, prefetch: int, ttl: int, on_gap: OnGap | None
+        self, client: KeysAndLeases, tasks: TaskCalls, queue: str, prefetch: int, ttl: int, on_gap: OnGap | None
     ) -> None:
         self._client = client
         self._tasks = tasks

@@ -14,7 +14,7 @@ from typing import Final, Self, final
 from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError
-from kvstore.client.kv import KvClient
+from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import RETRY_SECONDS, Session, T
 from kvstore.client.topics.throttling import until_admitted
 
@@ -26,7 +26,7 @@ TRUSTED_PART: Final = 0.8  # of the TTL after a renewal; the rest allows for not
 
 @final
 class SubscriptionSession(Session):
-    def __init__(self, client: KvClient, ttl: Duration) -> None:
+    def __init__(self, client: KeysAndLeases, ttl: Duration) -> None:
         super().__init__(client, math.ceil(duration_ms("ttl", ttl) / 1000), outlasts_outages=True)
         self.run_timeout = 0.0  # of the handler, in seconds
         self.needs_pause = False  # the next delivery must first await `pause`
@@ -65,7 +65,7 @@ class SubscriptionSession(Session):
     async def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
         assert self._kept is not None
         ttl = self._kept.ttl
-        stand_in: KvClient | None = None
+        stand_in = None
         async with AsyncExitStack() as stack:
             while not (self.is_lost or loop.is_closed()):
                 if self._is_in_doubt() or self._is_pinged:
@@ -75,8 +75,7 @@ class SubscriptionSession(Session):
                     loop.call_soon_threadsafe(self._answer_ping)
                 elif self._should_renew(ttl) and self.client._connect_again is not None:
                     if stand_in is None:
-                        stand_in = self.client._connect_again()
-                        stack.push_async_callback(stand_in.close)
+                        stand_in = await stack.enter_async_context(self.client._connect_again())
                     with suppress(ClientError):
                         await stand_in.lease_keep_alive_once(self.lease, timeout=ttl / 3)
                         self._renewed_at = time.monotonic()

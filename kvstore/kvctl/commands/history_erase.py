@@ -21,7 +21,7 @@ from kvstore.kvctl.times import shown_ns
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.client.erasure import EraseResult, Erasure, ErasureProgress, Erasures
+    from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
 
 POLL_SECONDS: Final = 0.25
 PROBLEM_SECONDS: Final = 3.0  # `erase` stops waiting when only members with a problem have been left for this long

@@ -1,6 +1,7 @@
 """Renamed parts of the Python API still work under their former names."""
 
 import asyncio
+import importlib
 import inspect
 from collections.abc import Iterator
 from dataclasses import asdict
@@ -38,6 +39,17 @@ def address() -> Iterator[str]:
 )
 def test_a_former_name_is_an_alias(owner: object, former: str, name: str) -> None:
     assert getattr(owner, former) is getattr(owner, name)
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["kv.KvClient", "erasure.ErasureClient", "quotas.QuotaClient", "history.HistoryClient", "topics.TopicClient"],
+)
+def test_a_former_base_class_is_an_alias_of_client(path: str) -> None:
+    name, former = path.split(".")
+    module = importlib.import_module(f"kvstore.client.{name}")
+    assert getattr(module, former) is Client
+    assert not hasattr(module, "Client")
 
 
 @pytest.mark.parametrize("option", ["isolated", "in_process"])

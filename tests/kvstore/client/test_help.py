@@ -29,6 +29,11 @@ def test_every_public_method_has_a_self_contained_docstring(name: str, method: A
     assert not re.search(r"\w\.(py|md)\b", text), f"{name} sends its reader to a file"
 
 
+def test_no_part_of_the_client_hides_a_method_of_another() -> None:
+    names = [name for part in Client.__mro__[1:-1] for name, value in vars(part).items() if inspect.isfunction(value)]
+    assert sorted(names) == sorted(set(names))
+
+
 @pytest.mark.parametrize(("name", "method"), methods(Client))
 def test_every_argument_is_explained(name: str, method: Any) -> None:
     taken = re.findall(r"(\w+)(?:=0)?[,)]", parameters(method, bound=True))

@@ -9,7 +9,8 @@ while (await client.erasures()).pending(erasure.number):
 from dataclasses import dataclass
 from typing import final
 
-from kvstore.client.kv import KvClient
+from kvstore.client.calls import Calls
+from kvstore.client.former_names import client_alias
 from kvstore.client.types import Bytes, key_range
 from kvstore.pb import history_pb2 as pb
 
@@ -70,8 +71,10 @@ class Erasures:
         return tuple(one for one in self.members if one.finished < number)
 
 
-class ErasureClient(KvClient):
-    """The calls for erasing, which `Client` inherits."""
+class ErasureCalls:
+    """The part of `Client` that erases past values."""
+
+    _calls: Calls
 
     async def erase_history(
         self,
@@ -120,3 +123,6 @@ class ErasureClient(KvClient):
                 ErasureProgress(one.member, one.name, one.finished, one.activity, one.problem) for one in found.members
             ),
         )
+
+
+__getattr__ = client_alias(__name__)  # provides `ErasureClient`

@@ -19,7 +19,7 @@ from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoints import Endpoint, wait_for_quota
 from kvstore.client.errors import QuotaExceeded, Unavailable, Unimplemented
-from kvstore.client.quotas import QuotaClient
+from kvstore.client.former_names import client_alias
 from kvstore.client.types import Bytes, Change, KeyValue, key_range, to_bytes
 from kvstore.pb import history_pb2 as pb
 
@@ -168,8 +168,10 @@ class Differences:
         return aiter(self.items)
 
 
-class HistoryClient(QuotaClient):
-    """The history calls, which `Client` inherits."""
+class HistoryCalls:
+    """The part of `Client` that reads the history and sets its retention policy."""
+
+    _calls: Calls
 
     def history(
         self,
@@ -501,3 +503,6 @@ def _differences(message: pb.DiffResponse) -> Iterable[Difference]:
             one.before_ttl_ms / 1000 if one.HasField("before_ttl_ms") else None,
             one.after_ttl_ms / 1000 if one.HasField("after_ttl_ms") else None,
         )
+
+
+__getattr__ = client_alias(__name__)  # provides `HistoryClient`

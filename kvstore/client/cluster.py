@@ -1,0 +1,244 @@
+"""The client's calls that inspect and maintain the cluster: members, feature levels, snapshots and alarms."""
+
+import hashlib
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from typing import Final, Literal
+
+from kvstore.client.calls import Calls
+from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.errors import DataLoss, Unavailable, Unimplemented
+from kvstore.client.types import (
+    Alarm,
+    AlarmList,
+    ClusterTime,
+    Downgrade,
+    HashKv,
+    MemberAdded,
+    MemberList,
+    PeerList,
+    SnapshotPart,
+    Status,
+)
+from kvstore.pb import peer_pb2, rpc_pb2
+
+DEFRAGMENT_TIMEOUT_SECONDS: Final = 600.0
+SNAPSHOT_TIMEOUT_SECONDS: Final = 600.0  # a member builds the whole file before it sends the first byte
+
+
+class ClusterCalls:
+    """The part of `Client` for the cluster's members and maintenance."""
+
+    _calls: Calls
+    _pool: EndpointPool
+
+    async def member_list(self, *, linearizable: bool = True, timeout: float | None = None) -> MemberList:
+        """Return the members of the cluster and their addresses.
+
+        linearizable: if False, return the serving member's local view, which is available without a quorum.
+        """
+        request = rpc_pb2.MemberListRequest(linearizable=linearizable)
+        return MemberList.of(await self._calls.read(lambda e: e.cluster.MemberList, request, timeout))
+
+    async def refresh_endpoints(self, *, timeout: float | None = None) -> None:
+        """Fetch the addresses of all voting members and add them to this client's endpoints for failover.
+
+        Call it again after membership changes. The addresses are the members' `--advertise-client-urls`, which must be
+        reachable from this program.
+        """
+        found = (await self.member_list(linearizable=False, timeout=timeout)).members
+        self._pool.learn([url for one in found if one.name and not one.is_learner for url in one.client_urls])
+
+    sync = refresh_endpoints  # the former name
+
+    async def peers(self, *, timeout: float | None = None) -> PeerList:
+        """Return each member's reachability and replication lag, and the autopilot's next action for it.
+
+        This call needs neither a leader nor a quorum.
+        """
+        request = peer_pb2.ListPeersRequest()
+        try:
+            return PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout))
+        except Unimplemented:  # an older member; during an upgrade, other members may support the call
+            for endpoint in self._pool.endpoints:
+                with suppress(Unimplemented, Unavailable):
+                    return PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout, endpoint.url))
+            raise
+
+    async def set_voters(self, voters: int | None, *, timeout: float | None = None) -> None:
+        """Set the target number of voters. The cluster promotes learners or demotes voters to reach it.
+
+        voters: preferably an odd number. With None, every member votes, up to the leader's `--voters-max`.
+        """
+        request = peer_pb2.SetVotersRequest(voters=voters or 0)
+        await self._calls.mutate(lambda e: e.peers.SetVoters, request, timeout)
+
+    async def cluster_time(self, *, timeout: float | None = None) -> ClusterTime:
+        """Return the cluster time, which timestamps changes and starts tasks, and each member's clock skew."""
+        return ClusterTime.of(await self._calls.read(lambda e: e.peers.Time, peer_pb2.TimeRequest(), timeout))
+
+    async def correct_time(self, *, timeout: float | None = None) -> float:
+        """Reset a cluster time that has run ahead of the voters' clocks. Returns the correction in seconds."""
+        request = peer_pb2.CorrectTimeRequest()
+        return (await self._calls.mutate(lambda e: e.peers.CorrectTime, request, timeout)).corrected / 1e9
+
+    async def feature_level(self, *, timeout: float | None = None) -> int:
+        """Return the cluster's feature level. Raises `Unimplemented` if the member predates level 3, or is etcd."""
+        return (await self._calls.read(lambda e: e.peers.Features, peer_pb2.FeaturesRequest(), timeout)).level
+
+    async def raise_feature_level(self, *, timeout: float | None = None) -> int:
+        """Raise the feature level to the newest and return it. No member can be rolled back afterwards. Requires root.
+
+        Raises `PreconditionFailed` if a member runs an older release, and `Unavailable` if one is unreachable.
+        """
+        request = peer_pb2.RaiseFeatureLevelRequest()
+        return (await self._calls.mutate(lambda e: e.peers.RaiseFeatureLevel, request, timeout)).level
+
+    async def member_invite(self, ttl: int = 3600, *, timeout: float | None = None) -> str:
+        """Return a token that lets one new member join with `kvstore serve --join ADDRESS --join-token TOKEN`.
+
+        ttl: the seconds for which the token is valid.
+        """
+        request = peer_pb2.InviteRequest(seconds=ttl)
+        return (await self._calls.mutate(lambda e: e.peers.Invite, request, timeout)).token
+
+    async def member_add(
+        self, peer_urls: Sequence[str], *, learner: bool = False, timeout: float | None = None
+    ) -> MemberAdded:
+        """Add a member to the cluster. Start it afterwards with `--initial-cluster-state=existing`.
+
+        peer_urls: the addresses at which the other members will reach the new member.
+        learner: add it as a learner, which receives all data but does not vote until `member_promote`.
+
+        Raises `ClientError` if too few members are connected to add one safely.
+        """
+        request = rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=learner)
+        return MemberAdded.of(await self._calls.mutate(lambda e: e.cluster.MemberAdd, request, timeout))
+
+    async def member_remove(self, member_id: int, *, timeout: float | None = None) -> MemberList:
+        """Remove a member permanently and return the remaining members. Its process exits, and its id is not reused.
+
+        member_id: an id from `member_list`. Raises `NotFound` if there is no such member.
+        """
+        request = rpc_pb2.MemberRemoveRequest(ID=member_id)
+        return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberRemove, request, timeout))
+
+    async def member_update(
+        self, member_id: int, peer_urls: Sequence[str], *, timeout: float | None = None
+    ) -> MemberList:
+        """Replace a member's peer URLs.
+
+        member_id: an id from `member_list`. Raises `NotFound` if there is no such member.
+        peer_urls: the addresses at which the other members will reach the member.
+        """
+        request = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=peer_urls)
+        return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberUpdate, request, timeout))
+
+    async def member_promote(self, member_id: int, *, timeout: float | None = None) -> MemberList:
+        """Promote a learner to a voter.
+
+        member_id: an id from `member_list`. Raises `PreconditionFailed` until the learner has caught up.
+        """
+        request = rpc_pb2.MemberPromoteRequest(ID=member_id)
+        return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberPromote, request, timeout))
+
+    async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
+        """Transfer leadership to another member. The current leader must be this client's only endpoint.
+
+        member_id: the id of a voter.
+        """
+        request = rpc_pb2.MoveLeaderRequest(targetID=member_id)
+        await self._calls.mutate(lambda e: e.maintenance.MoveLeader, request, timeout)
+
+    async def status(self, endpoint: str | None = None, *, timeout: float | None = None) -> Status:
+        """Return a member's version, database size, Raft state and errors.
+
+        endpoint: the address of the member, or None for any member.
+        """
+        request = rpc_pb2.StatusRequest()
+        return Status.of(await self._calls.read(lambda e: e.maintenance.Status, request, timeout, endpoint))
+
+    async def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: float | None = None) -> HashKv:
+        """Return a hash of a member's keys. Different hashes at the same revisions indicate corruption.
+
+        endpoint: the address of the member, or None for any member.
+        revision: the last revision to include, or 0 for the current revision.
+        """
+        request = rpc_pb2.HashKVRequest(revision=revision)
+        return HashKv.of(await self._calls.read(lambda e: e.maintenance.HashKV, request, timeout, endpoint))
+
+    async def snapshot(
+        self, endpoint: str | None = None, *, timeout: float = SNAPSHOT_TIMEOUT_SECONDS
+    ) -> AsyncGenerator[SnapshotPart, None]:
+        """Stream a snapshot of a member. Concatenate the `blob` of each part to obtain the snapshot file.
+
+        endpoint: the address of the member, or None for any member.
+        timeout: the seconds to wait for each part. The member builds the whole file before it sends the first part.
+
+        Raises `DataLoss` if the checksum does not match, and `Unavailable` if the connection breaks. A download cannot
+        be resumed, because another member would produce a different file.
+        """
+        stream = await self._calls.open(lambda e: e.maintenance.Snapshot, rpc_pb2.SnapshotRequest(), timeout, endpoint)
+        digest = hashlib.sha256()
+        last = b""
+        async with aclosing(stream.messages(timeout)) as messages:
+            async for message in messages:
+                part = SnapshotPart.of(message)
+                digest.update(last)
+                last = part.blob
+                yield part
+        if last != digest.digest():
+            raise DataLoss("the received snapshot is corrupt or incomplete")
+
+    async def backup(self, endpoint: str | None = None, *, timeout: float = 60.0) -> AsyncGenerator[SnapshotPart, None]:
+        """Stream a complete, unencrypted backup of a member. Concatenate the `blob` of each part to obtain the file.
+
+        endpoint: the address of the member, or None for any member.
+        timeout: the seconds to wait for each part.
+
+        A part's `remaining` counts the bytes of the store before compression. Raises `Unavailable` if the connection
+        breaks; the download cannot be resumed.
+        """
+        stream = await self._calls.open(lambda e: e.peers.Backup, peer_pb2.BackupRequest(), timeout, endpoint)
+        async with aclosing(stream.messages(timeout)) as messages:
+            async for message in messages:
+                yield SnapshotPart.of(message)
+
+    async def alarms(self, *, timeout: float | None = None) -> AlarmList:
+        """Return the active alarms.
+
+        NOSPACE means that the quota is exhausted, and rejects writes that need more space. CORRUPT means that a
+        member's data is corrupt, and rejects all writes.
+        """
+        request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
+        return AlarmList.of(await self._calls.read(lambda e: e.maintenance.Alarm, request, timeout))
+
+    async def alarm_disarm(self, alarm: Alarm, *, timeout: float | None = None) -> AlarmList:
+        """Clear an alarm after freeing space or replacing the corrupt member. Returns the cleared alarms.
+
+        alarm: an alarm returned by `alarms`.
+        """
+        off, kind = rpc_pb2.AlarmRequest.DEACTIVATE, rpc_pb2.AlarmType.Value(alarm.type)
+        request = rpc_pb2.AlarmRequest(action=off, memberID=alarm.member_id, alarm=kind)
+        return AlarmList.of(await self._calls.mutate(lambda e: e.maintenance.Alarm, request, timeout))
+
+    async def defragment(self, endpoint: str, *, timeout: float = DEFRAGMENT_TIMEOUT_SECONDS) -> None:
+        """Make a member return unused disk space to the operating system. It keeps serving requests meanwhile.
+
+        endpoint: the address of the member.
+        """
+        await self._calls.read(lambda e: e.maintenance.Defragment, rpc_pb2.DefragmentRequest(), timeout, endpoint)
+
+    async def downgrade(
+        self, action: Literal["validate", "enable", "cancel"], version: str = "", *, timeout: float | None = None
+    ) -> Downgrade:
+        """Prepare the cluster for members of the previous minor version.
+
+        action: "validate" checks whether a downgrade is possible, "enable" starts it, and "cancel" cancels it.
+        version: the target version, such as "3.5". It is not needed to cancel.
+
+        Raises `InvalidRequest` or `PreconditionFailed` if the downgrade is not possible.
+        """
+        wanted = rpc_pb2.DowngradeRequest.DowngradeAction.Value(action.upper())
+        request = rpc_pb2.DowngradeRequest(action=wanted, version=version)
+        return Downgrade.of(await self._calls.mutate(lambda e: e.maintenance.Downgrade, request, timeout))

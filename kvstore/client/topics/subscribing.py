@@ -1,0 +1,150 @@
+"""The client's calls that create ordered subscriptions (subscription.py) and consumer groups (consumer.py)."""
+
+from collections.abc import AsyncGenerator
+from typing import Unpack, cast
+
+from kvstore.client.calls import Calls
+from kvstore.client.consumer import PREFETCH, Consumer, DeadLetter, dead_letters
+from kvstore.client.history import HistoryCalls, Time
+from kvstore.client.kv import KeysAndLeases
+from kvstore.client.recipes.lock import LOCK_TTL
+from kvstore.client.subscription import Subscription
+from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.gaps import OnGap
+from kvstore.client.topics.options import RetryOptions, SubscriptionOptions, subscription_request
+from kvstore.client.types import (
+    Bytes,
+)
+
+
+class SubscriptionCalls:
+    """The part of `Client` that consumes topics. It uses the client's keys, leases, history and tasks."""
+
+    _calls: Calls
+
+    @property
+    def tasks(self) -> TaskCalls:
+        raise NotImplementedError  # `Client` provides it
+
+    def subscribe(
+        self,
+        name: str,
+        key: Bytes = b"",
+        range_end: Bytes | None = None,
+        *,
+        prefix: bool = False,
+        topic: str = "",
+        from_revision: int = 0,
+        from_time: Time | None = None,
+        only_new: bool = False,
+        ttl: int = LOCK_TTL,
+        on_gap: OnGap | None = None,
+        **options: Unpack[RetryOptions],
+    ) -> Subscription:
+        """Read changes in revision order, resuming at an offset that the cluster stores. Requires kvstore.
+
+        One subscriber per name is active at a time, and `async with` waits until it is this one. Iterate over the
+        subscription, and call `done`, `ack` or `failed` for each change. To share messages among consumers, use
+        `consume`.
+
+        name: the name of the subscription. A consumer group cannot have the same one.
+        ttl: the seconds after which a standby subscriber takes over from an unreachable one.
+        on_gap: a function that is called, instead of raising `MessagesPruned`, if unread changes were pruned.
+
+        The other arguments configure a new subscription. An existing one must read the same topic or keys, and takes
+        only the options that it does not have yet.
+
+        topic: a topic name or pattern, as for `consume`. `Message.of` converts a change to a message.
+        key, range_end, prefix: the keys to read instead, as for `get`. Without a topic or keys, a new subscription
+            reads all keys.
+        from_revision, from_time, only_new: where to start if no offset is stored yet. The default is the first change.
+        retries: how many times a failed change is retried before it is dead-lettered. By default, none is skipped.
+        backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
+        run_timeout: the seconds that the handler may take for a change. The default is no limit.
+        """
+        return Subscription(
+            cast(KeysAndLeases, self),
+            self._calls,
+            self.tasks,
+            name,
+            key,
+            range_end,
+            prefix=prefix,
+            from_revision=from_revision,
+            from_time=from_time,
+            only_new=only_new,
+            ttl=ttl,
+            topic=topic,
+            on_gap=on_gap,
+            **options,
+        )
+
+    def consume(
+        self,
+        name: str,
+        key: Bytes = b"",
+        *,
+        prefetch: int = PREFETCH,
+        ttl: int = LOCK_TTL,
+        at_once: int | None = None,
+        on_gap: OnGap | None = None,
+        **options: Unpack[SubscriptionOptions],
+    ) -> Consumer:
+        """Join a consumer group, in which each message is assigned to one consumer at a time. Requires kvstore.
+
+        `async with` creates the group's subscription if it does not exist. Iterate over the consumer, and call `done`,
+        `ack` or `failed` for each message. Delivery is at-least-once. Messages with the same key are delivered one at a
+        time, in order.
+
+        name: the name of the consumer group.
+        prefetch: the maximum number of unacknowledged messages that this consumer holds.
+        at_once: the former name of `prefetch`.
+        ttl: the seconds after which the messages of an unreachable consumer are reassigned.
+        on_gap: a function that is called, instead of raising `MessagesPruned`, if unread messages were pruned.
+
+        The other arguments configure a new subscription. An existing one must read the same topic or keys.
+
+        topic: a topic name, or a pattern in which `*` matches any text and `?` any character.
+        key, range_end, prefix: the keys whose changes to read instead, as for `get`. Without a topic or keys, the
+            subscription must already exist.
+        from_revision, from_time, only_new: where to start. The default is the first message.
+        retries: how many times a failed message is retried before it is dead-lettered. The default is 3.
+        backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
+        run_timeout: the seconds that the handler may take for a message. The default is no limit.
+        """
+        request = subscription_request(name, key, keep=True, **options)
+        prefetch = prefetch if at_once is None else at_once
+        return Consumer(cast(KeysAndLeases, self), self.tasks, request, prefetch, ttl, self._calls.timeout, on_gap)
+
+    async def set_subscription(
+        self,
+        name: str,
+        key: Bytes = b"",
+        *,
+        ordered: bool = False,
+        timeout: float | None = None,
+        **options: Unpack[SubscriptionOptions],
+    ) -> None:
+        """Create, change or seek a subscription of either kind. Whatever is not given stays as it is.
+
+        name: the name of the subscription.
+        ordered: create an ordered subscription instead of a consumer group. An existing subscription keeps its kind.
+        key, range_end, prefix, topic: what to read, as for `consume`. A new subscription needs a topic or keys.
+        from_revision, from_time, only_new: seek. Each message from there on is delivered once, also to running
+            consumers. Raises `RevisionError` if the point is in the future or has been pruned.
+        retries, backoff, run_timeout: as for `consume`. A `run_timeout` of 0 and `retries=math.inf` remove the limit.
+        """
+        request = subscription_request(name, key, keep=False, **options)
+        if ordered:
+            await self._calls.repeat(lambda e: e.tasks.SetOrderedSubscription, request, timeout)
+        else:
+            await self.tasks.set_subscription(request, timeout=timeout)
+
+    def dead_letters(self, name: str) -> AsyncGenerator[DeadLetter, None]:
+        """Iterate over the dead-lettered messages of a subscription of either kind.
+
+        name: the name of the subscription. Raises `NotFound` if it does not exist.
+        """
+        return dead_letters(cast(HistoryCalls, self), self.tasks, name)
+
+    parked = dead_letters  # the former name
