@@ -170,7 +170,9 @@ class HistoryPruner:
         if self.budget != budget:  # measuring can take long, and pruning cannot be undone
             return Horizon()
         if self._size is not None and budget.bytes:
-            due = due.raised(Horizon(revisions=(self._size.due_revision(limit),)))
+            # The measurement estimates each change's overhead, so it may exceed what the marks say was ever written.
+            by_marks = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
+            due = due.raised(Horizon(revisions=(min(self._size.due_revision(limit), by_marks),)))
             budget.ClearField("bytes")
         return due.raised(Horizon(revisions=(due_revision(store, budget, now),)))
 

@@ -60,6 +60,7 @@ class _Progress:
     source: Subscription  # a copy
     search: Search
     resume: int  # where reading would have continued
+    retained: int = 0  # the first revision that retention keeps, even if a topic's limit drops it
     unread: int = 0  # the first revision after the offset that may have a wanted change
     pending: int = 0  # the lowest revision that is unread, in the queue or deferred
     needed: int = 0  # the lowest revision to keep, which may also be that of a dead letter
@@ -67,6 +68,10 @@ class _Progress:
     @property
     def bounds(self) -> tuple[bytes, bytes | None]:
         return self.search.low, self.search.high
+
+    def droppable(self, messages: list[tuple[int, Delivery]]) -> list[tuple[int, Delivery]]:
+        """A topic's limit spares the messages that consumers hold, or a group that lags could never finish one."""
+        return [(revision, one) for revision, one in messages if not one.holder or revision < self.retained]
 
 
 @final
@@ -195,6 +200,7 @@ class SubscriptionRetention:
                 one.unread = one.resume
             if one.resume < first and (one.unread < first or self._is_hidden(one)):
                 one.unread = one.resume  # earlier changes than the one that was found may be gone
+            one.retained = Horizon(due.keys, due.revisions).highest(*one.bounds)
             await self._examine_queue(one, first, budget)
             await budget.pause_if_spent()
         return found
@@ -214,13 +220,14 @@ class SubscriptionRetention:
     async def _examine_queue(self, one: _Progress, first: int, budget: Budget) -> None:
         """Call this after the offset was read, since messages move from the log to the queue to the dead letters."""
         store, name = self._replica.store, one.source.name
-        one.pending = min([one.unread, *_deferred_revisions(one.source)])
+        one.needed = one.pending = min([one.unread, *_deferred_revisions(one.source)])
         queue = self._ledger.queues.get(SUBSCRIPTION_QUEUE + name)
         if queue is not None and (queue.row.waiting or queue.row.delayed or queue.running):
-            one.pending = min([one.pending, *[revision for revision, _ in await self._messages(name, budget)]])
-        one.needed = one.pending
+            messages = await self._messages(name, budget)
+            one.pending = min([one.pending, *[revision for revision, _ in one.droppable(messages)]])
+            one.needed = min([one.needed, *[revision for revision, _ in messages]])
         if queue is not None and queue.row.dead:
-            one.needed = await oldest_dead_letter(store, name, first, one.pending, budget)
+            one.needed = await oldest_dead_letter(store, name, first, one.needed, budget)
 
     async def _messages(self, name: str, budget: Budget) -> list[tuple[int, Delivery]]:
         """Return the revision and the delivery of each message in the queue that is still to be delivered."""
@@ -248,7 +255,7 @@ class SubscriptionRetention:
     async def _record_gap(self, one: _Progress, first: int) -> None:
         name, check = one.source.name, _check(one, max(one.unread, first))
         check.gap.CopyFrom(Gap(first_revision=one.pending, last_revision=first - 1))
-        messages = await self._messages(name, self._replica.store.budget())
+        messages = one.droppable(await self._messages(name, self._replica.store.budget()))
         pruned, *later = _steps([delivery for revision, delivery in messages if revision < first])
         check.pruned.extend(pruned)
         await self._propose([check])

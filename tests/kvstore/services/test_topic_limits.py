@@ -10,13 +10,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.client import Client, MessagesPruned, TopicLimits
+from kvstore.client import Client, MessagesPruned, TopicLimits, txn
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
 from kvstore.kvctl.commands.history_replay import new_replica, row_of
 from kvstore.kvctl.failures import Failure
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.digest import digest
+from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.server.topics import message_keys as topic_keys
@@ -305,3 +306,33 @@ async def test_hot_counters_evict_only_their_own_history(
     assert len([one async for one in client.history("app/color")]) == 2
     assert size - 2 * MARK_BYTES < (await client.history_retention()).bytes < size * 1.1
     assert 1 < len(member.server.store.horizon.keys) <= 5
+
+
+async def test_a_limit_lets_a_consumer_finish_the_message_that_it_holds(
+    member: RunningMember, client: Client, limiter: TopicLimiter
+) -> None:
+    await client.set_topic_limits("orders", max_messages=1)
+    await publish(client, range(1))
+    async with client.consume("mail", topic="orders", prefetch=1) as messages:
+        message = await anext(aiter(messages))
+        await publish(client, range(1, 2), key="bob")
+        await limiter.enforce()
+        await prune(member, client)
+        assert not member.server.tasks.ledger.held[message.token].task.is_cancelled
+        assert await messages.done(message, [txn.increment("handled")])
+    assert (await kept(client), gaps(member)) == ([1], 0)
+
+
+async def test_a_limit_does_not_make_a_history_that_fits_its_policy_count_as_too_large(
+    member: RunningMember, client: Client, limiter: TopicLimiter
+) -> None:
+    await client.set_topic_limits("orders", max_messages=1)
+    first = (await client.put("config", "1")).header.revision
+    for number in range(100):
+        await client.txn(then=[txn.put(f"k/{key}", str(number)) for key in range(100)])
+    await publish(client, range(3))
+    await client.compact((await client.put("config", "2")).header.revision)
+    await client.set_history_retention(history_bytes(member.server.store) * 21 // 20)
+    await limiter.enforce()
+    await prune(member, client)
+    assert member.server.store.first_revision <= first
