@@ -2603,7 +2603,7 @@ class StagedGroup(_message.Message):
     id: _builtins.str
     """Id of the final task, once it is created."""
     queue: _builtins.str
-    """Queue of the final task."""
+    """Queue of the final task, followed by the group's serial once that task is created."""
     is_discarded: _builtins.bool
     timer: _builtins.bytes
     """Row key of the group's timer."""

@@ -41,7 +41,6 @@ from kvstore.state.txn import is_read_only, measure_txn
 log = structlog.get_logger(__name__)
 
 MEASURED_MAX: Final = 16  # at the same time: each holds a view, and takes a slice in every turn of the loop
-DRAINING_SHARE: Final = 2  # times the quota, up to which ordered subscribers may record their progress
 CHUNK: Final = 1024  # keys counted in one step
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -109,7 +108,7 @@ class Writes:
         store, quota = self._server.store, self._server.quota
         if not (txn_cost(txn) and only_progress(store.quotas, store.feature_level, txn)):
             return bool(quota.admit([(call, txn)], txn_cost))
-        if quota.stored_bytes < DRAINING_SHARE * quota.flag:
+        if quota.can_drain:
             return True
         call.fail(errors.NO_SPACE)
         return False

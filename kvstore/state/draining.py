@@ -1,7 +1,7 @@
 """Recognises the writes that an ordered subscriber needs to drain its backlog, which no quota refuses.
 
 They are its offset, its lock and its attempt counter (common/offsets.py). Each must belong to an existing subscription
-and be small, so the exemption is no way to store other data.
+and be small. A subscription has one offset and one counter, but a lock key for every lease that contends for it.
 """
 
 from typing import Final
@@ -60,7 +60,7 @@ def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:
 
 
 def is_draining(group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
-    """Whether to apply a request despite NOSPACE. The member that proposes a dead letter checks its change."""
+    """Whether to apply a request despite NOSPACE. The proposer refuses it at twice the quota."""
     if request.HasField("task"):
         return request.task.HasField("add_dead_letter") and group.feature_level >= schema.LEVEL_TRANSACTIONS
     return only_progress(group.store.quotas, group.feature_level, txn)

@@ -23,6 +23,7 @@ from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.draining import OFFSET_BYTES_MAX, drains, is_progress
+from kvstore.state.tasks.options import with_handlers
 
 _CHUNK: Final = 256
 
@@ -56,7 +57,7 @@ def has_full_queue(group: WriteGroup, tasks: Iterable[Task]) -> bool:
 
 
 def check_tasks(group: WriteGroup, tasks: Iterable[Task]) -> None:
-    """Check the tasks that a submission would create. Raises KvError."""
+    """Check the tasks that a submission would create, and their failure handlers. Raises KvError."""
     quotas = group.quotas
     if quotas is not None:
         for prefix in _queue_prefixes(quotas, tasks):
@@ -74,7 +75,7 @@ def check_new_offset(group: WriteGroup, name: str) -> None:
 
 
 def _queue_prefixes(quotas: QuotaChanges, tasks: Iterable[Task]) -> list[bytes]:
-    queues = sorted({task.queue for task in tasks})
+    queues = sorted({task.queue for task in with_handlers(tasks)})
     return [prefix for queue in queues for prefix in quotas.covering(QUEUE_KEYS + queue.encode())]
 
 

@@ -11,7 +11,7 @@ What a request may cost is limited by mvcc/entry_cost.py. If only its response i
 on every other member, and its caller gets an error that says so.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, final
 
@@ -34,6 +34,7 @@ from kvstore.mvcc.ttls import MILLISECOND, NEVER
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest
+from kvstore.pb.tasks_pb2 import Task
 from kvstore.state import prefix_quotas
 from kvstore.state.checks import check_op, check_txn, single_key, written_key
 from kvstore.state.compares import choose_path, compares, holds_for_none
@@ -234,12 +235,20 @@ async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | 
     return AppliedResult(group.latest_revision, body if answer else b"")
 
 
-async def txn(group: WriteGroup, request: AnyTxn, answer: bool, queue: str = "") -> TxnOutcome:
-    """Carry out a txn, which may complete a task of `queue`. Raises KvError, and then nothing is changed."""
+async def txn(
+    group: WriteGroup, request: AnyTxn, answer: bool, queue: str = "", new: Sequence[Task] = ()
+) -> TxnOutcome:
+    """Carry out a txn. Raises KvError, and then nothing is changed.
+
+    queue: that of the task which the txn completes, if any.
+    new: the tasks that the caller creates if the compares hold. Their queues' quotas must have room.
+    """
     check_txn(request, None)
     cost = group.begin_metered_request()
     path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_GUARDED else None)
     ops = list(_on_path(request, iter(path)))
+    if new and path[0]:
+        prefix_quotas.check_tasks(group, new)
     await _check_writes(group, ops, cost, queue)
     group.txns += 1
     group.txn_succeeded = path[0]

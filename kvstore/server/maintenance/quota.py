@@ -25,6 +25,7 @@ from kvstore.server.replica import Replica
 from kvstore.state.quota import PUT_OVERHEAD
 
 DEFAULT_BYTES: Final = 2 << 30
+DRAINING_SHARE: Final = 2  # times the quota, beyond which even the writes that drain a backlog are refused
 HIGH_SHARE: Final = 0.8  # of the quota, from which space is reclaimed
 SLACK_PARTS: Final = 16  # less than this part of the quota is not worth reclaiming
 Message = TypeVar("Message")
@@ -51,6 +52,11 @@ class Quota:
     @property
     def stored_bytes(self) -> int:
         return self._replica.store.live.total + self._replica.store.task_bytes + self._receipt_bytes()
+
+    @property
+    def can_drain(self) -> bool:
+        """Whether ordered subscribers may record their progress and dead letters, which they may in a full store."""
+        return not self.tight or self.stored_bytes < DRAINING_SHARE * self.flag
 
     @property
     def is_high(self) -> bool:

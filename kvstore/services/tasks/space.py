@@ -2,7 +2,7 @@
 
 Whatever adds work is refused when the store is full: new tasks, follow-up tasks, writes and larger schedules. A result
 counts once it is stored but is never refused, so that workers can drain a full cluster. Nor is a repeated completion
-refused, since it adds nothing, or the dead letter of a change that exists.
+refused, since it adds nothing.
 """
 
 from collections.abc import Callable
@@ -10,7 +10,6 @@ from typing import Any
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import NO_SPACE
-from kvstore.mvcc import schema
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskSchedule
 from kvstore.rpc.server.base import Call
@@ -37,7 +36,7 @@ def admit(
     if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
         free = []
         for call, request in calls:
-            if cost(request) and not (call.text(IDEMPOTENCY_KEY) and all(map(_apply_refuses, commands(request)))):
+            if cost(request) and not (call.text(IDEMPOTENCY_KEY) and all(map(task_cost, commands(request)))):
                 call.fail(NO_SPACE)
             else:
                 free.append((call, request))
@@ -45,17 +44,9 @@ def admit(
     return server.quota.admit(calls, cost) if server.quota.tight else calls
 
 
-def _apply_refuses(command: TaskCommand) -> bool:
-    return task_cost(command) > 0 and not command.HasField("add_dead_letter")
-
-
 def _cost(server: KvServer, command: TaskCommand) -> int:
     if command.HasField("set_schedule"):
         return _growth(server, command.set_schedule.schedule)
-    if command.HasField("add_dead_letter") and server.store.feature_level >= schema.LEVEL_TRANSACTIONS:
-        place = command.add_dead_letter.place
-        if place.revision > 0 and server.store.get(schema.event_row(place.revision, place.sub)):
-            return 0
     cost = task_cost(command) + sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
     return (
         0 if cost and command.HasField("complete") and is_completed(TaskRows(server.store), command.complete) else cost

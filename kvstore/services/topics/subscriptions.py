@@ -11,7 +11,7 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import message_prefixes
 from kvstore.common.topics import foreign_syntax, pattern_prefix
-from kvstore.errors import FUTURE_REVISION, KvError
+from kvstore.errors import FUTURE_REVISION, NO_SPACE, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.records import pruned_error, revision_since
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -215,6 +215,8 @@ class SubscriptionService:
         request.DiscardUnknownFields()
         request.key, request.error = request.key[: dispatch.KEY_BYTES_MAX], request.error[:ERROR_LENGTH_MAX]
         request.attempts = min(request.attempts, 2**31)
+        if not self._server.quota.can_drain:
+            raise NO_SPACE.fresh()
         await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
         await self._propose(call, TaskCommand(add_dead_letter=request))
         self._tasks.reply(call, pb.TaskAddDeadLetterResponse())

@@ -114,13 +114,14 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
         isolate(tasks.rows, wanted.tasks)
     check_replaced(tasks, wanted.tasks)
     tasks.groups.check(wanted.tasks)
-    succeeded, done = await run_txn(group, wanted, answer, held.queue)
+    succeeded, done = await run_txn(group, wanted, answer, held.queue, ())
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
         finish(tasks, wanted, group.entry_time)
     if succeeded and wanted.tasks:
-        response.duplicates.extend(duplicates(tasks, wanted.tasks, unknown_tasks(tasks.is_duplicate, wanted.tasks)))
-        tasks.create_all(wanted.tasks, group.entry_time)
+        new = unknown_tasks(tasks.is_duplicate, wanted.tasks)
+        response.duplicates.extend(duplicates(tasks, wanted.tasks, new))
+        tasks.create_all(new if tasks.has_transactions else wanted.tasks, group.entry_time)
     return with_txn(response, done)
 
 

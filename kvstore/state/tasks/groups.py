@@ -1,7 +1,10 @@
 """Task groups: the last task of a group starts when all the others have completed.
 
-    g ID                  -> the number of tasks that this last task still waits for
-    b ID                  -> the queue of the last task of this task's group; from LEVEL_GUARDED on
+    g ID                  -> COUNT SERIAL    how many tasks this last task still waits for
+    b ID                  -> QUEUE SERIAL    the identity of this task's group; from LEVEL_GUARDED on
+
+The queue of the last task and the serial tell a group from a later one with the same id. The serial is a zero byte and
+a decimal number, and is empty below LEVEL_TRANSACTIONS.
 
 The last task is created first, so that the others can name it in `then`. If one of the others is dead-lettered or
 cancelled, the last task fails too. It starts automatically once that task has been retried and has completed.
@@ -40,36 +43,42 @@ class Groups:
             if then not in new and self.left(then) is None:
                 raise NO_GROUP.fresh()
 
-    def open(self, task: Task) -> None:
-        self._rows.put(GROUPS + task.id.encode(), _COUNT.pack(task.waits_for))
+    def open(self, task: Task, serial: str) -> None:
+        self._rows.put(GROUPS + task.id.encode(), _COUNT.pack(task.waits_for) + serial.encode())
+
+    def serial(self, id_: str) -> str:
+        return (self._rows.get(GROUPS + id_.encode()) or b"")[_COUNT.size :].decode()
+
+    def _set_left(self, id_: str, left: int) -> None:
+        self._rows.put(GROUPS + id_.encode(), _COUNT.pack(left) + self.serial(id_).encode() if left > 0 else None)
 
     def left(self, id_: str) -> int | None:
         """Return how many tasks this last task still waits for, or None if it is not waiting."""
         found = self._rows.get(GROUPS + id_.encode())
-        return None if found is None else int(_COUNT.unpack(found)[0])
+        return None if found is None else int(_COUNT.unpack_from(found)[0])
 
     def one_done(self, id_: str) -> bool:
         """Count one completed task of the group. Returns True if no more are outstanding."""
         left = self.left(id_)
         if left is None:
             return False
-        self._rows.put(GROUPS + id_.encode(), _COUNT.pack(left - 1) if left > 1 else None)
+        self._set_left(id_, left - 1)
         return left == 1
 
     def one_retried(self, id_: str) -> None:
         """Wait again for a task that was counted when it failed."""
-        self._rows.put(GROUPS + id_.encode(), _COUNT.pack((self.left(id_) or 0) + 1))
+        self._set_left(id_, (self.left(id_) or 0) + 1)
 
-    def bind(self, id_: str, last_queue: str) -> None:
-        """Let the task count only for a last task in this queue, even if another queue reuses that one's id."""
-        self._rows.put(_BOUND + id_.encode(), last_queue.encode())
+    def bind(self, id_: str, identity: str) -> None:
+        """Let the task count only for this group, even if another task reuses the id of the group's last task."""
+        self._rows.put(_BOUND + id_.encode(), identity.encode())
 
-    def bound_queue(self, id_: str) -> str | None:
+    def bound_group(self, id_: str) -> str | None:
         found = self._rows.get(_BOUND + id_.encode())
         return None if found is None else found.decode()
 
     def unbind(self, id_: str) -> None:
-        if self.bound_queue(id_) is not None:
+        if self.bound_group(id_) is not None:
             self._rows.put(_BOUND + id_.encode(), None)
 
     def remove(self, id_: str) -> None:

@@ -119,7 +119,7 @@ class Lifecycle:
         joining = [task for task in tasks if task.then and self.is_guarded and not self.is_known(task.id)]
         ids = [self._create_once(task, now) for task in tasks]
         for task in joining:
-            self.groups.bind(task.id, queue_of(self.rows, task.then) or "")
+            self.groups.bind(task.id, self.group_identity(task.then) or "")
         return ids
 
     def create(self, task: Task, now: int) -> str:
@@ -136,7 +136,7 @@ class Lifecycle:
         if not has_options(task):
             self.ledger.offer(Delivery(queue=task.queue, item=id_), now)
         elif task.waits_for:
-            self.groups.open(task)
+            self.groups.open(task, f"\0{self.ledger.next_number()}" if self.has_transactions else "")
         elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
             self._begin(task, now)
         if task.queue in self.ledger.queues:  # a task that waits for its group is in no queue yet
@@ -238,10 +238,15 @@ class Lifecycle:
         is_waiting = self.has_transactions and self.groups.left(then) is not None
         return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
 
+    def group_identity(self, last: str) -> str | None:
+        """Return what tells the group of this last task from others that have had its id (groups.py)."""
+        queue = queue_of(self.rows, last)
+        return None if queue is None else queue + self.groups.serial(last)
+
     def _is_same_group(self, id_: str, then: str) -> bool:
-        """False if the group's last task is gone, and a task of another queue has its id now."""
-        bound = self.groups.bound_queue(id_)
-        return bound is None or bound == queue_of(self.rows, then)
+        """False if the group's last task is gone, even if another task has its id now."""
+        bound = self.groups.bound_group(id_)
+        return bound is None or bound == self.group_identity(then)
 
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
         """Update a group after one of the tasks that its last task waits for has finished."""

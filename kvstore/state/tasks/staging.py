@@ -14,12 +14,14 @@ from struct import Struct
 from typing import Final
 
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import FAILED, StagedGroup, Task, TaskSubmitRequest, TaskSubmitResponse
+from kvstore.state.prefix_quotas import check_tasks
 from kvstore.state.tasks.groups import GROUP_TAKEN
 from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle, new_delivery
 from kvstore.state.tasks.limits import has_room_later
-from kvstore.state.tasks.reads import queue_of, read_end, read_options
+from kvstore.state.tasks.reads import read_end, read_options
 from kvstore.state.tasks.timer_rows import SECOND, STAGED, STEP_BYTES, timer_row
 
 IDLE_SECONDS: Final = 60  # how long a group waits for its next part, and how long a retry of its last one is recognized
@@ -35,9 +37,7 @@ PARTS: Final = b"c"
 _OFFSET: Final = Struct(">I")
 
 
-def submit_part(
-    tasks: Lifecycle, wanted: TaskSubmitRequest, user: str, isolates: bool, now: int
-) -> bytes | KvError | None:
+def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, user: str) -> bytes | KvError | None:
     """Store a part, or create the next one of a committed group. Returns None if the group was not begun in stages."""
     # The key includes the user, so that nobody can add to the group of another.
     key = blake2b(f"{user}\0{wanted.part.group}".encode(), digest_size=16).hexdigest()
@@ -50,8 +50,9 @@ def submit_part(
         staged = StagedGroup(size=wanted.tasks[0].waits_for + 1, queue=wanted.tasks[0].queue)
     if offset > staged.stored or offset + len(wanted.tasks) > staged.size or (staged.is_discarded and not staged.id):
         raise PART_LOST.fresh()
-    is_repeated = offset < staged.stored
+    is_repeated, isolates, now = offset < staged.stored, tasks.isolates(group), group.entry_time
     if wanted.tasks and not is_repeated:
+        check_tasks(group, wanted.tasks)
         _check_ids(tasks, key, wanted, isolates)
         part = TaskSubmitRequest(tasks=wanted.tasks).SerializeToString()
         tasks.rows.put_large(_part_row(key, offset), part)
@@ -98,7 +99,7 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
         return False
     part = TaskSubmitRequest.FromString(encoded).tasks
     tasks.rows.large_bytes += STEP_BYTES * len(part)
-    if staged.id and queue_of(tasks.rows, staged.id) != staged.queue:
+    if staged.id and tasks.group_identity(staged.id) != staged.queue:
         staged.is_discarded = True  # the final task was cancelled and has been deleted
     if not staged.is_discarded:
         if all(has_room_later(tasks.ledger, task.queue) for task in part):
@@ -126,6 +127,8 @@ def _create(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], isolate
         task.then = "" if task.waits_for else staged.id
     taken = next((task.id for task in part if tasks.is_known(task.id)), None)
     tasks.create_all(part, now)
+    if not staged.taken:
+        staged.queue += tasks.groups.serial(staged.id)
     if taken is not None and tasks.groups.left(staged.id) is not None and read_end(tasks.rows, staged.id) is None:
         error = f"another task took the id {taken} while the group was being submitted, so it cannot complete"
         tasks.end(new_delivery(read_options(tasks.rows, staged.id)), FAILED, now, error=error)

@@ -23,7 +23,6 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitResponse,
 )
 from kvstore.state.draining import advanced_queue
-from kvstore.state.prefix_quotas import check_tasks
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.groups import GROUP_TAKEN
 from kvstore.state.tasks.ids import isolate
@@ -53,15 +52,14 @@ _RECEIPTS: Final = b"r"
 async def submit(
     tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, answer: bool, user: str
 ) -> bytes | KvError:
-    isolates, now = tasks.isolates(group), group.entry_time
+    now = group.entry_time
     if tasks.has_delivery and wanted.HasField("part"):
-        check_tasks(group, () if wanted.part.offset else wanted.tasks)  # a group that has begun may finish
-        staged = submit_part(tasks, wanted, user, isolates, now)
+        staged = submit_part(tasks, group, wanted, user)
         if staged is not None:
             return staged
         if not tasks.is_known(wanted.tasks[0].then):  # otherwise the group was begun at a lower feature level
             raise PART_LOST.fresh()
-    if isolates:
+    if tasks.isolates(group):
         isolate(tasks.rows, wanted.tasks)
     check_replaced(tasks, wanted.tasks)
     new = _new_tasks(tasks, wanted)
@@ -73,15 +71,15 @@ async def submit(
         if txn_of(wanted) is not None and any(map(tasks.unique_key_owner, new)):
             # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
             return with_txn(response, txn_field(wanted, b""))
-    if group.quotas is not None and not _moves_offset(group, wanted):
-        check_tasks(group, [task for task in new if not tasks.unique_key_owner(task)])
+    is_limited = group.quotas is not None and not _moves_offset(group, wanted)
+    limited = [task for task in new if not tasks.unique_key_owner(task)] if is_limited else []
     tasks.groups.check(new)
     if len(new) < len(wanted.tasks):
         finals = {task.id for task in new if task.waits_for}
         if any(task.then in finals and tasks.is_known(task.id) for task in wanted.tasks):
             raise GROUP_TAKEN.fresh()
-    succeeded, done = await run_txn(group, wanted, answer)
-    response.ids.extend(_create(tasks, wanted.tasks, now) if succeeded else [])
+    succeeded, done = await run_txn(group, wanted, answer, "", limited)
+    response.ids.extend(_create(tasks, wanted.tasks, new, now) if succeeded else [])
     if succeeded and tasks.has_delivery and (receipt := _receipt(tasks, wanted)):
         tasks.rows.put(_RECEIPTS + receipt.encode(), b"")
         tasks.set_timer(now + RECEIPT_MS * MILLISECOND, RECEIPT, receipt)
@@ -118,14 +116,18 @@ def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[
     return [task for task in wanted if task.then not in known] if known and tasks.has_delivery else wanted
 
 
-def _create(tasks: Lifecycle, wanted: Sequence[Task], now: int) -> list[str]:
-    """Create the new tasks, and return an id for each one that is wanted."""
-    kept = _without_known_groups(tasks, wanted)
+def _create(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task], now: int) -> list[str]:
+    """Create the new tasks, and return an id for each one that is wanted.
+
+    Below LEVEL_TRANSACTIONS, a task is also created if the earlier task that has its unique key does not hold that key.
+    """
+    kept = new if tasks.has_transactions else _without_known_groups(tasks, wanted)
     ids = tasks.create_all(kept, now)
-    if kept is wanted:
+    if len(kept) == len(wanted):
         return ids
     created = {task.id: id_ for task, id_ in zip(kept, ids, strict=True)}
-    return [created.get(task.id, task.id) for task in wanted]
+    own = _repeated_ids(tasks, wanted) if tasks.has_transactions else [task.id for task in wanted]
+    return [created.get(id_, id_) for id_ in own]
 
 
 def unknown_tasks(is_duplicate: Callable[[Task], bool], wanted: Sequence[Task]) -> list[Task]:

@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import Client, txn
 from kvstore.client.errors import InvalidRequest, NoSpace, QuotaExceeded, RateLimited
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Task, TaskAddDeadLetterRequest
 from kvstore.server.maintenance import quota_backlog
 from kvstore.server.maintenance.quota_backlog import REPORT_SECONDS, BacklogMeter
 from kvstore.services.topics import dispatch
@@ -195,3 +195,35 @@ async def test_rate_limited_acknowledgement_does_not_use_up_an_attempt(
         await until(lambda: not any(one.at for one in server.tasks.ledger.held.values()))
         await client.remove_user_quota("*")
         assert await done
+
+
+async def test_a_full_queue_refuses_all_new_tasks_but_no_transaction_that_creates_none(
+    client: Client, backlog: Measure
+) -> None:
+    await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=1000)
+
+    async def order() -> bool:
+        operations = [txn.put("order"), txn.submit(Task(queue="mail", payload=bytes(2000)))]
+        return (await client.txn([txn.version("order").equals(0)], operations)).succeeded
+
+    assert await order()
+    await backlog()
+    assert not await order()
+    with pytest.raises(QuotaExceeded):
+        await client.tasks.submit([Task(queue="other", on_failure=Task(queue="mail"))])
+    for size in (100, 600_000):  # a large group is sent in parts
+        with pytest.raises(QuotaExceeded):
+            await client.tasks.submit_group(
+                [Task(queue="mail", payload=bytes(size)) for _ in range(5)], Task(queue="other")
+            )
+
+
+async def test_dead_letters_are_exempt_only_up_to_twice_the_quota(member: RunningMember, client: Client) -> None:
+    await publish(client, range(1))
+    async with client.subscribe("mail", topic="orders", retries=1) as messages:
+        change, quota = await anext(aiter(messages)), member.server.quota
+        source = member.server.tasks.ledger.sources["kvstore/subscription/mail"]
+        request = TaskAddDeadLetterRequest(name="mail", id=source.id, place={"revision": change.revision}, key=b"k")
+        quota.flag, quota.tight = quota.stored_bytes // 2, True
+        with pytest.raises(NoSpace):
+            await client.tasks._write(lambda endpoint: endpoint.tasks.AddDeadLetter, request, None)

@@ -162,3 +162,35 @@ async def test_new_failure_options_have_no_effect_below_their_feature_level(clus
 def test_invalid_failure_and_deadline_options_are_refused(options, text: str) -> None:
     with pytest.raises(KvError, match=text):
         fill_in([Task(**options)])
+
+
+@pytest.mark.parametrize("outcome", ["complete", "fail"])
+async def test_a_member_of_a_dismissed_group_does_not_count_for_a_new_group_with_its_id(
+    cluster: Cluster, outcome: str
+) -> None:
+    def group(*members: str) -> list[Task]:
+        return [
+            Task(id="G", queue="q", waits_for=2),
+            *[Task(id=id_, queue="q", then="G", retries=0) for id_ in members],
+        ]
+
+    await cluster.submit(*group("a", "b"))
+    failing, straggler = cluster.assigned
+    await cluster.fail(failing)
+    await cluster.wait(1)
+    await cluster.ask(cancel={"id": "G", "dismiss": True})
+    await cluster.submit(*group("c", "d"))
+    await getattr(cluster, outcome)(straggler)
+    await cluster.complete(cluster.assigned[2])
+    await cluster.wait(1)
+    assert cluster.status("G").state == BLOCKED
+    await cluster.complete(cluster.assigned[3])
+    assert cluster.status("G").state == RUNNING
+
+
+async def test_a_task_that_is_reported_as_a_duplicate_is_not_created(cluster: Cluster) -> None:
+    await cluster.submit(Task(id="a", queue="q"))
+    same_key = [Task(id=id_, queue="q", unique_key="k") for id_ in "ab"]
+    response = await cluster.submit(*same_key, Task(id="c", queue="q"))
+    assert (response.ids, response.duplicates) == (["a", "a", "c"], [0, 1])
+    assert [one.task.id for one in list_tasks(cluster.state.store, "", 100)] == ["a", "c"]
