@@ -1,11 +1,12 @@
 """The keeper: a small process that stands in for its worker while a task holds the GIL or blocks the event loop.
 
-The worker's loop sends it pulses. When they stop although the worker is neither dead nor stopped, the keeper renews the
-lease, and takes over the worker's stream with a capacity of zero, to send the heartbeats. The worker takes the stream
-back by reconnecting. The keeper imports the client only when it is needed, since most workers never block.
+The worker's event loop sends pulses to the keeper. If they stop although the worker is neither dead nor stopped, the
+keeper renews the lease, and takes over the worker's stream with a capacity of zero to send the heartbeats
+(stand_in.py). The worker takes the stream back by reconnecting.
+
+Most workers never block, so this file runs as a script, and imports nothing from kvstore until the client is needed.
 """
 
-import importlib
 import math
 import os
 import pickle
@@ -16,7 +17,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from typing import Any, BinaryIO, Final, final
+from typing import BinaryIO, Final, final
 
 # The lease, the earliest deadline of an attempt on the loop, and whether an attempt has a heartbeat timeout.
 PULSE: Final = struct.Struct("!qd?")
@@ -76,8 +77,9 @@ def main() -> None:
     threading.Thread(target=worker.read_pulses, args=(sys.stdin.buffer,), daemon=True).start()
     while not (worker.is_blocked() or worker.needs_heartbeats):
         time.sleep(POLL_SECONDS)
-    module: Any = importlib.import_module("kvstore.tasks.processes.stand_in")
-    module.run(worker, *pickle.loads(settings))
+    from kvstore.tasks.processes.stand_in import run  # imports the client, which takes most of the memory
+
+    run(worker, *pickle.loads(settings))
 
 
 if __name__ == "__main__":

@@ -1,17 +1,26 @@
-"""What the keeper process tells the cluster on behalf of a blocked worker."""
+"""Renews the lease and sends the heartbeats of a blocked worker. This code runs in the keeper process."""
 
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from kvstore.client.client import Client
 from kvstore.client.errors import ClientError
 from kvstore.client.tasks.work import WorkStream
-from kvstore.tasks.processes.keeper_main import POLL_SECONDS, Watched
 
+POLL_SECONDS: Final = 0.2
 RENEW_SECONDS: Final = 1.0
-HANDOVER_POLLS: Final = 25  # for which the keeper's stream stays open while the worker reconnects
+HANDOVER_POLLS: Final = 25  # the keeper's stream stays open for this many polls while the worker reconnects
+
+
+class Watched(Protocol):
+    """The keeper's view of its worker."""
+
+    lease: int
+
+    def is_blocked(self) -> bool: ...
+    def interrupt_overdue(self) -> None: ...
 
 
 def run(worker: Watched, endpoints: str | Sequence[str], options: dict[str, Any], queues: Sequence[str]) -> None:
@@ -35,7 +44,7 @@ async def _hold_stream(client: Client, worker: Watched, queues: Sequence[str]) -
     while True:
         if worker.is_blocked():
             stream = client.tasks.work(worker.lease, queues, 0, reports_starts=True)
-            stream.reconnects = False  # or it would take the stream from the worker again
+            stream.reconnects = False  # a reconnect would take the stream from the worker again
             await _send_heartbeats(stream, worker)
         await asyncio.sleep(POLL_SECONDS)
 
