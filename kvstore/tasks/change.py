@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Final, ParamSpec, TypeVar, Unpack
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, Unpack
 
 from kvstore.client import txn as ops
 from kvstore.client.blocking import loop_thread
@@ -15,7 +15,7 @@ from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops
-from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest
+from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import Connected, is_outage
@@ -24,6 +24,7 @@ from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
 
 PROGRESS_LENGTH_MAX: Final = 128  # the cluster stores no more
 OUTAGE_SECONDS: Final = 1.0  # a read that takes longer has met an outage
@@ -35,6 +36,9 @@ class Change:
 
     It has each operation of `kvstore.client.txn` under the same name. A call that would take the transaction past one
     of the cluster's limits raises `RequestTooLarge`, and adds nothing.
+
+    A transaction may write each key only once, so several writes of one key are merged, at the position of the first.
+    If the merged write would not have the effect of separate calls, the later call raises `InvalidOption`.
     """
 
     def __init__(self, app: Connected | None = None, limits: Limits = NO_LIMITS) -> None:
@@ -44,7 +48,8 @@ class Change:
         self._app = app
         self._limits = limits
         self._bytes = 0
-        self._writes: dict[bytes, ops.AnyRequest] = {}  # by key, since a transaction may write each key only once
+        self._writes: dict[bytes, _Write] = {}  # by key
+        self._increment_options: dict[bytes, object] = {}  # by key: the bounds and the TTL as the caller gave them
         self._ranges: list[DeleteRangeRequest] = []
         self._reads: dict[bytes, tuple[bytes | None, int]] = {}  # by key: its value and its mod revision
 
@@ -66,9 +71,12 @@ class Change:
         put = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
         earlier = self._writes.get(put.key)
         keeps_stored_ttl = isinstance(earlier, KeysPutRequest) and earlier.keep_ttl
-        if put.ignore_value or put.ignore_lease or (keep_ttl and not keeps_stored_ttl):
+        if put.ignore_value or put.ignore_lease or put.prev_kv or (keep_ttl and not keeps_stored_ttl):
             self._check_unwritten(put.key)
-        self._add(put, put.key)
+        expires = self._write(put)
+        if not keep_ttl:
+            for expire in expires:  # the put precedes these operations, but its TTL must override theirs
+                expire.CopyFrom(ops.expire(key, ttl))
 
     def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[ops.DeleteOptions]) -> None:
         """Add a deletion. The arguments are those of `Client.delete`."""
@@ -76,7 +84,12 @@ class Change:
         if delete.range_end:
             for write in self._writes.values():
                 _check_outside(delete, write)
-        self._add(delete, b"" if delete.range_end else delete.key)
+            self._append(delete)
+            self._ranges.append(delete)
+        else:
+            if delete.prev_kv:
+                self._check_unwritten(delete.key)
+            self._write(delete)
 
     def increment(
         self,
@@ -89,28 +102,27 @@ class Change:
     ) -> None:
         """Add to a counter. The arguments are those of `Client.increment`.
 
-        Increments of one key with the same options are added up, and the bounds apply to their sum.
+        Increments of one key with the same options are added up. The bounds apply after each of the increments.
         """
-        earlier = self._writes.get(to_bytes(key))
         increment = ops.increment(key, by, minimum=minimum, maximum=maximum, ttl=ttl)
-        if isinstance(earlier, IncrementRequest) and earlier == ops.increment(
-            key, earlier.by, minimum=minimum, maximum=maximum, ttl=ttl
-        ):
-            earlier.by += increment.by
+        earlier, options = self._writes.get(increment.key), (minimum, maximum, increment.ttl_ms)
+        if isinstance(earlier, IncrementRequest) and self._increment_options[increment.key] == options:
+            increment = _sum(earlier, increment)
         else:
             self._check_unwritten(increment.key)
-            self._add(increment, increment.key)
+        self._write(increment)
+        self._increment_options[increment.key] = options
 
     def expire(self, key: Bytes, ttl: Duration | None) -> None:
         """Set, renew or remove a key's TTL. The arguments are those of `Client.expire`."""
-        self._add(ops.expire(key, ttl))
+        self._append(ops.expire(key, ttl))
 
     def message(self, topic: str, value: Bytes, *, key: Bytes = b"", headers: Mapping[str, str] | None = None) -> None:
         """Publish a message with the commit. Each message to one topic needs a `key` of its own."""
         put = ops.message(topic, value, key=key, headers=headers)
         if put.key in self._writes:
             raise InvalidOption(f"a transaction can publish only one message to {topic!r} with the key {key!r:.200}")
-        self._add(put, put.key)
+        self._write(put)
 
     def txn(
         self,
@@ -119,7 +131,7 @@ class Change:
         otherwise: Sequence[ops.AnyRequest] = (),
     ) -> None:
         """Add a nested transaction, whose comparisons only choose its branch."""
-        self._add(ops.txn(when, then, otherwise))
+        self._append(ops.txn(when, then, otherwise))
 
     def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Add a task, and return the id that it will have unless another task has its unique key by the commit."""
@@ -139,18 +151,26 @@ class Change:
         if key in self._writes:
             raise InvalidOption(f"this operation needs the stored state of {key!r:.200}, which the transaction writes")
 
-    def _add(self, operation: ops.AnyRequest, written: bytes = b"") -> None:
-        for delete in self._ranges:
-            _check_outside(delete, operation)
-        earlier = self._writes.get(written)
-        self._grow(operation.ByteSize() - (earlier.ByteSize() if earlier else 0), operations=earlier is None)
-        if earlier is not None:
-            self.operations[:] = [one for one in self.operations if one is not earlier]
-        if written:
-            self._writes[written] = operation
-        elif isinstance(operation, DeleteRangeRequest):
-            self._ranges.append(operation)
+    def _append(self, operation: ops.AnyRequest) -> None:
+        self._grow(operation.ByteSize(), operations=1)
         self.operations.append(operation)
+
+    def _write(self, write: _Write) -> list[ExpireRequest]:
+        """Add a write, or replace the earlier write of its key. Return the key's `expire` operations that follow it."""
+        for delete in self._ranges:
+            _check_outside(delete, write)
+        earlier, expires = self._writes.get(write.key), []
+        if earlier is None:
+            self._append(write)
+        else:
+            position = next(at for at, one in enumerate(self.operations) if one is earlier)
+            between = [one for one in self.operations[position + 1 :] if _uses(one, write.key)]
+            _check_replaceable(earlier, between, write)
+            self._grow(write.ByteSize() - earlier.ByteSize())
+            self.operations[position] = write
+            expires = [one for one in between if isinstance(one, ExpireRequest)]
+        self._writes[write.key] = write
+        return expires
 
     def _grow(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
         count = max(len(self.operations) + operations, len(self.compares) + len(self._reads) + compares)
@@ -200,15 +220,17 @@ class Change:
         return await call(self._app.client)
 
     def _written(self, key: bytes) -> list[bytes | None]:
-        """Return the value that the transaction has given the key, as a list that is empty if there is none."""
+        """Return the key's value in a list if the transaction determines that value, and otherwise an empty list."""
+        is_counter = False  # the key is incremented after the operation that is being examined
         for one in reversed(self.operations):
+            is_counter |= isinstance(one, IncrementRequest) and one.key == key
             if isinstance(one, AnyPut) and one.key == key and not one.ignore_value:
                 return [one.value]
-            if isinstance(one, DeleteRangeRequest) and _deletes(one, key):
-                return [None]
+            if isinstance(one, DeleteRangeRequest) and _uses(one, key):
+                return [self._incremented(key, None) if is_counter else None]
             for op in all_ops(one) if isinstance(one, AnyTxn) else ():
                 is_incremented = isinstance(op, KeysOp) and op.request_increment.key == key
-                if op.request_put.key == key or is_incremented or _deletes(op.request_delete_range, key):
+                if op.request_put.key == key or is_incremented or _uses(op.request_delete_range, key):
                     raise InvalidOption(f"cannot read {key!r:.200}, because a nested transaction may write it")
         return []
 
@@ -220,7 +242,7 @@ class Change:
             raise NotANumber(f"the value of {key!r:.200} is not a decimal integer") from None
 
     def _conditions(self) -> list[Compare]:
-        """Reads are conditions only for writes and tasks."""
+        """Return the comparisons of the commit. Reads are checked only if there are writes or tasks to commit."""
         reads = self._reads.items() if self.operations or self.tasks else ()
         return [*self.compares, *[ops.mod_revision(key).equals(revision) for key, (_, revision) in reads]]
 
@@ -230,12 +252,47 @@ class Change:
         return ops.txn(conditions, self.operations) if conditions or self.operations else None
 
 
-def _deletes(delete: DeleteRangeRequest, key: bytes) -> bool:
-    return delete.key == key or (delete.key < key and (key < delete.range_end or delete.range_end == b"\0"))
+def _uses(operation: Any, key: bytes) -> bool:
+    """Return whether an operation, or one that is nested in it, may read or write the key."""
+    if isinstance(operation, AnyTxn):
+        return any(_uses(getattr(op, op.WhichOneof("request") or ""), key) for op in all_ops(operation))
+    end = getattr(operation, "range_end", b"")
+    return bool(operation.key == key or (operation.key < key and (key < end or end == b"\0")))
 
 
-def _check_outside(delete: DeleteRangeRequest, write: ops.AnyRequest) -> None:
-    """As in etcd, only a range with an open end may be deleted and written."""
+def _check_replaceable(earlier: _Write, between: Sequence[ops.AnyRequest], later: _Write) -> None:
+    """Raise InvalidOption unless `later`, in the position of `earlier`, has the effect of both writes in turn.
+
+    between: the operations on the same key that were added between the two writes.
+    """
+    if isinstance(earlier, IncrementRequest):  # even without bounds, it requires that the value is a number
+        loses_something = not isinstance(later, IncrementRequest)
+    elif isinstance(earlier, DeleteRangeRequest):
+        loses_something = earlier.prev_kv
+    else:  # these options require that the key or the lease exists
+        has_other_lease = earlier.lease not in (0, getattr(later, "lease", 0))
+        loses_something = earlier.ignore_value or earlier.ignore_lease or has_other_lease or earlier.prev_kv
+    if loses_something:
+        raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition or a result that would be lost")
+    # An `expire` sees only whether the key exists. Any other operation would notice that the write has moved.
+    keeps_existence = isinstance(earlier, DeleteRangeRequest) == isinstance(later, DeleteRangeRequest)
+    if not all(isinstance(one, ExpireRequest) and keeps_existence for one in between):
+        raise InvalidOption(f"cannot write {later.key!r:.200} again, because another operation uses its earlier write")
+
+
+def _sum(first: IncrementRequest, second: IncrementRequest) -> IncrementRequest:
+    """Merge two increments. The bounds are narrowed, so that they also hold for the value between the increments."""
+    minimum = max(first.minimum + second.by, second.minimum) if second.HasField("minimum") else None
+    maximum = min(first.maximum + second.by, second.maximum) if second.HasField("maximum") else None
+    if minimum is not None and maximum is not None and minimum > maximum:
+        raise InvalidOption(f"no value of {first.key!r:.200} would stay within the bounds of all its increments")
+    merged = ops.increment(first.key, first.by + second.by, minimum=minimum, maximum=maximum)
+    merged.ttl_ms = first.ttl_ms
+    return merged
+
+
+def _check_outside(delete: DeleteRangeRequest, write: _Write) -> None:
+    """Refuse a write inside a deleted range. As in etcd, a range with an open end is exempt."""
     if isinstance(write, AnyPut | IncrementRequest) and delete.key <= write.key < delete.range_end:
         raise InvalidOption(f"a transaction cannot write {write.key!r:.200} and delete a range that contains it")
 
