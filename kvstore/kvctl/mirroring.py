@@ -102,7 +102,9 @@ class Mirror:
         def operation(key: bytes, value: bytes | None) -> txn.AnyRequest:
             if value is None:
                 return txn.delete(self._renamed(key))
-            return txn.put(self._renamed(key), value, ttl=_ttl(deadlines.get(key)) if self._ttls else None)
+            # A key that is gone at the source may have had a TTL, and the mirror may stop before it copies the delete.
+            ttl = _ttl(deadlines[key]) if key in deadlines else TTL_SECONDS_MIN
+            return txn.put(self._renamed(key), value, ttl=ttl if self._ttls else None)
 
         async def send() -> TxnResult:
             try:

@@ -2,14 +2,15 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client, txn
+from kvstore.client import Client, KeyValue, txn
 from kvstore.embedded import Member
 from kvstore.kvctl import mirroring
+from kvstore.kvctl.copying import pages
 from kvstore.kvctl.mirroring import Mirror
 from tests.compat.conformance.etcd import ETCD, Members
 from tests.kvstore.kvctl.processes import Outcome, run
@@ -108,6 +109,20 @@ async def test_mirrored_key_gets_at_least_the_minimum_ttl(client: Client, monkey
     await client.expire("d/key", 1000)
     await mirror.refresh()
     assert await client.ttl("d/key") > 4000
+
+
+async def test_mirrored_key_that_is_already_gone_at_the_source_expires_without_the_delete(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def pages_then_expiry(source: Client, prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+        async for page in pages(source, prefix, revision):
+            await client.delete("gone/key")
+            yield page
+
+    monkeypatch.setattr(mirroring, "pages", pages_then_expiry)
+    await client.put("gone/key", "", ttl=1000)
+    await Mirror(client, client, b"gone/", b"left/", 8).copy()
+    assert 0 < (await client.ttl("left/key") or 0) <= mirroring.TTL_SECONDS_MIN
 
 
 async def test_messages_and_offsets_are_copied_only_if_their_prefix_is_given(
