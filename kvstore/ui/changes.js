@@ -215,5 +215,6 @@ function cells(change) {
 function ending() {
   if (!list.isDone) return loading();
   if (list.more) return showMore(nextPage);
-  return list.rows.length ? nothing : empty("No changes in this period.");
+  if (list.rows.length) return nothing;
+  return empty(isDiff() ? "No values differ. TTLs are not compared." : "No changes in this period.");
 }

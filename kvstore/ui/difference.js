@@ -1,6 +1,7 @@
 // One key in the diff view: how its value changed, and a button that restores the old value.
 
 import { html, nothing } from "./lit-html.js";
+import { timeToLive } from "./api.js";
 import { diff } from "./diff.js";
 import { count, interval } from "./format.js";
 import { isInternal } from "./reserved.js";
@@ -60,17 +61,18 @@ export class Difference {
   }
 
   async restore() {
-    const { key } = this;
+    const { key, ttl } = this;
     const value = this.before?.value ?? null;
-    const { succeeded, current } = await compareAndSwap(key, this.base, { value, ttl: this.ttl });
-    this.isRestored = succeeded || (!this.ttl && (current?.value ?? null) === value);
+    const { succeeded, current } = await compareAndSwap(key, this.base, { value, ttl });
+    const hasOldValue = (current?.value ?? null) === value;
+    this.isRestored = succeeded || (hasOldValue && (ttl === undefined || (!ttl && !(await timeToLive(key)))));
     this.conflict = null;
     if (this.isRestored) return;
     this.base = current;
     this.conflict = html`<div class="problem" role="alert">
       <b>Not restored.</b> The key has since been
-      ${current ? `modified (revision ${count(current.mod_revision)})` : "deleted"}. Trying again will make this change:
-      ${diff(key, current?.value ?? null, value)}
+      ${current ? `modified (revision ${count(current.mod_revision)})` : "deleted"}. Trying again will
+      ${hasOldValue ? "restore only its TTL." : ["make this change:", diff(key, current?.value ?? null, value)]}
     </div>`;
     lastRefused = this;
     reveal(".outcome");

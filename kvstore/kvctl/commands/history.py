@@ -259,7 +259,8 @@ async def history_restore(
     The command prints the differences and prompts for confirmation. Lines that begin with - show the current value, and
     lines with + the restored value. Nothing is written if a key is written in the meantime. Keys that have a lease, or
     had one at that point, are skipped because a running program owns them. So are the keys of topics,
-    subscriptions and stream versions. A key gets the TTL that it had, which starts again.
+    subscriptions and stream versions. A key gets the TTL that it had, which starts again. A key that differs only in
+    its TTL is listed and left alone.
 
     Examples:
 
@@ -282,8 +283,9 @@ async def history_restore(
                 say(f"  with a TTL of {one.after_ttl:.13g}s, which starts again")
         if unknown := [one for one in wanted if one.after and one.after_ttl is None]:
             say(f"Keys that get no TTL, because the history does not know whether they had one: {len(unknown)}")
+        await _report_other_ttls(client, raw, at, found.to_revision)
         if not wanted:
-            say(f"Nothing to restore: the {'other ' * bool(skipped)}keys are as they were at {then}")
+            say(f"Nothing to restore: the {'other ' * bool(skipped)}keys have the values that they had at {then}")
             return
         await _write(client, raw, found.to_revision, wanted, dry_run=True)
         if not yes:
@@ -322,6 +324,26 @@ async def _differences(
                 "choose another point, or a prefix without this key"
             )
     return found, wanted, skipped
+
+
+async def _report_other_ttls(client: "Client", prefix: bytes, at: str, revision: int) -> None:
+    """List the keys that have their old value but another TTL. A diff between the two points omits them."""
+
+    async def read_ttls(**to: Any) -> dict[tuple[bytes, int], float]:
+        # Revision 1 is the empty store, so this diff lists every key with its TTL.
+        found = await client.diff(prefix, prefix=True, from_revision=1, **to, limit=KEYS_MAX)
+        return {
+            (one.key, hash(one.after.value)): one.after_ttl
+            async for one in found
+            if one.after and one.after_ttl is not None
+        }
+
+    then, now = await read_ttls(**point("to_", at)), await read_ttls(to_revision=revision)
+    if others := [(same[0], ttl, now[same]) for same, ttl in then.items() if now.get(same, ttl) != ttl]:
+        say(f"Keys left alone because only their TTL differs: {len(others)}; set it with `kvctl expire`")
+    for key, *ttls in others:
+        old, new = (f"TTL {ttl:.13g}s" if ttl else "no TTL" for ttl in ttls)
+        say(f"  {text_of(key)}: {old} then, {new} now")
 
 
 async def _write(

@@ -192,6 +192,24 @@ async def test_restore_reverts_keys_and_fails_if_they_change_concurrently(
         assert (await client.get("c/a")).value == b"1"
 
 
+async def test_restore_reports_keys_that_differ_only_in_their_ttl(kvctl: Kvctl, member: RunningMember) -> None:
+    async with Client([member.url]) as client:
+        ttls = {"t/changed": 100, "t/gained": None, "t/lost": 100, "t/same": 100}
+        point = (await client.txn(then=[txn.put(key, "1", ttl=ttl) for key, ttl in ttls.items()])).header.revision
+        await client.put("t/lost", "1")
+        await client.expire("t/changed", 5000)
+        await client.expire("t/gained", 200)
+        done = await kvctl("history", "restore", "t/", "--at", str(point), "--yes")
+        assert done.err.splitlines()[:-1] == [
+            "Keys left alone because only their TTL differs: 3; set it with `kvctl expire`",
+            "  t/changed: TTL 100s then, TTL 5000s now",
+            "  t/gained: no TTL then, TTL 200s now",
+            "  t/lost: TTL 100s then, no TTL now",
+        ]
+        assert done.err.splitlines()[-1].startswith("Nothing to restore: the keys have the values that they had at")
+        assert await client.ttl("t/lost") is None
+
+
 async def test_restore_too_large_for_one_transaction_is_rejected_before_the_prompt(
     kvctl: Kvctl, member: RunningMember
 ) -> None:

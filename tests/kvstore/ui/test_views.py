@@ -723,6 +723,29 @@ def test_an_expired_key_is_shown_and_restored_with_its_ttl(browser: Browser, cli
     assert client.ttl("lapsed")
 
 
+def test_a_key_with_its_old_value_but_another_ttl_is_not_shown_as_restored(
+    browser: Browser, client: SyncClient
+) -> None:
+    first = client.put("permanent", "old").header.revision
+    client.put("permanent", "new")
+    go(browser, f"#/changes?key=permanent&from={first}&show=diff")
+    browser.click("button", "Restore old value")
+    client.put("permanent", "old", ttl=9000)
+    browser.click("button", "Confirm restore without a TTL")
+    browser.wait_text("Trying again will restore only its TTL", ".problem")
+    browser.click("button", "Restore old value")
+    browser.click("button", "Confirm restore without a TTL")
+    browser.wait_text("Restored", "[role=status]")
+    assert client.ttl("permanent") is None
+
+
+def test_an_empty_diff_does_not_deny_a_change_of_ttl(browser: Browser, client: SyncClient) -> None:
+    first = client.put("token", "same", ttl=9000).header.revision
+    client.put("token", "same")
+    go(browser, f"#/changes?key=token&from={first}&show=diff")
+    browser.wait_text("No values differ. TTLs are not compared", ".empty")
+
+
 def test_topic_limits_are_listed(browser: Browser, member: Member) -> None:
     post(member, "quotas/set", topic={"topic": "clicks", "max_age_ms": 3_600_000, "max_messages": 1000})
     browser.click("header a", "Quotas")
