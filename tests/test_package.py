@@ -67,7 +67,7 @@ def test_full_distribution_serves_clients_metrics_and_the_web_ui(tmp_path: Path,
         assert run(*kvctl, "put", "color", "red", folder=tmp_path) == "OK\n"
         assert run(programs / "python", "-c", USE, member.target, folder=tmp_path) == "green\n"
         assert "color" in run(*kvctl, "history", "color", folder=tmp_path)
-        for path in ("metrics", "ui/", "ui/app.js", "ui/lit-html.js"):
+        for path in ("metrics", "ui/", "ui/app.js", "ui/lit-html.js", "ui/views/keys.js"):
             assert run("curl", "-sf", f"{member.client_url}/{path}", folder=tmp_path)
         assert str(tmp_path) in Path(f"/proc/{member.pid}/maps").read_text()  # the member runs the installed copy
 

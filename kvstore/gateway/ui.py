@@ -1,5 +1,10 @@
 """Serves the web UI at /ui/. The files in kvstore/ui are read on each request.
 
+    app.js        the frame: navigation, login and footer
+    views/        one module for each entry of the navigation
+    components/   the parts that views are built from
+    lib/          calls to the API, conversions, and the state that views share
+
 The files contain no data from the store. The web UI gets its data from /v3/, with the permissions of its user.
 """
 
@@ -16,7 +21,7 @@ from starlette.routing import Route
 from kvstore.gateway.health import failure
 
 FOLDER: Final = Path(__file__).parents[1] / "ui"
-NAME: Final = re.compile(r"[a-z-]{1,64}\.(html|js|css|svg)")
+NAME: Final = re.compile(r"(?:components/|lib/|views/)?[a-z-]{1,64}\.(html|js|css|svg)")
 TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
@@ -50,7 +55,7 @@ HEADERS: Final = {
 
 
 def routes() -> list[Route]:
-    return [Route("/ui", _to_folder), Route("/ui/", _file), Route("/ui/{name}", _file)]
+    return [Route("/ui", _to_folder), *(Route(path, _file) for path in ("/ui/", "/ui/{name}", "/ui/{folder}/{name}"))]
 
 
 async def _to_folder(request: Request) -> Response:
@@ -59,7 +64,7 @@ async def _to_folder(request: Request) -> Response:
 
 
 async def _file(request: Request) -> Response:
-    name = request.path_params.get("name", "index.html")
+    name = "/".join(request.path_params.values()) or "index.html"
     found = NAME.fullmatch(name)
     if found is None:
         return failure(404, "404 page not found")

@@ -1,19 +1,19 @@
 // The frame around the views: navigation, login, keyboard shortcuts, and the footer with the kvctl commands.
 
 import { html, nothing, render } from "./lit-html.js";
-import { logIn, logOut, session } from "./api.js";
-import { recorded } from "./commands.js";
-import { moment } from "./format.js";
-import { attempt, drawWith, parsed, screen, staleness, update } from "./screen.js";
-import * as changes from "./changes.js";
-import * as keys from "./keys.js";
-import * as leases from "./leases.js";
-import * as members from "./members.js";
-import * as metrics from "./metrics.js";
-import * as quotas from "./quotas.js";
-import * as schedules from "./schedules.js";
-import * as tasks from "./tasks.js";
-import * as topics from "./topics.js";
+import { logIn, logOut, session } from "./lib/api.js";
+import { recorded } from "./lib/commands.js";
+import { moment } from "./lib/format.js";
+import { attempt, drawWith, parsed, screen, staleness, update } from "./lib/screen.js";
+import * as changes from "./views/changes.js";
+import * as keys from "./views/keys.js";
+import * as leases from "./views/leases.js";
+import * as members from "./views/members.js";
+import * as metrics from "./views/metrics.js";
+import * as quotas from "./views/quotas.js";
+import * as schedules from "./views/schedules.js";
+import * as tasks from "./views/tasks.js";
+import * as topics from "./views/topics.js";
 
 const VIEWS = { members, keys, changes, tasks, schedules, topics, leases, metrics, quotas };
 const NAMES = Object.keys(VIEWS);

@@ -20,8 +20,8 @@ async def test_ui_files_are_served_with_content_types_and_security_headers() -> 
     page = await ask(app, "/ui/")
     assert page.headers["content-type"] == "text/html; charset=utf-8"
     assert "frame-ancestors 'none'" in page.headers["content-security-policy"]
-    for file in ui.FOLDER.iterdir():
-        answer = await ask(app, f"/ui/{file.name}")
+    for file in ui.FOLDER.rglob("*.*"):
+        answer = await ask(app, f"/ui/{file.relative_to(ui.FOLDER)}")
         if file.suffix == ".LICENSE":
             assert answer.short == NOT_FOUND
         else:
@@ -34,7 +34,8 @@ async def test_ui_files_are_served_with_content_types_and_security_headers() -> 
 
 async def test_paths_other_than_ui_files_return_404() -> None:
     app = Starlette(routes=ui.routes())
-    for name in ("none.js", "..", "../version.py", "%2e%2e/version.py", "a\0.js", ".js", "lit-html.LICENSE", "A.JS"):
+    names = ("none.js", "..", "../version.py", "%2e%2e/version.py", "a\0.js", ".js", "lit-html.LICENSE", "A.JS")
+    for name in (*names, "lib", "lib/none.js", "lib/../app.js", "./app.js", "../ui/app.js", "views/api.js"):
         answer = await ask(app, f"/ui/{name}")
         assert answer.status == 404, name
 

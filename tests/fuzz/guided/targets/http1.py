@@ -58,7 +58,7 @@ def seeds() -> list[bytes]:
     return [
         head(b"POST /v3/kv/put", LENGTH, *HEADERS[:5]) + put + CUT + head(b"GET /ui/"),
         head(b"POST /v3beta/maintenance/snapshot", LENGTH),
-        head(b"GET /ui/bytes.js") + head(b"OPTIONS /"),
+        head(b"GET /ui/lib/bytes.js") + head(b"OPTIONS /"),
         CUT.join([head(b"POST /v3/watch", b"transfer-encoding: chunked"), *chunked]),
         *(
             CUT.join(

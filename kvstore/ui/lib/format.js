@@ -1,6 +1,6 @@
 // Formats keys, sizes, times and IDs for display. User data only ever becomes text nodes, never markup.
 
-import { html } from "./lit-html.js";
+import { html } from "../lit-html.js";
 import { parts, utf8 } from "./bytes.js";
 
 const UNITS = ["bytes", "KiB", "MiB", "GiB", "TiB"];

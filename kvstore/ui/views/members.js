@@ -1,11 +1,11 @@
 // The Members view: each member's role, replication lag and connectivity, and the leader's next membership change.
 
-import { html, nothing } from "./lit-html.js";
-import { call } from "./api.js";
-import { kvctl, record } from "./commands.js";
-import { count, id, milliseconds, moment, plural, size, span } from "./format.js";
-import { every, staleness } from "./screen.js";
-import { badge, loading, table } from "./widgets.js";
+import { html, nothing } from "../lit-html.js";
+import { call } from "../lib/api.js";
+import { kvctl, record } from "../lib/commands.js";
+import { count, id, milliseconds, moment, plural, size, span } from "../lib/format.js";
+import { every, staleness } from "../lib/screen.js";
+import { badge, loading, table } from "../components/widgets.js";
 
 const POLL_MS = 2000;
 const STATUS_TIMEOUT_MS = 4000;

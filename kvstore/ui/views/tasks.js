@@ -1,16 +1,26 @@
 // The Tasks view: the task queues, their tasks, and the details of one task.
 
-import { html, nothing } from "./lit-html.js";
-import { call } from "./api.js";
-import { beginning, fromBase64, fromUtf8, utf8 } from "./bytes.js";
-import { kvctl, quoted, record } from "./commands.js";
-import { block } from "./content.js";
-import { count, keyName, lastLine, relativeTime, shown, shownText } from "./format.js";
-import { countLink, listTasks, matchesTask, pauseButton, retryAllButton } from "./queues.js";
-import { groupOf } from "./reserved.js";
-import { address, every } from "./screen.js";
-import { badge, confirmButton, empty, loading, matches, searchField, showMore, table, tabs } from "./widgets.js";
-import { perform } from "./writes.js";
+import { html, nothing } from "../lit-html.js";
+import { call } from "../lib/api.js";
+import { beginning, fromBase64, fromUtf8, utf8 } from "../lib/bytes.js";
+import { kvctl, quoted, record } from "../lib/commands.js";
+import { count, keyName, lastLine, relativeTime, shown, shownText } from "../lib/format.js";
+import { groupOf } from "../lib/reserved.js";
+import { address, every } from "../lib/screen.js";
+import { perform } from "../lib/writes.js";
+import { block } from "../components/content.js";
+import { countLink, listTasks, matchesTask, pauseButton, retryAllButton } from "../components/queues.js";
+import {
+  badge,
+  confirmButton,
+  empty,
+  loading,
+  matches,
+  searchField,
+  showMore,
+  table,
+  tabs,
+} from "../components/widgets.js";
 
 const POLL_MS = 2000;
 const PAGE = 50;

@@ -1,13 +1,13 @@
 // One key in the diff view: how its value changed, and a button that restores the old value.
 
-import { html, nothing } from "./lit-html.js";
-import { timeToLive } from "./api.js";
+import { html, nothing } from "../lit-html.js";
+import { timeToLive } from "../lib/api.js";
+import { count, interval } from "../lib/format.js";
+import { isInternal } from "../lib/reserved.js";
+import { attempt, reveal } from "../lib/screen.js";
+import { compareAndSwap } from "../lib/writes.js";
 import { diff } from "./diff.js";
-import { count, interval } from "./format.js";
-import { isInternal } from "./reserved.js";
-import { attempt, reveal } from "./screen.js";
 import { badge, confirmButton, keyLink } from "./widgets.js";
-import { compareAndSwap } from "./writes.js";
 
 let lastRefused = null; // the Difference whose conflict is scrolled into view
 

@@ -1,10 +1,10 @@
 // A unified diff of two values that marks the changed lines, and the changed words inside them.
 
-import { html, nothing } from "./lit-html.js";
-import { beginning } from "./bytes.js";
+import { html, nothing } from "../lit-html.js";
+import { beginning } from "../lib/bytes.js";
+import { count, plural, shown } from "../lib/format.js";
+import { formatJson } from "../lib/json.js";
 import { decode } from "./content.js";
-import { count, plural, shown } from "./format.js";
-import { formatJson } from "./json.js";
 
 const CELLS_MAX = 250_000; // in the table of `align`; beyond this, the whole middle part is marked as changed
 const WORDS_BYTES_MAX = 262_144; // a larger block of changed lines is not compared word by word

@@ -1,11 +1,11 @@
 // Selects a point in time with a text field, a slider or step buttons. The selection is a revision, or null for the
 // open end: now, or the beginning of history.
 
-import { html, nothing } from "./lit-html.js";
-import { range } from "./api.js";
-import { count, milliseconds, moment, parseMoment } from "./format.js";
-import { readChanges } from "./history.js";
-import { attempt, update } from "./screen.js";
+import { html, nothing } from "../lit-html.js";
+import { range } from "../lib/api.js";
+import { count, milliseconds, moment, parseMoment } from "../lib/format.js";
+import { readChanges } from "../lib/history.js";
+import { attempt, update } from "../lib/screen.js";
 
 const STEPS = 1000;
 const DEBOUNCE_MS = 150;

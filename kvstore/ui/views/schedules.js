@@ -1,13 +1,13 @@
 // The Schedules view: recurring tasks, with their next and last runs.
 
-import { html } from "./lit-html.js";
-import { callPages } from "./api.js";
-import { utf8 } from "./bytes.js";
-import { kvctl, record } from "./commands.js";
-import { count, interval, relativeTime, shownText } from "./format.js";
-import { address, every } from "./screen.js";
-import { badge, confirmButton, empty, loading, matches, searchField, table } from "./widgets.js";
-import { perform } from "./writes.js";
+import { html } from "../lit-html.js";
+import { callPages } from "../lib/api.js";
+import { utf8 } from "../lib/bytes.js";
+import { kvctl, record } from "../lib/commands.js";
+import { count, interval, relativeTime, shownText } from "../lib/format.js";
+import { address, every } from "../lib/screen.js";
+import { perform } from "../lib/writes.js";
+import { badge, confirmButton, empty, loading, matches, searchField, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
 const COLUMNS = {

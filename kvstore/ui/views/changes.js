@@ -1,17 +1,17 @@
 // The Changes view: every change between two points in time, or the diff between them. An open-ended list is live.
 
-import { html, nothing } from "./lit-html.js";
-import { call, keyValue, stream } from "./api.js";
-import { escaped, wanted } from "./bytes.js";
-import { kvctl, record } from "./commands.js";
-import { preview } from "./content.js";
-import { Difference } from "./difference.js";
-import { count, id, interval, milliseconds, relativeTime, shown } from "./format.js";
-import { encodeRange, rangesOf, readChanges, readDifferences, spansInternal } from "./history.js";
-import { isInternal, topicOf } from "./reserved.js";
-import { address, attempt, every, staleness, update } from "./screen.js";
-import { Timeline } from "./timeline.js";
-import { badge, empty, keyLink, loading, showMore, table, tabs } from "./widgets.js";
+import { html, nothing } from "../lit-html.js";
+import { call, keyValue, stream } from "../lib/api.js";
+import { escaped, wanted } from "../lib/bytes.js";
+import { kvctl, record } from "../lib/commands.js";
+import { count, id, interval, milliseconds, relativeTime, shown } from "../lib/format.js";
+import { encodeRange, rangesOf, readChanges, readDifferences, spansInternal } from "../lib/history.js";
+import { isInternal, topicOf } from "../lib/reserved.js";
+import { address, attempt, every, staleness, update } from "../lib/screen.js";
+import { preview } from "../components/content.js";
+import { Difference } from "../components/difference.js";
+import { Timeline } from "../components/timeline.js";
+import { badge, empty, keyLink, loading, showMore, table, tabs } from "../components/widgets.js";
 
 const PAGE = 100;
 const LIVE_ROWS_MAX = 500;

@@ -1,13 +1,13 @@
 // The Quotas view: the limits of prefixes, users and topics, with their usage.
 
-import { html, nothing } from "./lit-html.js";
-import { call } from "./api.js";
-import { escaped, fromBase64, toBase64, unescaped, utf8 } from "./bytes.js";
-import { kvctl, quoted, record } from "./commands.js";
-import { count, interval, keyName, shownText, size } from "./format.js";
-import { address, attempt, every } from "./screen.js";
-import { badge, confirmButton, empty, loading, matches, searchField, table } from "./widgets.js";
-import { perform } from "./writes.js";
+import { html, nothing } from "../lit-html.js";
+import { call } from "../lib/api.js";
+import { escaped, fromBase64, toBase64, unescaped, utf8 } from "../lib/bytes.js";
+import { kvctl, quoted, record } from "../lib/commands.js";
+import { count, interval, keyName, shownText, size } from "../lib/format.js";
+import { address, attempt, every } from "../lib/screen.js";
+import { perform } from "../lib/writes.js";
+import { badge, confirmButton, empty, loading, matches, searchField, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
 const NEARLY_FULL = 0.8; // as in the alert

@@ -1,10 +1,10 @@
 // Displays values: JSON with indentation, and a topic's messages with their headers.
 
-import { html, nothing } from "./lit-html.js";
-import { beginning, fromUtf8, utf8 } from "./bytes.js";
-import { shown, size } from "./format.js";
-import { formatJson } from "./json.js";
-import { topicOf } from "./reserved.js";
+import { html, nothing } from "../lit-html.js";
+import { beginning, fromUtf8, utf8 } from "../lib/bytes.js";
+import { shown, size } from "../lib/format.js";
+import { formatJson } from "../lib/json.js";
+import { topicOf } from "../lib/reserved.js";
 
 const PREVIEW_BYTES = 300;
 const BLOCK_BYTES = 4096;

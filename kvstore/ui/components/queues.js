@@ -1,14 +1,14 @@
 // What the Tasks and Topics views share. A consumer group is a queue whose tasks refer to messages.
 
-import { html } from "./lit-html.js";
-import { call } from "./api.js";
-import { escaped, fromBase64, utf8 } from "./bytes.js";
-import { kvctl, quoted, record } from "./commands.js";
-import { count, plural } from "./format.js";
-import { groupOf } from "./reserved.js";
-import { attempt, messageOf, update } from "./screen.js";
+import { html } from "../lit-html.js";
+import { call } from "../lib/api.js";
+import { escaped, fromBase64, utf8 } from "../lib/bytes.js";
+import { kvctl, quoted, record } from "../lib/commands.js";
+import { count, plural } from "../lib/format.js";
+import { groupOf } from "../lib/reserved.js";
+import { attempt, messageOf, update } from "../lib/screen.js";
+import { featureLevel, perform, write } from "../lib/writes.js";
 import { confirmButton, matches } from "./widgets.js";
-import { featureLevel, perform, write } from "./writes.js";
 
 const SCAN = 1000; // tasks in each further request, if the first one did not fill the list
 const TASKS_PER_REQUEST = 5; // a list of n tasks may take n / 5 requests, which bounds the cost of a poll

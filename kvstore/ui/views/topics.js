@@ -1,18 +1,18 @@
 // The Topics view: topics, the subscriptions of both kinds, and the dead letters of a subscription.
 
-import { html, nothing } from "./lit-html.js";
-import { callPages, keyValue } from "./api.js";
-import { escaped, fromBase64, fromUtf8, prefixEnd, utf8 } from "./bytes.js";
-import { kvctl, record } from "./commands.js";
-import { block, decode, headerList } from "./content.js";
-import { count, keyName, lastLine, plural, shown, shownText } from "./format.js";
-import { readChanges } from "./history.js";
-import { countLink, listTasks, matchesTask, offsetOf, pauseButton, retryAllButton } from "./queues.js";
-import { GROUP_QUEUE, TOPIC_KEYS, topicOf } from "./reserved.js";
-import { address, every, update } from "./screen.js";
-import { countFolders, readLevel } from "./tree.js";
-import { badge, confirmButton, empty, loading, matches, searchField, showMore, table } from "./widgets.js";
-import { perform } from "./writes.js";
+import { html, nothing } from "../lit-html.js";
+import { callPages, keyValue } from "../lib/api.js";
+import { escaped, fromBase64, fromUtf8, prefixEnd, utf8 } from "../lib/bytes.js";
+import { kvctl, record } from "../lib/commands.js";
+import { count, keyName, lastLine, plural, shown, shownText } from "../lib/format.js";
+import { readChanges } from "../lib/history.js";
+import { GROUP_QUEUE, TOPIC_KEYS, topicOf } from "../lib/reserved.js";
+import { address, every, update } from "../lib/screen.js";
+import { countFolders, readLevel } from "../lib/tree.js";
+import { perform } from "../lib/writes.js";
+import { block, decode, headerList } from "../components/content.js";
+import { countLink, listTasks, matchesTask, offsetOf, pauseButton, retryAllButton } from "../components/queues.js";
+import { badge, confirmButton, empty, loading, matches, searchField, showMore, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
 const PAGE = 25; // each dead letter needs its own history request

@@ -1,14 +1,14 @@
 // The form that writes a key. It saves with compare-and-swap, so it never overwrites a change that the user has not seen.
 
-import { html, nothing } from "./lit-html.js";
-import { isOutcomeUnknown } from "./api.js";
-import { escaped, fromArray, text, unescaped, utf8, wanted } from "./bytes.js";
+import { html, nothing } from "../lit-html.js";
+import { isOutcomeUnknown } from "../lib/api.js";
+import { escaped, fromArray, text, unescaped, utf8, wanted } from "../lib/bytes.js";
+import { count, id, idOf, keyName, relativeTime } from "../lib/format.js";
+import { formatJson } from "../lib/json.js";
+import { sideEffect } from "../lib/reserved.js";
+import { messageOf, reveal, update } from "../lib/screen.js";
+import { compareAndSwap } from "../lib/writes.js";
 import { diff } from "./diff.js";
-import { count, id, idOf, keyName, relativeTime } from "./format.js";
-import { formatJson } from "./json.js";
-import { sideEffect } from "./reserved.js";
-import { messageOf, reveal, update } from "./screen.js";
-import { compareAndSwap } from "./writes.js";
 
 const LONG_BYTES = 131_072; // browsers take seconds to show a longer value in a text field
 

@@ -1,9 +1,9 @@
 // The Metrics view: this member's throughput, latency and resource use, polled from /metrics while the view is open.
 
-import { html, svg } from "./lit-html.js";
-import { record } from "./commands.js";
-import { every } from "./screen.js";
-import { count, size } from "./format.js";
+import { html, svg } from "../lit-html.js";
+import { record } from "../lib/commands.js";
+import { every } from "../lib/screen.js";
+import { count, size } from "../lib/format.js";
 
 const POLL_MS = 3000;
 const POINTS = 200; // ten minutes

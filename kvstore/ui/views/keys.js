@@ -1,15 +1,15 @@
 // The Keys view: the keys as a tree, now or at a past revision, and the value of the selected key.
 
-import { html, nothing } from "./lit-html.js";
-import { wanted } from "./bytes.js";
-import { kvctl, record } from "./commands.js";
-import { count, keyName } from "./format.js";
-import { rangesOf } from "./history.js";
-import { address, attempt, update } from "./screen.js";
-import { Timeline } from "./timeline.js";
-import { countFolders, readLevel, search } from "./tree.js";
-import * as value from "./value.js";
-import { empty, loading, showMore } from "./widgets.js";
+import { html, nothing } from "../lit-html.js";
+import { wanted } from "../lib/bytes.js";
+import { kvctl, record } from "../lib/commands.js";
+import { count, keyName } from "../lib/format.js";
+import { rangesOf } from "../lib/history.js";
+import { address, attempt, update } from "../lib/screen.js";
+import { countFolders, readLevel, search } from "../lib/tree.js";
+import { Timeline } from "../components/timeline.js";
+import * as value from "../components/value.js";
+import { empty, loading, showMore } from "../components/widgets.js";
 
 const FOUND_MAX = 500;
 const DEBOUNCE_MS = 200;

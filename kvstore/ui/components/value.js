@@ -1,18 +1,18 @@
 // The panel for one key: its value, its metadata, and the buttons to edit, delete and download it.
 
-import { html, nothing } from "./lit-html.js";
-import { call, range, timeToLive } from "./api.js";
-import { array, beginning, escaped, text } from "./bytes.js";
-import { kvctl, record } from "./commands.js";
+import { html, nothing } from "../lit-html.js";
+import { call, range, timeToLive } from "../lib/api.js";
+import { array, beginning, escaped, text } from "../lib/bytes.js";
+import { kvctl, record } from "../lib/commands.js";
+import { count, id, keyName, milliseconds, moment, relativeTime, shown, size, span } from "../lib/format.js";
+import { readChanges } from "../lib/history.js";
+import { formatJson } from "../lib/json.js";
+import { isInternal } from "../lib/reserved.js";
+import { address, attempt, keyAddress, update } from "../lib/screen.js";
+import { compareAndSwap } from "../lib/writes.js";
 import { decode, headerList } from "./content.js";
 import { Editor } from "./editor.js";
-import { count, id, keyName, milliseconds, moment, relativeTime, shown, size, span } from "./format.js";
-import { readChanges } from "./history.js";
-import { formatJson } from "./json.js";
-import { isInternal } from "./reserved.js";
-import { address, attempt, keyAddress, update } from "./screen.js";
 import { confirmButton, loading } from "./widgets.js";
-import { compareAndSwap } from "./writes.js";
 
 const INITIAL_BYTES = 16_384; // of a long value, until the user asks for all of it
 

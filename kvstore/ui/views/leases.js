@@ -1,13 +1,22 @@
 // The Leases view: each lease with its remaining TTL and its keys.
 
-import { html, nothing } from "./lit-html.js";
-import { call } from "./api.js";
-import { fromBase64 } from "./bytes.js";
-import { kvctl, record } from "./commands.js";
-import { count, id, idOf, plural, span } from "./format.js";
-import { address, every } from "./screen.js";
-import { confirmButton, empty, keyLink, loading, matches, searchField, showMore, table } from "./widgets.js";
-import { perform } from "./writes.js";
+import { html, nothing } from "../lit-html.js";
+import { call } from "../lib/api.js";
+import { fromBase64 } from "../lib/bytes.js";
+import { kvctl, record } from "../lib/commands.js";
+import { count, id, idOf, plural, span } from "../lib/format.js";
+import { address, every } from "../lib/screen.js";
+import { perform } from "../lib/writes.js";
+import {
+  confirmButton,
+  empty,
+  keyLink,
+  loading,
+  matches,
+  searchField,
+  showMore,
+  table,
+} from "../components/widgets.js";
 
 const PAGE = 25; // each lease needs its own request
 const POLL_MS = 3000;

@@ -1,8 +1,8 @@
 // Templates that several views use.
 
-import { html, nothing } from "./lit-html.js";
-import { keyName } from "./format.js";
-import { attempt, keyAddress, screen, update } from "./screen.js";
+import { html, nothing } from "../lit-html.js";
+import { keyName } from "../lib/format.js";
+import { attempt, keyAddress, screen, update } from "../lib/screen.js";
 
 const DEBOUNCE_MS = 200;
 
