@@ -141,7 +141,7 @@ from pathlib import Path
 from kvstore.settings.config import ServerConfig
 from kvstore.server.data import restore
 from kvstore.server.data.folders import StateFolders
-from kvstore.backup import load
+from kvstore.backup.etcd import load
 
 def die(*_, **__):
     os.kill(os.getpid(), signal.SIGKILL)
