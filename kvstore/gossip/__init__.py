@@ -4,7 +4,7 @@
     suspect   a member that none of them reaches is suspected. The suspicion spreads, and the suspect can refute it
     dead      a suspect that has not refuted in time. It is still probed, and is alive again when it responds
 
-Claims are piggybacked on the next messages, so they reach all members after a few rounds. A claim about a member
+Updates are piggybacked on the next messages, so they reach all members after a few rounds. An update about a member
 applies only to the same or an older incarnation, and a refutation comes with a new incarnation.
 
 Lifeguard adds local health awareness: while a member's own probes fail and its helpers do not respond, it gives the

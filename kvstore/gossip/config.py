@@ -17,8 +17,8 @@ class Config:
     confirmations: int = 2  # by so many others make it as short as it gets
     spread_interval: float = 0.2  # between messages that only carry news; without news there are none
     spread_members: int = 3  # that get one each time
-    spread_factor: int = 4  # times the logarithm of the members: how often each claim is passed on
-    claims_max: int = 32  # in a message
+    spread_factor: int = 4  # times the logarithm of the members: how often each update is passed on
+    updates_max: int = 32  # in a message
 
     def suspicion_seconds(self, members: int, confirmed: int) -> float:
         """members: all, this one included. confirmed: by how many others than the first who suspected."""

@@ -11,7 +11,7 @@ from typing import final
 
 from kvstore.gossip.config import Config
 from kvstore.gossip.dissemination import Broadcasts
-from kvstore.gossip.messages import Claim, Kind, Message, State
+from kvstore.gossip.messages import Kind, Message, State, Update
 
 
 @dataclass(slots=True)
@@ -44,9 +44,9 @@ class _Probe:
 class _IndirectPing:
     """A ping for somebody else."""
 
-    asker: int
-    number: int  # that the asker has given it
-    until: float  # then the asker hears that there is no answer yet
+    requester: int
+    number: int  # that the requester has given it
+    until: float  # then the requester hears that there is no answer yet
 
 
 @final
@@ -63,7 +63,7 @@ class Gossip:
         self.on_change: Callable[[int, State, State], None] | None = None  # for a member, from one state to another
         self._below = below
         self._broadcasts = Broadcasts()
-        self._broadcasts.add(Claim(own, State.ALIVE, incarnation, own))
+        self._broadcasts.add(Update(own, State.ALIVE, incarnation, own))
         self._everybody: list[int] = []  # in an order that changes with every choice
         self._turn: list[int] = []  # whom to probe next, from the end
         self._suspicions: dict[int, _Suspicion] = {}  # by member
@@ -90,14 +90,14 @@ class Gossip:
 
     def tick(self, now: float) -> list[Message]:
         """Call it often, about ten times a second."""
-        out = self._end_errands(now) if self._indirect_pings else []
+        out = self._expire_indirect_pings(now) if self._indirect_pings else []
         if self._suspicions:
-            self._end_suspicions(now)
+            self._expire_suspicions(now)
         probe = self._probe
         if probe is not None and not probe.answered and not probe.helpers:
             self._ask_helpers(now, probe, out)
         if now >= self._next_probe:
-            self._judge(now)
+            self._finish_probe(now)
             self._begin_probe(now, out)
         if self._broadcasts and now >= self._next_spread:
             self._next_spread = now + self.config.spread_interval
@@ -128,7 +128,7 @@ class Gossip:
         probe.helpers = len(helpers)
         out += [self._message(helper, Kind.ASK, probe.number, probe.member) for helper in helpers]
 
-    def _judge(self, now: float) -> None:
+    def _finish_probe(self, now: float) -> None:
         """The time of the last probe is over."""
         probe = self._probe
         record = None if probe is None else self.records.get(probe.member)
@@ -139,19 +139,19 @@ class Gossip:
         elif record.state is not State.DEAD:
             # Helpers that do not even say that they get no answer: it may be us who cannot hear.
             self._doubt(probe.helpers - probe.nacks if probe.helpers else 1)
-            self._hear(now, Claim(probe.member, State.SUSPECT, record.incarnation, self.own))
+            self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
 
     def _doubt(self, change: int) -> None:
         self.doubt = min(max(self.doubt + change, 0), self.config.health_max)
 
-    def _end_suspicions(self, now: float) -> None:
+    def _expire_suspicions(self, now: float) -> None:
         for member in [member for member, one in self._suspicions.items() if now >= one.ends]:
-            self._hear(now, Claim(member, State.DEAD, self.records[member].incarnation, self.own))
+            self._merge(now, Update(member, State.DEAD, self.records[member].incarnation, self.own))
 
-    def _end_errands(self, now: float) -> list[Message]:
+    def _expire_indirect_pings(self, now: float) -> list[Message]:
         over = [number for number, indirect in self._indirect_pings.items() if now >= indirect.until]
-        errands = [self._indirect_pings.pop(number) for number in over]
-        return [self._message(one.asker, Kind.NACK, one.number) for one in errands if one.asker in self.records]
+        expired = [self._indirect_pings.pop(number) for number in over]
+        return [self._message(one.requester, Kind.NACK, one.number) for one in expired if one.requester in self.records]
 
     # Messages
 
@@ -159,17 +159,21 @@ class Gossip:
         sender = message.sender
         if sender not in self.records or message.to != self.own:
             return []
-        self._hear(now, Claim(sender, State.ALIVE, message.incarnation, sender))
-        for claim in message.claims:
-            self._hear(now, claim)
+        self._merge(now, Update(sender, State.ALIVE, message.incarnation, sender))
+        for update in message.updates:
+            self._merge(now, update)
         kind, number, probe = message.kind, message.number, self._probe
         if kind is Kind.PING:
             return [self._message(sender, Kind.ACK, number)]
         if kind is Kind.ASK:
-            return self._go_errand(now, message)
+            return self._ping_for(now, message)
         if kind is Kind.ACK and number in self._indirect_pings:
             indirect = self._indirect_pings.pop(number)
-            return [self._message(indirect.asker, Kind.ACK, indirect.number)] if indirect.asker in self.records else []
+            return (
+                [self._message(indirect.requester, Kind.ACK, indirect.number)]
+                if indirect.requester in self.records
+                else []
+            )
         if probe is not None and number == probe.number:
             if kind is Kind.ACK:
                 probe.answered = True
@@ -177,40 +181,40 @@ class Gossip:
                 probe.nacks += 1
         return []
 
-    def _go_errand(self, now: float, message: Message) -> list[Message]:
+    def _ping_for(self, now: float, message: Message) -> list[Message]:
         if message.about not in self.records:
             return [self._message(message.sender, Kind.NACK, message.number)]
         number = self._next_number()
-        # Early enough that the asker hears of it before it judges.
+        # Early enough that the requester hears of it before it judges.
         self._indirect_pings[number] = _IndirectPing(
             message.sender, message.number, now + 0.6 * self.config.probe_timeout
         )
         return [self._message(message.about, Kind.PING, number)]
 
     def _message(self, to: int, kind: Kind, number: int = 0, about: int = 0) -> Message:
-        claims = self._broadcasts.take(self.config.claims_max, self.config.spread_times(len(self.records) + 1))
+        updates = self._broadcasts.take(self.config.updates_max, self.config.spread_times(len(self.records) + 1))
         record = self.records[to]
         if record.state is not State.ALIVE:  # it has to know, so that it can object
-            claims.append(Claim(to, record.state, record.incarnation, self.own))
-        return Message(to, self.own, self.incarnation, kind, number, about, tuple(claims))
+            updates.append(Update(to, record.state, record.incarnation, self.own))
+        return Message(to, self.own, self.incarnation, kind, number, about, tuple(updates))
 
-    # Claims
+    # Updates
 
-    def _hear(self, now: float, claim: Claim) -> None:
+    def _merge(self, now: float, update: Update) -> None:
         """Take over what is newer than what is known, and pass it on."""
-        member, state, incarnation, by = claim
+        member, state, incarnation, by = update
         if member == self.own:
             if state is not State.ALIVE and incarnation >= self.incarnation:
                 self.incarnation = incarnation + 1
                 self._doubt(1)
-                self._broadcasts.add(Claim(self.own, State.ALIVE, self.incarnation, self.own))
+                self._broadcasts.add(Update(self.own, State.ALIVE, self.incarnation, self.own))
             return
         record = self.records.get(member)
         if record is None or incarnation < record.incarnation:
             return
         if incarnation == record.incarnation and state <= record.state:
             if state is State.SUSPECT is record.state:
-                self._confirm(claim)
+                self._confirm(update)
             return
         before, is_first = record.state, not record.incarnation
         record.state, record.incarnation = state, incarnation
@@ -220,17 +224,17 @@ class Gossip:
         if (state is State.DEAD) != (before is State.DEAD):
             record.since = now
         if state is not before or not is_first:  # else it is only new to us, who have just started
-            self._broadcasts.add(claim)
+            self._broadcasts.add(update)
         if state is not before and self.on_change is not None:
             self.on_change(member, before, state)
 
-    def _confirm(self, claim: Claim) -> None:
-        suspicion = self._suspicions[claim.member]
+    def _confirm(self, update: Update) -> None:
+        suspicion = self._suspicions[update.member]
         accusers = suspicion.accusers
-        if claim.by not in accusers and len(accusers) <= self.config.confirmations:
-            accusers.add(claim.by)
+        if update.by not in accusers and len(accusers) <= self.config.confirmations:
+            accusers.add(update.by)
             suspicion.ends = suspicion.began + self._suspicion_seconds(len(accusers) - 1)
-            self._broadcasts.add(claim)
+            self._broadcasts.add(update)
 
     def _suspicion_seconds(self, confirmed: int) -> float:
         return self.config.suspicion_seconds(len(self.records) + 1, confirmed)

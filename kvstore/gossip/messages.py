@@ -1,4 +1,4 @@
-"""The messages of the gossip protocol, and the claims about members that they carry."""
+"""The messages of the gossip protocol, and the updates about members that they carry."""
 
 from enum import IntEnum
 from typing import NamedTuple
@@ -13,14 +13,14 @@ class State(IntEnum):
 
 
 class Kind(IntEnum):
-    NEWS = 0  # only the claims
+    NEWS = 0  # only the updates
     PING = 1
     ACK = 2  # to a ping, or to ASK: `about` has answered
     ASK = 3  # to ping `about`
     NACK = 4  # to ASK: `about` has not answered yet, but the asked member does
 
 
-class Claim(NamedTuple):
+class Update(NamedTuple):
     member: int
     state: State
     incarnation: int
@@ -34,4 +34,4 @@ class Message(NamedTuple):
     kind: Kind
     number: int = 0  # of the ping or ASK that is meant
     about: int = 0
-    claims: tuple[Claim, ...] = ()
+    updates: tuple[Update, ...] = ()

@@ -621,7 +621,7 @@ Global___MemberRow: _TypeAlias = MemberRow  # noqa: Y015
 
 @_typing.final
 class GossipMessages(_message.Message):
-    """The request of Leader.Gossip and Leader.Gossip."""
+    """The request and the response of Leader.Gossip."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -653,7 +653,7 @@ class GossipMessage(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     ABOUT_FIELD_NUMBER: _builtins.int
-    CLAIMS_FIELD_NUMBER: _builtins.int
+    UPDATES_FIELD_NUMBER: _builtins.int
     to: _builtins.int
     sender: _builtins.int
     incarnation: _builtins.int
@@ -661,7 +661,7 @@ class GossipMessage(_message.Message):
     number: _builtins.int
     about: _builtins.int
     @_builtins.property
-    def claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipClaim]: ...
+    def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipUpdate]: ...
     def __init__(
         self,
         *,
@@ -671,18 +671,18 @@ class GossipMessage(_message.Message):
         kind: _builtins.int = ...,
         number: _builtins.int = ...,
         about: _builtins.int = ...,
-        claims: _abc.Iterable[Global___GossipClaim] | None = ...,
+        updates: _abc.Iterable[Global___GossipUpdate] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "claims", b"claims", "incarnation", b"incarnation", "kind", b"kind", "number", b"number", "sender", b"sender", "to", b"to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "incarnation", b"incarnation", "kind", b"kind", "number", b"number", "sender", b"sender", "to", b"to", "updates", b"updates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GossipMessage: _TypeAlias = GossipMessage  # noqa: Y015
 
 @_typing.final
-class GossipClaim(_message.Message):
+class GossipUpdate(_message.Message):
     """An update that gossip spreads: a member is alive, suspected or dead."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -710,7 +710,7 @@ class GossipClaim(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GossipClaim: _TypeAlias = GossipClaim  # noqa: Y015
+Global___GossipUpdate: _TypeAlias = GossipUpdate  # noqa: Y015
 
 @_typing.final
 class LookRequest(_message.Message):

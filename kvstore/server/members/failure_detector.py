@@ -13,8 +13,8 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import MALFORMED, Code, KvError
 from kvstore.gossip.gossip import Gossip
-from kvstore.gossip.messages import Claim, Kind, Message, State
-from kvstore.pb.peer_pb2 import GossipClaim, GossipMessage, GossipMessages
+from kvstore.gossip.messages import Kind, Message, State, Update
+from kvstore.pb.peer_pb2 import GossipMessage, GossipMessages
 from kvstore.server.background import Background
 from kvstore.server.members.leader_calls import GOSSIP, LeaderCalls
 from kvstore.server.members.peers import Peers
@@ -42,7 +42,7 @@ class FailureDetector:
 
     def is_reached(self, member: int) -> bool:
         """Whether this member or another one gets answers from it."""
-        if member == self._replica.member_id or self._peers.connected_since(member) is not None:
+        if self._peers.answers(member):
             return True
         record = self._gossip.records.get(member)
         return record is not None and record.incarnation > 0 and record.state is not State.DEAD
@@ -104,16 +104,8 @@ class FailureDetector:
 
 
 def _encode(messages: list[Message]) -> bytes:
-    return GossipMessages(
-        messages=[
-            GossipMessage(**one._replace(claims=())._asdict() | {"claims": [_claim(claim) for claim in one.claims]})
-            for one in messages
-        ]
-    ).SerializeToString()
-
-
-def _claim(claim: Claim) -> GossipClaim:
-    return GossipClaim(**claim._asdict())
+    encoded = [one._asdict() | {"updates": [update._asdict() for update in one.updates]} for one in messages]
+    return GossipMessages(messages=[GossipMessage(**fields) for fields in encoded]).SerializeToString()
 
 
 def _decode(data: bytes) -> list[Message]:
@@ -127,7 +119,7 @@ def _decode(data: bytes) -> list[Message]:
                 kind=Kind(one.kind),
                 number=one.number,
                 about=one.about,
-                claims=tuple([Claim(c.member, State(c.state), c.incarnation, c.by) for c in one.claims]),
+                updates=tuple([Update(c.member, State(c.state), c.incarnation, c.by) for c in one.updates]),
             )
             for one in GossipMessages.FromString(data).messages
         ]

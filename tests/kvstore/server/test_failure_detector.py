@@ -7,7 +7,7 @@ from typing import Any
 import grpc.aio
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
-from kvstore.gossip.messages import Claim, Kind, Message, State
+from kvstore.gossip.messages import Kind, Message, State, Update
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members.failure_detector import _encode
 from kvstore.server.members.leader_calls import GOSSIP
@@ -55,8 +55,8 @@ async def test_gossip_cannot_bring_back_a_removed_member(tmp_path: Path) -> None
             with suppress(grpc.aio.AioRpcError):
                 await asked.cluster.MemberRemove(pb.MemberRemoveRequest(ID=removed.id))
         await until(lambda: removed.id not in known(asked), "it is forgotten")
-        alive = Claim(removed.id, State.ALIVE, 1 << 60, removed.id)
-        reported = Message(asked.id, teller.id, 1 << 60, Kind.NEWS, claims=(alive,))
+        alive = Update(removed.id, State.ALIVE, 1 << 60, removed.id)
+        reported = Message(asked.id, teller.id, 1 << 60, Kind.NEWS, updates=(alive,))
         await teller.server.leader_calls.ask(asked.id, GOSSIP, _encode([reported]), 10.0)
         assert known(asked) == {teller.id: State.ALIVE}
         assert removed.id not in [one.id for one in asked.server.peers.table()]

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from kvstore.gossip.config import Config
 from kvstore.gossip.gossip import Gossip
-from kvstore.gossip.messages import Claim, Kind, Message, State
+from kvstore.gossip.messages import Kind, Message, State, Update
 from raft.testing.sim.clock import MILLISECOND, SECOND, SimClock
 from raft.testing.sim.rng import SimRng
 
@@ -34,10 +34,10 @@ class World:
 
     def settle(self) -> None:
         """Let every member know that all others are alive. Reaching that state by gossip would take a probe of each."""
-        claims = tuple([Claim(one, State.ALIVE, BOOT, one) for one in self.members])
+        updates = tuple([Update(one, State.ALIVE, BOOT, one) for one in self.members])
         for node in self.up.values():
             other = self.members[node.own == self.members[0]]
-            node.receive(self.now, Message(node.own, other, BOOT, Kind.NEWS, claims=claims))
+            node.receive(self.now, Message(node.own, other, BOOT, Kind.NEWS, updates=updates))
 
     @property
     def now(self) -> float:
