@@ -180,6 +180,7 @@ async def test_stop_fails_a_pending_change() -> None:
 # Fast failover
 
 
+@pytest.mark.load_sensitive  # if both followers campaign at once, the split vote takes the full timeout
 @pytest.mark.parametrize("kind", ["memory", "grpc"])
 async def test_a_leader_whose_process_is_gone_is_replaced_long_before_an_election_timeout(kind: str) -> None:
     async with Cluster(3, kind=kind, election_ticks=3000, heartbeat_ticks=5) as cluster:
