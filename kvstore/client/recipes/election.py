@@ -19,12 +19,12 @@ from typing import Self
 from kvstore.client.errors import ClientError, NotLeader
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes import lock_queue
-from kvstore.client.recipes.lock_queue import Claim, Claimant
+from kvstore.client.recipes.lock_queue import Contender, LockBase
 from kvstore.client.recipes.session import SESSION_TTL, Session
 from kvstore.client.types import Bytes, KeyValue
 
 
-class Election(Claimant):
+class Election(LockBase):
     """A leader election, returned by `Client.election`. Enter it to campaign; observing does not require that."""
 
     def __init__(
@@ -48,9 +48,9 @@ class Election(Claimant):
 
     async def campaign(self, value: Bytes) -> None:
         """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""
-        claim = self._claim = Claim(self._session, self._name)
+        contender = self._contender = Contender(self._session, self._name)
         try:
-            await claim.win(value)
+            await contender.win(value)
         except BaseException:
             with suppress(ClientError):
                 await self.resign()
@@ -58,14 +58,14 @@ class Election(Claimant):
 
     async def proclaim(self, value: Bytes) -> None:
         """Update the leader's value. Raises `NotLeader` if this candidate is not the leader."""
-        if self._claim is None or not await self._claim.put(value):
+        if self._contender is None or not await self._contender.put(value):
             raise self._not_held()
 
     async def resign(self) -> None:
         """Give up leadership to the next candidate. Does nothing if this candidate is not the leader."""
-        if self._claim is not None:
-            claim, self._claim = self._claim, None
-            await claim.delete()
+        if self._contender is not None:
+            contender, self._contender = self._contender, None
+            await contender.delete()
 
     async def leader(self) -> KeyValue | None:
         """Return the leader's key and proclaimed value, or None if there is no leader."""

@@ -15,14 +15,14 @@ from typing import Final, Self
 
 from kvstore.client.errors import ClientError
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.recipes.lock_queue import Claim, Claimant
+from kvstore.client.recipes.lock_queue import Contender, LockBase
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, Header
 
 LOCK_TTL: Final = 10  # seconds, as in etcdctl
 
 
-class Lock(Claimant):
+class Lock(LockBase):
     """A distributed lock, returned by `Client.lock`. Entering acquires it, without a timeout, and leaving releases it.
 
     Entering raises `SessionExpired` if the session is lost while waiting. The session owns the lock, so two locks with
@@ -37,9 +37,9 @@ class Lock(Claimant):
         async with AsyncExitStack() as stack:
             if self._own_session:
                 await stack.enter_async_context(self._session)
-            claim = self._claim = Claim(self._session, self._name)
-            stack.push_async_callback(_release, claim)
-            await claim.win()
+            contender = self._contender = Contender(self._session, self._name)
+            stack.push_async_callback(_release, contender)
+            await contender.win()
             self._stack = stack.pop_all()
         return self
 
@@ -58,11 +58,11 @@ class Lock(Claimant):
         return RuntimeError("the lock has not been entered")
 
 
-async def _release(claim: Claim) -> None:
+async def _release(contender: Contender) -> None:
     """Release the lock even if the caller is cancelled. Errors are ignored, since no caller may be left."""
 
     async def delete() -> None:
         with suppress(ClientError):  # the key is then deleted with the session
-            await claim.delete()
+            await contender.delete()
 
     await asyncio.shield(delete())

@@ -1,11 +1,11 @@
 """The queue behind locks and elections, built on plain keys as in etcd's client/v3/concurrency.
 
-    name/<lease in hexadecimal>     created once, attached to the claimant's lease; the oldest key holds the lock
+    name/<lease in hexadecimal>     created once, attached to the contender's lease; the oldest key holds the lock
 
-A claimant waits until no key is older than its own. It watches only its predecessor, so a deletion wakes one claimant.
+A contender waits until no key is older than its own. It watches only its predecessor, so a deletion wakes one client.
 
-The server's Lock and Election services use the same queue (services/lock_queue.py). There, a failed call abandons the
-claim. Here, each step is retried until the session is lost, which is safe because a key's name identifies its owner.
+The server's Lock and Election services use the same queue (services/lock_queue.py). There, a failed call removes the
+contender. Here, each step is retried until the session is lost, which is safe because a key's name shows its owner.
 """
 
 from abc import ABC, abstractmethod
@@ -22,8 +22,8 @@ from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
 _FIRST: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
 
 
-class Claim:
-    """One claimant's key. Its create revision is its position in the queue."""
+class Contender:
+    """A client's entry in the queue: a key whose create revision is its position."""
 
     def __init__(self, session: Session, name: Bytes) -> None:
         self._session = session
@@ -31,10 +31,10 @@ class Claim:
         self._prefix = _prefix_of(name)
         self.key = b"%b%x" % (self._prefix, session.lease)
         self.revision = 0
-        self.header: Header | None = None  # from the response that showed the claim to be first
+        self.header: Header | None = None  # from the response that showed the contender to be first
 
     async def win(self, value: Bytes = b"") -> None:
-        """Return when the claim is first. Raises SessionExpired. Call `delete` when giving up."""
+        """Return when the contender is first. Raises SessionExpired. Call `delete` when giving up."""
         await self._session.run(self._win(to_bytes(value)))
 
     async def _win(self, value: bytes) -> None:
@@ -80,15 +80,15 @@ class Claim:
         await self._session.retry(partial(self._client.delete, self.key))
 
 
-class Claimant(ABC):
-    """The base of Lock and Election: a claim, and a session that is either private or shared."""
+class LockBase(ABC):
+    """The base of Lock and Election: a contender, and a session that is either private or shared."""
 
     def __init__(self, client: KeysAndLeases, name: Bytes, ttl: int, session: Session | None) -> None:
         """Use `session`, which must outlive this object, or create a session with `ttl` if it is None."""
         self._own_session = session is None
         self._session = Session(client, ttl) if session is None else session
         self._name = name
-        self._claim: Claim | None = None
+        self._contender: Contender | None = None
 
     @property
     def key(self) -> bytes:
@@ -110,13 +110,17 @@ class Claimant(ABC):
         await self._session.lost()
 
     @property
-    def _held(self) -> Claim:
-        if self._claim is None:
+    def _held(self) -> Contender:
+        if self._contender is None:
             raise self._not_held()
-        return self._claim
+        return self._contender
 
     @abstractmethod
     def _not_held(self) -> Exception: ...
+
+
+Claim = Contender  # the former name
+Claimant = LockBase  # the former name
 
 
 async def first(client: KeysAndLeases, name: Bytes) -> GetResult:

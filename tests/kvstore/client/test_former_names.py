@@ -10,6 +10,7 @@ import pytest
 
 from kvstore import client as package
 from kvstore.client import Client, Session, SyncClient, consumer
+from kvstore.client.recipes import lock_queue
 from kvstore.embedded import Member
 from kvstore.tasks import App, Worker
 
@@ -34,6 +35,8 @@ def address() -> Iterator[str]:
         (Session, "ask", "retry"),
         (Worker, "has_given_up", "has_running_threads"),
         (package, "HistoryBudget", "HistoryRetention"),
+        (lock_queue, "Claim", "Contender"),
+        (lock_queue, "Claimant", "LockBase"),
         (consumer, "Parked", "DeadLetter"),
     ],
 )

@@ -26,7 +26,7 @@ from kvstore.client.errors import (
     Unavailable,
     WatchCanceled,
 )
-from kvstore.client.recipes.lock_queue import Claim, first, wait_deleted
+from kvstore.client.recipes.lock_queue import Contender, first, wait_deleted
 from kvstore.client.task_ids import warn_if_reused
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.session import SubscriptionSession
@@ -55,7 +55,7 @@ class Turn:
         self._client = session.client
         self._tasks = tasks
         self._key = offset_key(name)
-        self._claim = Claim(session, self._key)
+        self._contender = Contender(session, self._key)
         self._stored: bytes | None = None  # the value of the offset's key
         self._unsure: Offset | None = None  # of the last commit that was sent, which may have been applied
         self._is_expired = False  # the turn has ended with its lease
@@ -66,9 +66,9 @@ class Turn:
 
     async def begin(self) -> None:
         """Wait until this subscriber is the active one, and read the offset."""
-        await self._claim.win(f"{socket.gethostname()}:{os.getpid()}")
-        assert self._claim.header is not None
-        self.first_revision = self._claim.header.revision
+        await self._contender.win(f"{socket.gethostname()}:{os.getpid()}")
+        assert self._contender.header is not None
+        self.first_revision = self._contender.header.revision
         await self._reload()
 
     async def watch(self) -> None:
@@ -77,7 +77,7 @@ class Turn:
         try:
             # A restore with --mark-compacted ends the wait, so an idle subscriber notices it too.
             while (revision := await self._check()) and not await self._is_rewound():
-                deleted = partial(wait_deleted, self._client, self._claim.key, revision)
+                deleted = partial(wait_deleted, self._client, self._contender.key, revision)
                 try:
                     await self.session.run(self.session.retry(deleted))
                 except SessionExpired:
@@ -102,7 +102,7 @@ class Turn:
         self.end()
         if self._flushing is not None:
             self._flushing.cancel()
-        await self._claim.delete()
+        await self._contender.delete()
 
     async def pass_on(self) -> None:
         """Call this before the subscriber's next turn. Raises SessionExpired if another one has taken over."""
@@ -120,8 +120,8 @@ class Turn:
 
     async def _check(self) -> int:
         """Return a revision at which the lock was still held, or end the turn and return 0. Raises SessionExpired."""
-        found = await self._persist(partial(self._client.get, self._claim.key))
-        if found.kvs and found.kvs[0].create_revision == self._claim.revision and not self.session.is_lost:
+        found = await self._persist(partial(self._client.get, self._contender.key))
+        if found.kvs and found.kvs[0].create_revision == self._contender.revision and not self.session.is_lost:
             return found.header.revision
         if await self.is_lease_lost():
             self._is_expired = True
@@ -139,7 +139,7 @@ class Turn:
         stored = (await self._persist(partial(self._client.get, self._key))).value
         if self._has_successor:
             return  # the holder may be this subscriber, with another lease
-        is_held = bool(holders) and holders[0].key != self._claim.key
+        is_held = bool(holders) and holders[0].key != self._contender.key
         if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
             self._stored, self.offset = stored, self._unsure
         if is_held:
@@ -174,7 +174,7 @@ class Turn:
     @property
     def is_held(self) -> Compare:
         """The condition that fences a transaction."""
-        return txn.create_revision(self._claim.key).equals(self._claim.revision)
+        return txn.create_revision(self._contender.key).equals(self._contender.revision)
 
     async def write(self, operation: txn.Request) -> bool:
         """Apply an idempotent write. Returns False if the turn is over."""
