@@ -105,6 +105,10 @@ class LoopThread:
         finally:
             handover.error = None  # the traceback refers to this frame, and a cycle would keep the client alive
 
+    async def run_async(self, call: Coroutine[Any, Any, R]) -> R:
+        """Run a coroutine on the loop, and await its result on the caller's own event loop."""
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self.loop))
+
     def clean_up(self, call: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that releases something, and wait for it if that is possible.
 

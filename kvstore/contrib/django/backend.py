@@ -1,10 +1,9 @@
 """The task backend, which enqueues tasks and reads their results."""
 
-import asyncio
 import json
 import math
 import time
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import timedelta
 from functools import cached_property
@@ -36,7 +35,11 @@ FINISHED: Final = {"done": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILE
 
 
 class KvstoreBackend(BaseTaskBackend):
-    """Stores Django's tasks in kvstore's queues. `manage.py kvstore_worker` runs them."""
+    """Stores Django's tasks in kvstore's queues. `manage.py kvstore_worker` runs them.
+
+    The asynchronous methods also use the background loop. Under WSGI each asynchronous view has a new event loop, which
+    would need a new connection.
+    """
 
     supports_defer = True
     supports_async_task = True
@@ -64,7 +67,7 @@ class KvstoreBackend(BaseTaskBackend):
         self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> "base.TaskResult[T]":
         message = self._message(task := _with_absolute_time(task), args, kwargs)
-        result = self._ready(task, await _in_background(self._submit(message)), message)
+        result = self._ready(task, await loop_thread().run_async(self._submit(message)), message)
         await signals.task_enqueued.asend(type(self), task_result=result)
         return result
 
@@ -72,7 +75,7 @@ class KvstoreBackend(BaseTaskBackend):
         return self._result(*loop_thread().run(self._read(str(result_id))))
 
     async def aget_result(self, result_id: str) -> "base.TaskResult[Any]":
-        return self._result(*await _in_background(self._read(str(result_id))))
+        return self._result(*await loop_thread().run_async(self._read(str(result_id))))
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Report mistakes in the settings, without connecting to the cluster."""
@@ -162,8 +165,3 @@ def _error(kind: type[Exception], text: str) -> "base.TaskError":
 def _with_absolute_time(task: "base.Task[..., T]") -> "base.Task[..., T]":
     run_after: object = task.run_after
     return task.using(run_after=timezone.now() + run_after) if isinstance(run_after, timedelta) else task
-
-
-async def _in_background(call: Coroutine[Any, Any, T]) -> T:
-    """Under WSGI each asynchronous view has a new event loop, which would need a new connection."""
-    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, loop_thread().loop))

@@ -1,44 +1,48 @@
-"""One implementation of each call for blocking and asynchronous callers."""
+"""Lets the blocking and the asynchronous methods of a backend share one implementation."""
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import TypeAlias, TypeVar
+from typing import Generic, TypeAlias, TypeVar
 
 from kvstore.client import Client, SyncClient
 
 R = TypeVar("R")
+S = TypeVar("S")
 Cluster: TypeAlias = str | Sequence[str] | SyncClient
 
 
-class Connection:
-    """Runs coroutines on the background loop of a `SyncClient`, which any thread, loop or forked process can use."""
+class Connection(Generic[S]):
+    """Runs coroutines on the background loop of a `SyncClient`, which any thread, loop or forked process can use.
 
-    def __init__(self, cluster: Cluster) -> None:
+    storage: the class that reads and writes the keys under `prefix`. Each call receives an instance of that class.
+    """
+
+    def __init__(self, cluster: Cluster, storage: Callable[[Client, bytes], S], prefix: bytes) -> None:
         if not isinstance(cluster, Sequence | SyncClient):
             raise TypeError(
                 f"expected endpoints or a SyncClient (also for asynchronous graphs), not {type(cluster).__name__}"
             )
         self._client = cluster if isinstance(cluster, SyncClient) else SyncClient(cluster)
+        self._storage = storage
+        self._prefix = prefix
 
-    def run(self, call: Callable[[Client], Awaitable[R]]) -> R:
+    def run(self, call: Callable[[S], Awaitable[R]]) -> R:
         thread, client = self._client._reach()
-        return thread.run(_called(call, client))
+        return thread.run(self._call(call, client))
 
-    async def arun(self, call: Callable[[Client], Awaitable[R]]) -> R:
+    async def arun(self, call: Callable[[S], Awaitable[R]]) -> R:
         thread, client = self._client._reach()
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_called(call, client), thread.loop))
+        return await thread.run_async(self._call(call, client))
 
-    def iterate(self, call: Callable[[Client], AsyncIterator[R]]) -> Iterator[R]:
+    def iterate(self, call: Callable[[S], AsyncIterator[R]]) -> Iterator[R]:
         """Iterate without reading ahead, because an item may be large."""
-        items = call(self._client._reach()[1])
+        items = call(self._storage(self._client._reach()[1], self._prefix))
         while (item := self.run(lambda _: anext(items, None))) is not None:
             yield item
 
-    async def aiterate(self, call: Callable[[Client], AsyncIterator[R]]) -> AsyncIterator[R]:
-        items = call(self._client._reach()[1])
+    async def aiterate(self, call: Callable[[S], AsyncIterator[R]]) -> AsyncIterator[R]:
+        items = call(self._storage(self._client._reach()[1], self._prefix))
         while (item := await self.arun(lambda _: anext(items, None))) is not None:
             yield item
 
-
-async def _called(call: Callable[[Client], Awaitable[R]], client: Client) -> R:
-    return await call(client)
+    async def _call(self, call: Callable[[S], Awaitable[R]], client: Client) -> R:
+        return await call(self._storage(client, self._prefix))

@@ -16,12 +16,11 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from kvstore.client import Client
 from kvstore.contrib.key_paths import root
 from kvstore.contrib.langgraph.connection import Cluster, Connection
 from kvstore.contrib.langgraph.threads import Address, Query, Saved, Serialized, State, Threads, Write
 
-Change: TypeAlias = Callable[[Client], Awaitable[None]]
+Change: TypeAlias = Callable[[Threads], Awaitable[None]]
 
 
 class KvstoreSaver(BaseCheckpointSaver[str]):
@@ -36,8 +35,7 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         self, cluster: Cluster, *, prefix: str = "langgraph/checkpoints/", serde: SerializerProtocol | None = None
     ) -> None:
         super().__init__(serde=serde)
-        self._prefix = root(prefix)
-        self._connection = Connection(cluster)
+        self._connection = Connection(cluster, Threads, root(prefix))
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         saved = self._connection.run(self._get(config))
@@ -77,7 +75,7 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         address, state = _address(config, checkpoint["id"]), self._encode(config, checkpoint, metadata)
-        self._connection.run(lambda client: self._threads(client).put(address, state))
+        self._connection.run(lambda threads: threads.put(address, state))
         return _config(address)
 
     async def aput(
@@ -88,7 +86,7 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         address, state = _address(config, checkpoint["id"]), self._encode(config, checkpoint, metadata)
-        await self._connection.arun(lambda client: self._threads(client).put(address, state))
+        await self._connection.arun(lambda threads: threads.put(address, state))
         return _config(address)
 
     def put_writes(
@@ -108,18 +106,16 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         await self.aprune([thread_id], strategy="delete")
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
-        self._connection.run(lambda client: self._threads(client).delete_runs(set(_texts(run_ids))))
+        self._connection.run(lambda threads: threads.delete_runs(set(_texts(run_ids))))
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
-        await self._connection.arun(lambda client: self._threads(client).delete_runs(set(_texts(run_ids))))
+        await self._connection.arun(lambda threads: threads.delete_runs(set(_texts(run_ids))))
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        self._connection.run(lambda client: self._threads(client).copy(str(source_thread_id), str(target_thread_id)))
+        self._connection.run(lambda threads: threads.copy(str(source_thread_id), str(target_thread_id)))
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        await self._connection.arun(
-            lambda client: self._threads(client).copy(str(source_thread_id), str(target_thread_id))
-        )
+        await self._connection.arun(lambda threads: threads.copy(str(source_thread_id), str(target_thread_id)))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         self._connection.run(self._prune(thread_ids, strategy))
@@ -132,14 +128,11 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         number = int(str(current or 0).partition(".")[0])
         return f"{number + 1:032}.{randbelow(10**16):016}"
 
-    def _threads(self, client: Client) -> Threads:
-        return Threads(client, self._prefix)
-
-    def _get(self, config: RunnableConfig) -> Callable[[Client], Awaitable[Saved | None]]:
+    def _get(self, config: RunnableConfig) -> Callable[[Threads], Awaitable[Saved | None]]:
         address = _address(config, _checkpoint_id(config) or "")
         if address.id:
-            return lambda client: self._threads(client).get(address)
-        return lambda client: anext(self._threads(client).find(Query(address.thread, address.namespace, limit=1)), None)
+            return lambda threads: threads.get(address)
+        return lambda threads: anext(threads.find(Query(address.thread, address.namespace, limit=1)), None)
 
     def _find(
         self,
@@ -147,7 +140,7 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         wanted: dict[str, Any] | None,
         before: RunnableConfig | None,
         limit: int | None,
-    ) -> Callable[[Client], AsyncIterator[Saved]]:
+    ) -> Callable[[Threads], AsyncIterator[Saved]]:
         def accepts(serialized: Serialized) -> bool:
             metadata = self.serde.loads_typed(serialized)
             return all(metadata.get(name) == value for name, value in (wanted or {}).items())
@@ -161,7 +154,7 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
             limit=limit,
             accepts=accepts if wanted else None,
         )
-        return lambda client: self._threads(client).find(query)
+        return lambda threads: threads.find(query)
 
     def _put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task: str, task_path: str
@@ -171,13 +164,13 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
             Write(task_path, task, WRITES_IDX_MAP.get(channel, position), channel, self.serde.dumps_typed(value))
             for position, (channel, value) in enumerate(writes)
         ]
-        return lambda client: self._threads(client).put_writes(address, task, encoded)
+        return lambda threads: threads.put_writes(address, task, encoded)
 
     def _prune(self, thread_ids: Sequence[str], strategy: str) -> Change:
         strategies = {"keep_latest": Threads.keep_latest, "delete": Threads.delete_threads}
         if strategy not in strategies:
             raise ValueError(f'strategy must be "keep_latest" or "delete", not {strategy!r}')
-        return lambda client: strategies[strategy](self._threads(client), _texts(thread_ids))
+        return lambda threads: strategies[strategy](threads, _texts(thread_ids))
 
     def _encode(self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> State:
         metadata = get_checkpoint_metadata(config, metadata)

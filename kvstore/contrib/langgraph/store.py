@@ -43,16 +43,15 @@ class KvstoreStore(BaseStore):
     def __init__(self, cluster: Cluster, *, prefix: str = "langgraph/store/", ttl: TTLConfig | None = None) -> None:
         _check_ttl_config(ttl)
         self.ttl_config = ttl
-        self._prefix = root(prefix)
-        self._connection = Connection(cluster)
+        self._connection = Connection(cluster, _Items, root(prefix))
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:
         batch = list(ops)
-        return self._connection.run(lambda client: _Items(client, self._prefix).run(batch))
+        return self._connection.run(lambda items: items.run(batch))
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
         batch = list(ops)
-        return await self._connection.arun(lambda client: _Items(client, self._prefix).run(batch))
+        return await self._connection.arun(lambda items: items.run(batch))
 
 
 class _Items:
