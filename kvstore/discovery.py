@@ -75,11 +75,11 @@ def _query(resolver: "Resolver", record_name: str) -> list[str]:
     from dns.resolver import NXDOMAIN, NoAnswer
 
     try:
-        answer: Any = resolver.resolve(record_name, "SRV", lifetime=QUERY_SECONDS, search=False)
+        response: Any = resolver.resolve(record_name, "SRV", lifetime=QUERY_SECONDS, search=False)
     except (NXDOMAIN, NoAnswer):
         return []
     except DNSException as error:  # the record may exist, so falling back to http would be a downgrade
         raise DiscoveryError(f"could not look up the SRV record {record_name}: {error}") from None
-    records = sorted(answer, key=lambda record: (record.priority, -record.weight, record.target, record.port))
+    records = sorted(response, key=lambda record: (record.priority, -record.weight, record.target, record.port))
     found = [(record.target.to_text(omit_final_dot=True), record.port) for record in records]
     return [f"{host}:{port}" for host, port in found if host != "."]

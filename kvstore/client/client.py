@@ -80,8 +80,8 @@ class Client(
         if make_channel is None:
             self._connect_again = partial(Client, endpoints, tls=tls, user=user, password=password)
             # grpcio cannot be told to accept any certificate.
-            front = "native" if tls is not None and not tls.verify else None
-            make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=front)
+            transport = "native" if tls is not None and not tls.verify else None
+            make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=transport)
         self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)
         self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
         # For the blocking client. It must not bypass a caller's own channels.

@@ -239,8 +239,8 @@ def txn(
 ) -> rpc_pb2.TxnRequest | keys_pb2.KeysTxnRequest:
     """Build a nested transaction. The arguments are those of `Client.txn`."""
     then, otherwise = list(then), list(otherwise)
-    is_etcds = all(isinstance(op, Request) for op in (*then, *otherwise))
-    request = (rpc_pb2.TxnRequest if is_etcds else keys_pb2.KeysTxnRequest)(compare=when)
+    is_etcd_compatible = all(isinstance(op, Request) for op in (*then, *otherwise))
+    request = (rpc_pb2.TxnRequest if is_etcd_compatible else keys_pb2.KeysTxnRequest)(compare=when)
     for branch, operations in ((request.success, then), (request.failure, otherwise)):
         for operation in operations:
             _set_operation(branch.add(), operation)

@@ -20,22 +20,22 @@ async def submit_in_parts(
     if not others:
         response = await send(TaskSubmitRequest(tasks=first))
         return response.ids[0], bool(response.duplicates)
-    place = GroupPart(group=secrets.token_hex(16))
-    response = await send(TaskSubmitRequest(tasks=first, part=place))
-    place.offset = len(first)
+    position = GroupPart(group=secrets.token_hex(16))
+    response = await send(TaskSubmitRequest(tasks=first, part=position))
+    position.offset = len(first)
     # Only a cluster with members of an earlier version returns an id here: it creates each part at once.
     final_id = response.ids[0] if response.ids else ""
     for part in others:
-        request = TaskSubmitRequest(tasks=part, part=place)
+        request = TaskSubmitRequest(tasks=part, part=position)
         for task in request.tasks:
             task.then = final_id
         response = await send(request)
-        place.offset += len(part)
+        position.offset += len(part)
     final_id, duplicate = final_id or response.group, bool(response.duplicates)
     # The group is committed. The cluster would move the rest into the queues by itself, only more slowly.
     with suppress(ClientError):
         while response.pending:
-            response = await send(TaskSubmitRequest(part=place))
+            response = await send(TaskSubmitRequest(part=position))
     return final_id, duplicate
 
 

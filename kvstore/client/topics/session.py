@@ -59,7 +59,7 @@ class SubscriptionSession(Session):
             self._renewals, self._renewed_at = self._kept.renewals, time.monotonic()
         return time.monotonic() - self._renewed_at > TRUSTED_PART * self._kept.ttl
 
-    def _answer_ping(self) -> None:
+    def _receive_ping(self) -> None:
         self._is_pinged, self._ran_at = False, time.monotonic()
 
     async def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -72,7 +72,7 @@ class SubscriptionSession(Session):
                     self.needs_pause = True
                 if not self._is_pinged:
                     self._is_pinged = True
-                    loop.call_soon_threadsafe(self._answer_ping)
+                    loop.call_soon_threadsafe(self._receive_ping)
                 elif self._should_renew(ttl) and self.client._connect_again is not None:
                     if stand_in is None:
                         stand_in = await stack.enter_async_context(self.client._connect_again())

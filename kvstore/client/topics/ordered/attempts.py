@@ -24,7 +24,7 @@ SUBSCRIBER_GONE: Final = "the subscriber is gone"
 class Failure(NamedTuple):
     attempts: int
     error: str  # of the last attempt, once the change is dead
-    is_dead: bool
+    is_dead_letter: bool
     delay: float | None  # seconds to wait instead of the backoff
 
 
@@ -97,8 +97,8 @@ class Attempts:
 
     def _count(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
         attempts = self.failures[offset].attempts + 1 if offset in self.failures else 1
-        is_dead = is_final or (self._is_stored and attempts > self._source.retries)
-        self.failures[offset] = Failure(attempts, error if is_dead else "", is_dead, delay)
+        is_dead_letter = is_final or (self._is_stored and attempts > self._source.retries)
+        self.failures[offset] = Failure(attempts, error if is_dead_letter else "", is_dead_letter, delay)
         return self.failures[offset]
 
     def _forget_committed(self) -> None:

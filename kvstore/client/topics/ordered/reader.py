@@ -45,7 +45,7 @@ class ChangeReader:
             self._request.from_revision = after[0] + (after[1] == END_OF_REVISION)
         self._task = asyncio.create_task(self._read())
 
-    def ask_for_more(self) -> None:
+    def request_more(self) -> None:
         self._has_room.set()
 
     async def close(self) -> None:

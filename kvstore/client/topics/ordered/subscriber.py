@@ -48,7 +48,7 @@ class Subscriber:
         self._delivered = self._previous = turn.offset  # of the last change that was delivered, and the one before
         self._handling: Change | None = None  # the last change that was delivered, until it is settled
         self._has_gone_back = not is_first  # so the handler may hold changes that are yet to be delivered again
-        self._dead: Offset | None = None  # of the newest dead letter
+        self._dead_letter: Offset | None = None  # of the newest dead letter
         self._floor = NO_OFFSET if is_first else turn.offset  # changes up to here belong to an earlier turn
         self._run_timeout = turn.session.run_timeout = self._source.run_timeout_ms / 1000
         turn.is_paused = self._source.queue.paused
@@ -136,7 +136,7 @@ class Subscriber:
             elif self._reader.error is not None:
                 raise self._reader.error
             else:
-                self._reader.ask_for_more()
+                self._reader.request_more()
                 await self.turn.changed.wait()
             if self._handling is not None:
                 return self._handling
@@ -158,10 +158,10 @@ class Subscriber:
         """Deliver the first pending change once its backoff is over, or dead-letter it if it has no attempts left."""
         change = reader.pending[0]
         failure = self._attempts.failures.get(_offset(change))
-        if failure is not None and failure.is_dead:
+        if failure is not None and failure.is_dead_letter:
             if await self._add_dead_letter(change, failure):
-                self._dead = _offset(reader.pending.popleft())
-                await self._skip(self._dead)
+                self._dead_letter = _offset(reader.pending.popleft())
+                await self._skip(self._dead_letter)
             return
         if failure is not None and (backoff := self._attempts.backoff(failure)):
             await asyncio.wait(self._background[:1], timeout=backoff)  # or the turn's end
@@ -210,7 +210,7 @@ class Subscriber:
     def _is_current(self, change: Change) -> bool:
         """False for a change from before a seek or a failure. Committing it would skip what is to come again."""
         offset = _offset(change)
-        return offset != self._dead and (not self._has_gone_back or self._floor < offset <= self._delivered)
+        return offset != self._dead_letter and (not self._has_gone_back or self._floor < offset <= self._delivered)
 
     def _settle(self, change: Change) -> None:
         if change is self._handling:
@@ -259,7 +259,13 @@ class Subscriber:
                 await self._read_after(before)
             failure = await self._attempts.fail(_offset(change), error, is_final=is_final, delay=delay)
             reader = self._reader
-            if failure.is_dead and reader and reader.pending and reader.pending[0] is change and not self.turn.is_over:
+            if (
+                failure.is_dead_letter
+                and reader
+                and reader.pending
+                and reader.pending[0] is change
+                and not self.turn.is_over
+            ):
                 await self._prepare(reader)  # at once, since the program may be about to exit
 
     def _go_back(self, last: Change) -> None:

@@ -130,8 +130,8 @@ class Turn:
         return 0
 
     async def is_lease_lost(self) -> bool:
-        ask = partial(self._client.lease_time_to_live, self.session.lease)
-        return self.session.is_lost or (await self._persist(ask)).ttl < 0
+        read_ttl = partial(self._client.lease_time_to_live, self.session.lease)
+        return self.session.is_lost or (await self._persist(read_ttl)).ttl < 0
 
     async def _check_not_replaced(self) -> None:
         """Raise SessionExpired if another subscriber holds the lock, or has moved the offset."""
