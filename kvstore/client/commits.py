@@ -42,7 +42,7 @@ async def commit(
         wanted = TaskSubmitRequest(tasks=tasks, skip_duplicates=True, **txn_field(request))
         for task in wanted.tasks:
             if idempotency_key and is_generated(task.id):
-                task.id = ""  # the cluster chooses it, because a repeat with another id would be another request
+                task.id = ""  # the cluster chooses the id, since a retry with a new id would be a different request
         return _with_tasks(then, await write(lambda e: e.tasks.Submit, wanted, timeout))
     call: Callable[..., Any] = calls.read if txn.reads_only(request) else write
     if not isinstance(request, KeysTxnRequest):
@@ -83,7 +83,7 @@ def txn_result(response: TaskSubmitResponse | TaskCompleteResponse) -> TxnResult
 
 
 async def of_keys_service(call: Awaitable[T]) -> T:
-    """Await a call that etcd and earlier versions do not have, and say so if that is why it fails."""
+    """Await a call of the Keys service. If the server lacks that service, raise an error that explains why."""
     try:
         return await call
     except Unimplemented as error:

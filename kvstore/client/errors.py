@@ -315,7 +315,7 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
     too_large = _TOO_LARGE.search(message) if code == Code.RESOURCE_EXHAUSTED else None
-    if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:  # the limit is not the client's, so it is the server's
+    if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:  # the client's limit is higher, so this is the server's
         return RequestTooLarge(message, code)
     for prefix, refusal in _BY_PREFIX.items():
         if code == refusal.code and message.startswith(prefix):

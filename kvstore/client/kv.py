@@ -72,7 +72,7 @@ class KeyCalls:
         """
         if options or range_end is not None:
             request = ops.get(key, range_end, **options)
-        else:  # the usual call, for which setting a dozen fields to their defaults is a waste
+        else:  # the common case skips setting a dozen fields to their defaults
             request = rpc_pb2.RangeRequest(key=to_bytes(key))
         read = self._calls.read if request.range_end else self._calls.read_small
         if not max_staleness:
@@ -305,7 +305,7 @@ class KeyCalls:
         except Compacted:
             if is_resumed:
                 past = history_pb2.StateAtRequest(**{field.name: value for field, value in request.ListFields()})
-                with suppress(ClientError):  # etcd has no history, and ours may be pruned
+                with suppress(ClientError):  # etcd has no history, and kvstore's may be pruned
                     return await self._calls.open(lambda e: e.history.StateAt, past, timeout), lambda m: m.kvs
             raise
 

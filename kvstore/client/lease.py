@@ -26,7 +26,7 @@ from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
 RENEWALS_PER_TTL: Final = 3
-RESPONSE_SECONDS_MAX: Final = 2.0  # without a response, before the client tries another member
+RESPONSE_SECONDS_MAX: Final = 2.0  # the wait for a response before the client tries another member
 POLL_SECONDS: Final = 0.25
 _Once: TypeAlias = Callable[..., Awaitable[rpc_pb2.LeaseKeepAliveResponse]]
 
@@ -206,7 +206,7 @@ class KeepAlive:
 
     @property
     def patience(self) -> float:
-        """The seconds to wait for a response that still leave time to try another member."""
+        """How many seconds to wait for a response, so that time is left to try another member."""
         return min(RESPONSE_SECONDS_MAX, self.ttl / (2 * RENEWALS_PER_TTL)) if self.ttl else RESPONSE_SECONDS_MAX
 
 
@@ -290,7 +290,8 @@ class LeaseHub:
                 read = read or asyncio.ensure_future(call.read())
                 done, _ = await asyncio.wait([read], timeout=POLL_SECONDS)
                 if not done:
-                    # Measure the gap between responses, not their latency: a slow but responsive member is kept.
+                    # Measure the gap between responses, not their latency, so that the client stays with a slow member
+                    # that still responds.
                     timeouts = [kept.patience for kept in self._all() if kept.waits]
                     waited = waited + POLL_SECONDS if timeouts else 0.0
                     if timeouts and min(timeouts) <= waited:

@@ -1,4 +1,4 @@
-"""The log of code that runs inside the user's program."""
+"""Logging for the code of kvstore that runs inside the user's program."""
 
 import logging
 from typing import Any, final
@@ -9,7 +9,7 @@ from kvstore.common.redaction import redact_urls
 
 
 class Event(dict[str, Any]):
-    """One of structlog's events, which the program's own handlers format as text."""
+    """A structlog event that converts to a line of text, for the program's own `logging` handlers."""
 
     def __str__(self) -> str:
         hidden = ("event", "level", "logger", "ts", "timestamp", "exception")

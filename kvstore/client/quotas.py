@@ -23,12 +23,12 @@ class PrefixQuota:
     """The limits and the usage of the keys that begin with a prefix. A limit of 0 means no limit."""
 
     prefix: bytes
-    max_bytes: int  # of the live keys and their values
+    max_bytes: int  # the limit on the size of the live keys and their values
     max_keys: int
     used_bytes: int
     used_keys: int
     counting: bool  # the keys that existed when the quota was set are still being counted, so the usage is too low
-    backlog_bytes: int = 0  # of unread messages and their ids, or of tasks; `max_bytes` limits this separately
+    backlog_bytes: int = 0  # unread messages with their ids, or tasks; `max_bytes` limits this size separately
 
     @classmethod
     def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":
@@ -44,7 +44,7 @@ class UserQuota:
     user: str  # "*" for the default quota
     max_requests_per_second: int
     max_watches: int
-    watches: int  # open on the member that responded; for "*", the most that one client has
+    watches: int  # open watches on the member that responded; for "*", the most that one client has
     rate_limited: int  # the requests that this member has refused since it started
 
     @classmethod
@@ -118,7 +118,7 @@ class QuotaCalls:
         max_watches: int | None = None,
         timeout: float | None = None,
     ) -> UserQuota:
-        """Limit what a user may ask of each member, and return the limits. Requires kvstore, and the root role.
+        """Limit a user's load on each member, and return the limits. Requires kvstore, and the root role.
 
         user: an existing user, or "*" for each other user except root, and for each connection without a user.
         max_requests_per_second: further requests get `RateLimited`. None keeps the current limit, and 0 means no limit.

@@ -12,7 +12,7 @@ from kvstore.pb.tasks_pb2 import Task
 log = Logger(__name__)
 
 _GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
-_GENERATED_NS_MAX: Final = 3600 * 10**9  # an older id counts as chosen, which does no harm
+_GENERATED_NS_MAX: Final = 3600 * 10**9  # an older id counts as chosen by the program, which does no harm
 
 
 def new_id() -> str:
@@ -27,12 +27,17 @@ def is_generated(id_: str, age_ns_max: int = _GENERATED_NS_MAX) -> bool:
 
 
 def warn_if_reused(duplicates: Iterable[Task]) -> None:
-    """A program that chose neither an id nor a unique key expects a new task, and `done` has no result to tell it."""
+    """Log a warning for each duplicate that has neither a chosen id nor a unique key.
+
+    The program expects such a task to be new, and the result of `done` cannot report that it was skipped.
+    """
     for task in duplicates:
         if is_generated(task.id) and not task.unique_key:
             log.warning("skipped a task that was submitted before; build a new one for each commit", task=task.id)
 
 
 def is_chosen(id_: str) -> bool:
-    """Whether the id is certainly the program's own, even in a task that was built when the program started."""
+    """Whether the program certainly chose the id. Unlike in `is_generated`, an id that `new_id` made long ago counts as
+    generated.
+    """
     return bool(id_) and not is_generated(id_, 10 * 365 * 86_400 * 10**9)

@@ -26,7 +26,7 @@ from kvstore.pb import keys_pb2, rpc_pb2
 from kvstore.pb.tasks_pb2 import Task
 
 Request: TypeAlias = rpc_pb2.RangeRequest | rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest
-# With the operations on TTLs and counters, which etcd does not have.
+# `AnyRequest` adds the operations on TTLs and counters, which etcd does not have.
 AnyRequest: TypeAlias = (
     Request
     | keys_pb2.KeysPutRequest
@@ -190,7 +190,7 @@ def message(
     """Build an operation that publishes a message. A transaction can publish one message per topic and key."""
     headers = dict(headers) if headers else {}
     for name, text in headers.items():
-        if not isinstance(text, str):  # consumers would take the headers for a part of the body
+        if not isinstance(text, str):  # consumers would mistake the headers for a part of the body
             raise InvalidOption(f"the header {name!r} must be a str, not {type(text).__name__}")
     body = topics.encode(_message_part("value", value), headers)
     return rpc_pb2.PutRequest(key=topics.topic_key(topic, _message_part("key", key)), value=body)
@@ -256,7 +256,7 @@ def _set_operation(op: rpc_pb2.RequestOp | keys_pb2.KeysOp, operation: Operation
     field.SetInParent()
     if field.DESCRIPTOR is operation.DESCRIPTOR:
         field.CopyFrom(operation)
-    else:  # one of etcd's messages has the same encoding as its counterpart in the Keys service
+    else:  # each of etcd's messages has the same encoding as its counterpart in the Keys service
         field.MergeFromString(operation.SerializeToString())
 
 
@@ -293,7 +293,7 @@ _TARGETS: Final[dict[_NumberField, "rpc_pb2.Compare.CompareTarget.ValueType"]] =
 
 @dataclass(frozen=True, slots=True)
 class _Number:
-    """A number that a key has (0 if there is no such key). For a range, every key must satisfy the comparison."""
+    """A numeric field of a key (0 if the key does not exist). For a range, every key must satisfy the comparison."""
 
     field: _NumberField
     key: bytes

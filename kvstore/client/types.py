@@ -24,7 +24,7 @@ def to_bytes(data: Bytes) -> bytes:
 def _buffer_to_bytes(data: object) -> bytes:
     if isinstance(data, bytearray | memoryview):
         return bytes(data)
-    if data is None:  # protobuf takes it for an empty field, and programs rely on that
+    if data is None:  # protobuf treats None as an empty field, and programs rely on that
         return cast(bytes, None)
     hint = "; pass a number as text, such as str(5)" if isinstance(data, int | float) else ""
     raise TypeError(f"a key or value must be str or bytes, not {type(data).__name__}{hint}")
@@ -42,7 +42,7 @@ def key_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool)
         raise ValueError("give at most one of range_end, prefix and from_key")
     first = to_bytes(key)
     if prefix:
-        # The empty prefix is that of all keys. "\0" is the first, since a key cannot be empty.
+        # The empty prefix matches all keys. "\0" is the first key, since a key cannot be empty.
         return (first, prefix_end(first)) if first else (b"\0", b"\0")
     if from_key:
         return first or b"\0", b"\0"
@@ -227,7 +227,7 @@ class Event:
     prev_kv: KeyValue | None
     expired: bool = field(default=False, repr=False)  # a DELETE because the key's TTL ran out
     ttl: float | None = field(default=None, repr=False)  # the seconds that a PUT had to live, or the TTL that ran out
-    ttl_user: str = field(default="", repr=False)  # who set that TTL
+    ttl_user: str = field(default="", repr=False)  # the user who set that TTL
 
     @classmethod
     def of(cls, message: kv_pb2.Event) -> Event:
@@ -256,7 +256,7 @@ class WatchResponse:
 
 @dataclass(frozen=True, slots=True)
 class TtlChange:
-    """A call of `Client.expire`, which makes no revision of its own."""
+    """A change of a key's TTL by `Client.expire`. Such a change creates no revision."""
 
     ttl: float | None  # in seconds, or None if the TTL was removed
     user: str
@@ -279,7 +279,7 @@ class Change:
     user: str
     request_id: str
     sub: int = 0  # the position among the changes of the same revision
-    ttl_changes: tuple[TtlChange, ...] = field(default=(), repr=False, compare=False)  # those since this PUT
+    ttl_changes: tuple[TtlChange, ...] = field(default=(), repr=False, compare=False)  # since this PUT
 
     @property
     def revision(self) -> int:
@@ -433,7 +433,7 @@ class PeerLink:
 
 @dataclass(frozen=True, slots=True)
 class Shipping:
-    """What the shipped log can restore, as one member has found by listing its files."""
+    """The status of log shipping, as one member has determined by listing the shipped files."""
 
     is_standby: bool  # another member ships to the same URL
     restorable_time_ns: int  # Unix time of the newest state that can be restored, or 0 if there is none

@@ -30,7 +30,7 @@ from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import Code, KvError
 from kvstore.pb import kv_pb2, rpc_pb2
 
-BUFFERED_EVENTS_MAX: Final = 4096  # per watch; the last response may exceed it
+BUFFERED_EVENTS_MAX: Final = 4096  # per watch; the last response may exceed this limit
 EVERY_WATCH: Final = -1  # the id in a progress report for all watches of a stream
 
 
@@ -82,7 +82,7 @@ class Watch:
         self._arrived = asyncio.Event()
         self._buffer: deque[WatchResponse] = deque()
         self._fragments: list[kv_pb2.Event] = []
-        self._buffered = 0  # events in the buffer; a response without any counts as one
+        self._buffered = 0  # events in the buffer; a response without events counts as one
         self._paused = False
         self._closed = False
         self._error: ClientError | None = None
@@ -162,7 +162,7 @@ class Watch:
         self._arrived.set()
 
     def received(self, message: rpc_pb2.WatchResponse) -> bool:
-        """Take a response. Returns False if the buffer is now full: the hub must then stop the watch."""
+        """Buffer a response. Returns False if the buffer is now full: the hub must then stop the watch."""
         self._fragments.extend(message.events)
         if message.fragment:
             return True
@@ -244,7 +244,7 @@ class WatchHub:
         for watch in list(self._watches):
             watch.close()
         if task is not None:
-            task.cancel()  # if the server has cancelled the last watch, closing the others has not done so
+            task.cancel()  # the task still runs if the server itself cancelled the last watch
             with suppress(asyncio.CancelledError):
                 await task
 

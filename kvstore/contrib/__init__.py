@@ -1,1 +1,1 @@
-"""Backends for other frameworks. Each needs the extra of its name, and nothing else in kvstore imports them."""
+"""Backends for other frameworks. Each needs the pip extra of the same name. Nothing else in kvstore imports them."""

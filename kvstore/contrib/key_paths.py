@@ -1,4 +1,4 @@
-"""Keys that are paths of arbitrary texts, and reading them a page at a time."""
+"""Encodes arbitrary strings as the segments of a key, and reads such keys a page at a time."""
 
 import asyncio
 from collections import deque
@@ -40,7 +40,10 @@ def root(prefix: str) -> bytes:
 
 
 async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
-    """Return the result of `call` for each item. Members batch concurrent calls, and no limit of a txn applies."""
+    """Return the result of `call` for each item, with up to `CONCURRENT_CALLS` calls at a time.
+
+    Members batch concurrent calls, and unlike a transaction, the calls have no limit on their number or total size.
+    """
     results: list[R] = []
     for start in range(0, len(items), CONCURRENT_CALLS):
         # Wait for all calls even if one fails, so that no write is still under way when the caller sees the error.
@@ -88,6 +91,6 @@ class Scan:
         while self._page and self._page[0].key < end:
             self._page.popleft()
             skipped += 1
-        if skipped and not self._page:  # the folders are large, so most of a long page would be wasted
+        if skipped and not self._page:  # the skipped ranges are large, so most of a long page would be wasted
             self._limit = 2
         self._next = max(self._next, end)

@@ -60,9 +60,9 @@ class KvstoreStore(
 ):
     """A py-key-value store whose entries the cluster deletes when their TTL ends.
 
-    cluster: the members' addresses. Threads, event loops and forked processes can then share the store. It also takes a
-        `Client`, which binds it to that client's event loop, and which it does not close.
-    prefix: the prefix of all keys that it reads and writes. `destroy` deletes only these.
+    cluster: the members' addresses. Threads, event loops and forked processes can then share the store. If you pass a
+        `Client` instead, the store works only on that client's event loop, and does not close the client.
+    prefix: the prefix of all keys that the store reads and writes. `destroy` deletes only these keys.
     default_collection: the collection of calls that name none.
     options: `timeout`, `tls`, `user` and `password`, as for `Client`.
     """

@@ -34,14 +34,14 @@ __all__ = ["AsyncKvstoreStorage", "KvstoreStorage"]
 P = ParamSpec("P")
 R = TypeVar("R")
 
-EXPIRED_TTL: Final = 0.001  # what a read shows for a key that has just expired
+EXPIRED_TTL: Final = 0.001  # the TTL that a read reports for a key that has just expired
 TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
 OPTIONS: Final = ("key_prefix", "timeout", "user", "password", *TLS_FILES)
 
 
 @dataclass(frozen=True, slots=True)
 class _Counter:
-    """A counter that expires. One that does not exist has only zeros."""
+    """A counter that expires. If its key does not exist, all numbers are 0."""
 
     key: str
     count: int = 0
@@ -106,8 +106,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def get_expiry(self, key: str) -> float:
         return (await self._client.ttl(self._key(key, "fixed")) or 0) + time.time()
 
-    # A moving window has a key for each hit, which expires, and a running total of all hits. The total may grow by as
-    # much as was free when the hits were read.
+    # A moving window has an expiring key for each hit, and a running total of all hits. The increment of the total is
+    # bounded by the room that was left when the hits were read, so concurrent hits cannot exceed the limit.
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         total_key = self._key(key, "moving")
@@ -122,7 +122,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
                 txn.put(f"{total_key}/{time.time():.6f}/{secrets.token_hex(6)}", str(amount), ttl=expiry),
                 txn.expire(total_key, expiry),
             ]
-            with suppress(OutOfBounds):  # others were faster, but some hits may have expired too
+            with suppress(OutOfBounds):  # concurrent hits used the free room, but some hits may have expired too
                 if (await self._client.txn([txn.create_revision(total_key).equals(created)], hit)).succeeded:
                     return True
 
@@ -135,7 +135,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         name = self._key(key, "moving")
         found = (await self._client.get(name, prefix=True)).kvs
         if len(found) > 1 and _time_of(found[1]) + expiry <= time.time():
-            # A read may show a key for a moment after it has expired, but a write never does. This one changes nothing.
+            # A read may show a key for a moment after it has expired, but a write never does. So read the hits again in
+            # a write that changes nothing.
             done = await self._client.txn(then=[txn.get(name, prefix=True), txn.expire(f"{name}/", None)])
             found = cast(GetResult, done.responses[0]).kvs
         return (found[0], found[1:]) if found and found[0].key == name.encode() else (None, found)
@@ -170,7 +171,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         return (shorter, longer) if longer.ttl > expiry else (longer, shorter)
 
     async def _counters(self, *keys: str) -> list[_Counter]:
-        """Read counters at one moment."""
+        """Read counters and their TTLs atomically."""
         found: Any = (await self._client.txn(then=[*map(txn.get, keys), *map(txn.ttl, keys)])).responses
         return list(map(_Counter.of, keys, found, found[len(keys) :]))
 

@@ -31,7 +31,7 @@ R = TypeVar("R")
 S = TypeVar("S")
 F = TypeVar("F", bound=Callable[..., Any])
 
-INTERRUPTED_SECONDS: Final = 1.0  # for a call to clean up, after Ctrl-C
+INTERRUPTED_SECONDS: Final = 1.0  # the time that a call gets to clean up after Ctrl-C
 READ_AHEAD_MAX: Final = 100
 
 
@@ -52,7 +52,7 @@ class _Handover(Generic[R]):
         self._task: asyncio.Task[None] | None = None
         self.error: BaseException | None = None
         self.has_ended = False
-        self.ended = threading.Lock()  # held until the coroutine has ended
+        self.ended = threading.Lock()  # held until the coroutine has finished
         self.ended.acquire()
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -94,7 +94,7 @@ class LoopThread:
             loop.call_soon_threadsafe(handover.start, loop)
             handover.ended.acquire()
         except BaseException:
-            if not handover.has_ended:  # or else this thread may hold the lock already
+            if not handover.has_ended:  # after the coroutine has finished, this thread may hold the lock already
                 loop.call_soon_threadsafe(handover.cancel, loop)
                 handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
             raise
@@ -213,7 +213,7 @@ def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Cal
 def with_shortcut(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], run: Callable[..., R]
 ) -> Callable[Concatenate[Blocking[A], P], R]:
-    """Like `blocking`, but `run` makes the call. It gets the loop's thread, the target and the method's arguments."""
+    """Like `blocking`, but call `run` with the loop's thread, the target and the method's arguments instead."""
 
     @_wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -272,7 +272,7 @@ def _wraps(method: Callable[..., Any], returned: Any = None) -> Callable[[F], F]
 
 
 def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
-    """Iterate over `items` from another thread. Reads ahead, because waking that thread for each item is slow."""
+    """Iterate over `items` from another thread. Items are read ahead, because waking that thread is slow."""
     queue: asyncio.Queue[object] = asyncio.Queue(READ_AHEAD_MAX)
 
     async def taken() -> list[object]:

@@ -14,9 +14,10 @@ R = TypeVar("R")
 
 @final
 class _LastingExecutor(ThreadPoolExecutor):
-    """Runs a call in place once Python's pools refuse work, which they do as soon as the main thread has ended.
+    """An executor that runs calls in the caller's thread once the main thread has exited.
 
-    Other threads and exit handlers still need host names to be resolved then.
+    Python's thread pools reject work from then on, but other threads and exit handlers still need to resolve host
+    names.
     """
 
     def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
@@ -42,7 +43,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 def _fastest_loop() -> asyncio.AbstractEventLoop:
-    if has_greenlets():  # the loop's thread may be one, and only asyncio's loop lets the others run
+    if has_greenlets():  # the loop's thread may be a greenlet, and only asyncio's loop lets other greenlets run
         return asyncio.new_event_loop()
     try:
         import uvloop
@@ -50,7 +51,7 @@ def _fastest_loop() -> asyncio.AbstractEventLoop:
         return asyncio.new_event_loop()
 
     class ForkSafeLoop(uvloop.Loop):
-        """Resolves names in Python's threads. Once libuv has started its own, a forked child crashes when it exits."""
+        """Resolves host names in Python's threads. If libuv has started threads, a forked child crashes at exit."""
 
         async def create_connection(  # type: ignore[override]
             self, protocol: Any, host: Any = None, port: Any = None, **options: Any
@@ -64,7 +65,7 @@ def _fastest_loop() -> asyncio.AbstractEventLoop:
                 try:
                     return await super().create_connection(protocol, address, port, **options)
                 except ssl.SSLError:
-                    raise  # the host was reached, and the next address would only hide why it was refused
+                    raise  # the host was reached, and trying the next address would hide the TLS error
                 except OSError:
                     continue
             return await super().create_connection(protocol, last, port, **options)

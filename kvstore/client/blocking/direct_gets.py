@@ -1,8 +1,8 @@
 """The blocking client's shortcut for frequent gets of one key: the calling thread sends the request and waits for it.
 
 Handing a call to the background loop and back costs about as much as the call itself. The shortcut has one connection
-of its own (rpc/client/direct.py). A get that finds it busy, or that fails or is slow on it, takes the usual way with
-all of its retries, which is safe for a read.
+of its own (rpc/client/direct.py). If that connection is busy, fails or is slow, the get goes through the background
+loop with all of its retries, which is safe for a read.
 """
 
 import threading
@@ -17,11 +17,12 @@ from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 
-GETS_MIN: Final = 100  # in a row, before another connection is worth its cost
-IDLE_SECONDS: Final = 30.0  # end such a row; nothing would notice if an idle connection broke
-# After a failure. It also keeps new connections, each of which has its own rate, from evading a rate limit.
+GETS_MIN: Final = 100  # the consecutive gets after which another connection is worth its cost
+IDLE_SECONDS: Final = 30.0  # a longer pause resets that count; nothing would notice if an idle connection broke
+# How long the shortcut is disabled after a failure. Each new connection has its own rate, so the pause also keeps new
+# connections from evading a rate limit.
 PAUSE_SECONDS: Final = 60.0
-WAIT_SHARE: Final = 0.25  # of the time after which an attempt counts as slow
+WAIT_SHARE: Final = 0.25  # the fraction of `slow_seconds` for which the shortcut waits
 
 _RANGE: Final = "/etcdserverpb.KV/Range"
 
@@ -38,7 +39,7 @@ class DirectGets:
         self._paused_until = 0.0
 
     def get(self, thread: LoopThread, key: Bytes, timeout: float) -> GetResult | None:
-        """Return the result, or None if the get must take the usual way."""
+        """Return the result, or None if the get must go through the background loop."""
         request = RangeRequest(key=to_bytes(key)).SerializeToString()
         began, wait_seconds = time.perf_counter(), WAIT_SHARE * slow_seconds(timeout)
         if not self._lock.acquire(blocking=False):
@@ -48,7 +49,7 @@ class DirectGets:
         except BaseException as error:
             self._drop()
             self._paused_until = time.monotonic() + PAUSE_SECONDS
-            # A TimeoutError that comes too early for the socket is the program's own, from a signal handler.
+            # A TimeoutError long before the socket's timeout comes from the program's own signal handler.
             is_early = time.perf_counter() < began + wait_seconds / 2
             if isinstance(error, OSError) and not (is_early and isinstance(error, TimeoutError) and not error.errno):
                 return None
@@ -82,6 +83,6 @@ class DirectGets:
 
 
 def _open(endpoint: Endpoint) -> Any:
-    if has_greenlets() or not (endpoint.is_ready and hasattr(endpoint.channel, "open_direct")):  # grpcio's lacks it
+    if has_greenlets() or not (endpoint.is_ready and hasattr(endpoint.channel, "open_direct")):  # only native channels
         return None
     return endpoint.channel.open_direct(_RANGE)

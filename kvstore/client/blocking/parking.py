@@ -1,9 +1,9 @@
 """Keeps the background loop from crashing a program that exits.
 
-Python ends a daemon thread when it next asks for the GIL. uvloop asks in a way that crashes once the interpreter has
-been destroyed, so a timer or a response that came in the last moments of the process would be a segmentation fault.
-The loop is therefore parked on a lock before that. Stopping it instead would let the garbage collector destroy its
-pending tasks, with a warning for each.
+At exit, Python terminates a daemon thread when the thread next acquires the GIL. uvloop acquires it in a way that
+crashes once the interpreter has been destroyed, so a timer or a response in the last moments of the process would cause
+a segmentation fault. The loop's thread is therefore parked (blocked on a lock) before that. Stopping the loop instead
+would let the garbage collector destroy its pending tasks, with a warning for each.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ class _Trigger:
         self._process = os.getpid()
 
     def __del__(self) -> None:
-        # A caller means that a library is clearing the handlers of a program that goes on.
+        # If there is a calling frame, a library is clearing the `atexit` handlers and the program is not exiting.
         has_caller = sys._getframe().f_back is not None
         if self._process == os.getpid() and not has_caller:  # a forked child lacks the loop's thread
             self._parking.park()

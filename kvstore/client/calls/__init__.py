@@ -50,11 +50,13 @@ class Calls:
 
     @property
     def limits(self) -> Limits:
-        """They are known from the client's first write on."""
+        """The member's limits on a transaction. They are unknown until the client's first write."""
         return self._keys.limits
 
     async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
-        """Call it before sending a field that an older member would ignore. Raises `UpgradeRequired` if one might."""
+        """Raise `UpgradeRequired` if the cluster is below `level`. Call this before sending a field that an older
+        member would ignore.
+        """
         if self._keys.level >= level:
             return
         reason = "see `kvctl feature-level`"
@@ -83,7 +85,7 @@ class Calls:
     def read_small(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
-        """Send a read that is cheap for a member. If the member is slow, the next one gets it as well."""
+        """Send a read that is cheap for a member. If the member is slow, also send the read to the next member."""
         return self._call(SmallRead, method, request, timeout, True)
 
     def mutate(
@@ -119,11 +121,11 @@ class Calls:
         timeout: float | None,
         is_idempotent: bool,
     ) -> R:
-        """Make a call. Nearly all succeed at once, so the `kind` of call is created only when it has work to do."""
+        """Make a call. Nearly all calls succeed at once, so a `kind` object is created only for the other cases."""
         pool, keys, timeout = self._pool, self._keys, timeout or self.timeout
         endpoint, begun = pool.pick(), None
         rpc: Any = method(endpoint) if endpoint.is_ready and timeout > 0 else None
-        if hasattr(rpc, "begin") and (kind is not KeyedWrite or keys.is_fresh()):  # grpcio's methods lack it
+        if hasattr(rpc, "begin") and (kind is not KeyedWrite or keys.is_fresh()):  # grpcio has no `begin`
             key = keys.new_key() if kind is KeyedWrite and keys.is_supported else ""
             cluster_id, has_user = keys.cluster_id, pool.credentials is not None and pool.credentials.token != ""
             seconds = wake_seconds = timeout
@@ -166,7 +168,7 @@ class Calls:
             return first
 
         call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
-        call.waits_for_login = False  # `timeout` is meant for a message that may take minutes to build
+        call.waits_for_login = False  # `timeout` allows for a first message that takes minutes to build
         return await call.run()
 
 

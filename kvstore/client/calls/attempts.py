@@ -1,9 +1,9 @@
-"""The attempts of one call: which member gets the next one, when, and which error ends the call.
+"""The attempts of one call: which member gets the next attempt, when, and which error ends the call.
 
 - A call has one deadline for all its attempts.
 - Any call moves to another member while no connection has accepted it, and waits as long as a rate limit demands.
 - A `Call` is also retried if a member returns Unavailable or does not respond. That is safe for reads.
-- A `SmallRead` does not wait for a slow member, but asks the next one as well (hedge.py).
+- A `SmallRead` does not wait for a slow member, but also sends the request to the next member (hedge.py).
 - A `Write` is sent at most once, unless it is idempotent by itself. keyed_write.py makes any write idempotent.
 """
 
@@ -41,7 +41,8 @@ Headers: TypeAlias = list[tuple[str, str]] | None
 # A timeout may be infinite, but grpcio treats a deadline after the year 2262 as expired. This is about 30 years.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
-# A member refuses a request with other errors before it looks up the key, so they say nothing about earlier attempts.
+# These codes are the outcome of a write. A member returns other errors before it looks up the idempotency key, so those
+# errors say nothing about earlier attempts.
 _OUTCOME_CODES: Final = frozenset(
     {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
 )
@@ -65,7 +66,7 @@ class Begun(Generic[R]):
     response: Awaitable[R]
     since: float  # the loop's time when it was sent
     is_hedged: bool
-    key: str  # its idempotency key, or ""
+    key: str  # the attempt's idempotency key, or ""
     cluster_id: int
     has_user: bool
 
@@ -84,8 +85,9 @@ def trace_headers() -> Headers:
 class Call(Generic[Q, R]):
     """A read, and the base class of writes."""
 
-    is_idempotent = True  # applying it twice has the same effect as applying it once
-    waits_for_login = True  # until the deadline, since a login fails during an election; else for `dial_timeout`
+    is_idempotent = True  # applying the request twice has the same effect as applying it once
+    # A login fails during an election, so it is retried until the deadline. If False, only for `dial_timeout`.
+    waits_for_login = True
 
     def __init__(
         self,
@@ -139,7 +141,9 @@ class Call(Generic[Q, R]):
         return left if left > 0 else 0.0
 
     def _share(self, seconds: float) -> float:
-        """Return one member's share of a time. It may never respond, so time must be left to try another member."""
+        """Return how much of a timeout one member gets. The member may never respond, so time must be left to try
+        another.
+        """
         return seconds / 2 if len(self._pool.endpoints) > 1 else seconds
 
     async def _connect(self, endpoint: Endpoint) -> None:
@@ -242,7 +246,7 @@ class Call(Generic[Q, R]):
         return isinstance(error, Unavailable)
 
     def _final(self, error: ClientError) -> ClientError:
-        """Return what the caller gets if `error` is that of the last attempt."""
+        """Return the error to raise to the caller, given the error of the last attempt."""
         return error
 
 
@@ -274,7 +278,7 @@ class Write(Call[Q, R]):
     def _final(self, error: ClientError) -> ClientError:
         if self._doubt is None or error.outcome_unknown:
             return error
-        if isinstance(error, Unavailable):  # it would say that nothing was sent
+        if isinstance(error, Unavailable):  # this error would wrongly say that nothing was sent
             return self._doubt
         error.outcome_unknown = True
         return error

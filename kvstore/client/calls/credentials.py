@@ -32,7 +32,7 @@ class Credentials:
         return f"Credentials({self._user!r})"
 
     async def log_in(self, channel: Any, timeout: float) -> None:
-        """Get a token, unless there is one. Raises TimeoutError, or an AioRpcError without the password."""
+        """Log in, unless that is done. Raises TimeoutError, or an AioRpcError that does not contain the password."""
         if self.is_done:
             return
         async with asyncio.timeout(timeout), self._locks[channel]:

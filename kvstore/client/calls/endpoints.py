@@ -43,8 +43,8 @@ class Endpoint:
     def __init__(self, url: str, make_channel: Callable[[str], Any], credentials: Credentials | None = None) -> None:
         self.url = url
         self._credentials = credentials
-        self.failures = 0  # in a row
-        self.retry_at = 0.0  # others are preferred until this time of the loop
+        self.failures = 0  # consecutive failures
+        self.retry_at = 0.0  # the event loop's time until which other endpoints are preferred
         self._make_channel = make_channel
 
     @cached_property
@@ -173,7 +173,7 @@ class EndpointPool:
     def __init__(
         self, urls: str | Sequence[str], make_channel: Callable[[str], Any], credentials: Credentials | None = None
     ) -> None:
-        if isinstance(urls, str):  # also a sequence of str: without this, each letter would be an endpoint
+        if isinstance(urls, str):  # a str is also a sequence, and each letter would become an endpoint
             urls = [part.strip() for part in urls.split(",") if part.strip()]
         if not urls:
             raise ValueError("a client needs at least one endpoint")
@@ -214,7 +214,7 @@ class EndpointPool:
         self._preferred = self._index(preferred)
 
     def _index(self, endpoint: Endpoint) -> int:
-        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0  # removed during its call
+        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0  # removed during a call
 
     def only(self, url: str) -> "EndpointPool":
         """Return a pool with only this endpoint, sharing its connection. The endpoint need not be in this pool."""
@@ -289,7 +289,10 @@ def with_jitter(seconds: float) -> float:
 
 
 async def wait_for_quota(refusal: ClientError) -> None:
-    """Pause before a refused stream is opened again. Another one may close, and a lost one soon stops counting."""
+    """Pause before reopening a stream that the user's quota has rejected.
+
+    Another stream may close meanwhile, and a broken stream soon stops counting towards the quota.
+    """
     # Not structlog, which by default writes to standard output, where the program may be printing the stream.
     log = logging.getLogger("kvstore.client.endpoints")
     log.warning("a stream was refused and will be retried: %s", refusal.message)

@@ -1,4 +1,4 @@
-"""A second line of attempts that starts beside a slow attempt.
+"""Hedged requests: while an attempt is slow, further attempts run concurrently on other members.
 
 A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
 counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
@@ -14,10 +14,10 @@ from typing import Any, Final, Protocol, final
 from kvstore.client.calls.endpoints import Endpoint
 from kvstore.rpc.wire.deadlines import Deadlines
 
-ATTEMPT_SECONDS: Final = 1.0  # without a response, before the next member is tried; the shortest election takes as long
+ATTEMPT_SECONDS: Final = 1.0  # the wait before the next member is tried; the shortest election takes as long
 ATTEMPTS_MIN: Final = 4  # a short deadline is divided among this many attempts
-HEDGES_MAX: Final = 100  # each waits for the next in a task of its own, and cancelling them is recursive
-POLL_SECONDS: Final = 0.1  # while no other member is free
+HEDGES_MAX: Final = 100  # each hedge awaits the next hedge in its own task, and cancelling them is recursive
+POLL_SECONDS: Final = 0.1  # the polling interval while no other member is free
 
 
 def slow_seconds(timeout: float) -> float:
@@ -67,7 +67,7 @@ class Hedge:
             self._caller.cancel()
 
     def stop_waiting(self) -> bool:
-        """Call this when the slow attempt has ended. Returns whether it was cancelled by this hedge alone."""
+        """Call this when the slow attempt has finished. Returns whether only this hedge cancelled the attempt."""
         self._is_waiting = False
         self._timers.remove(self, self._grain)
         return self._has_interrupted and self._caller.uncancel() <= self._cancelling

@@ -1,7 +1,7 @@
 """Finds out whether the cluster remembers idempotency keys, and makes the keys (kvstore/common/idempotency.py).
 
-etcd and older members ignore a key, and would apply a repeated write again. So a write is repeated only if a member
-said before its first attempt that the whole cluster honours keys. Asking never raises the feature level.
+etcd and older members ignore a key, and would apply a retried write again. So a write is retried only if a member
+reported before the first attempt that the whole cluster honours keys. That query never raises the feature level.
 """
 
 import functools
@@ -17,10 +17,10 @@ from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
-REFRESH_SECONDS: Final = 60.0  # an upgraded cluster is noticed within this time, and clocks cannot drift far apart
-RANDOM_DIGITS: Final = 20  # of four bits each; they must differ only among one user's writes in one millisecond
-# HTTP/2 leaves a text of these characters as it is, because their Huffman codes are long. Decoding a shorter code would
-# cost a member a tenth of a put.
+REFRESH_SECONDS: Final = 60.0  # soon enough to notice an upgrade, and before the clocks drift far apart
+RANDOM_DIGITS: Final = 20  # each has four bits; keys must differ only among one user's writes in a millisecond
+# HTTP/2 does not compress these characters, because their Huffman codes are long. Decoding a compressed key would cost
+# a member a tenth of the time of a put.
 _DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
 _SUFFIXES: Final = _DIGITS[:16].decode()
 
@@ -36,7 +36,7 @@ NO_LIMITS: Final = Limits(0, 0)
 
 
 class _Forks:
-    """A forked process must not continue its parent's keys."""
+    """Counts forks, so that a forked process does not generate the same idempotency keys as its parent."""
 
     count = 0
 
@@ -60,7 +60,7 @@ class KeySource:
         self.limits = NO_LIMITS
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
-        self._prefix = ""  # of the latest keys
+        self._prefix = ""  # shared by the latest keys
         self._prefix_ms = 0
         self._prefix_forks = 0
         self._used = len(_SUFFIXES)
@@ -72,7 +72,7 @@ class KeySource:
         self._fresh_until, self.level = float("-inf"), 0
 
     async def refresh(self, endpoint: Endpoint, timeout: float) -> None:
-        """Query a connected member. Raises Unavailable or Overloaded if it cannot respond now."""
+        """Query a connected member for its features. Raises Unavailable or Overloaded if it cannot respond now."""
         try:
             features = await endpoint.peers.Features(FeaturesRequest(), timeout=timeout)
         except grpc.aio.AioRpcError as failure:
@@ -88,7 +88,9 @@ class KeySource:
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
 
     def new_key(self) -> str:
-        """The keys of one millisecond share their random digits, because a system call for each key is expensive."""
+        """Return a new idempotency key. The keys of one millisecond share their random digits, because a system call
+        for each key is expensive.
+        """
         log_time_ms = int((time.monotonic() + self._log_time_offset) * 1000)
         if log_time_ms != self._prefix_ms or self._prefix_forks != _Forks.count or self._used == len(_SUFFIXES):
             self._prefix = timed_key(max(0, log_time_ms), os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode())

@@ -1,8 +1,8 @@
-"""A write with an idempotency key, which is repeated until the deadline and still applied at most once.
+"""A write with an idempotency key, which is retried until the deadline and still applied at most once.
 
-Every attempt carries the same key and the same request, so the cluster answers a repeat with the first response. If the
-cluster turns out not to support keys before the first attempt, this is a plain `Write`. Otherwise a slow attempt
-is hedged (hedge.py).
+Every attempt carries the same key and the same request, so the cluster returns the first response to a retry, and a
+slow attempt can be hedged (hedge.py). If the client learns before the first attempt that the cluster does not support
+keys, the call behaves like a plain `Write`.
 """
 
 import asyncio
@@ -58,8 +58,8 @@ class KeyedWrite(Write[Q, R]):
         self._own_key = own_key
         self._key: str | None = None  # None if the cluster does not support keys
         self._doubt = None
-        self._cluster_id = 0  # the key is known only in this cluster,
-        self._has_user = False  # and only to requests that have a user if the first one had
+        self._cluster_id = 0  # a retry is recognised only by the cluster that received the first attempt
+        self._has_user = False  # a retry must be authenticated if and only if the first attempt was
 
     def _resume(self, begun: Begun[R]) -> Awaitable[R]:
         self._key, self._cluster_id, self._has_user = begun.key or None, begun.cluster_id, begun.has_user
@@ -81,14 +81,17 @@ class KeyedWrite(Write[Q, R]):
         elif not self.is_idempotent:
             if not has_queried:  # the cluster may have been replaced by one of an older release
                 return self._query_and_attempt(endpoint)
-            if not keys.is_supported:  # or this member lags, so the others are tried
+            if not keys.is_supported:  # this member may only be lagging, so the others are tried
                 raise Unavailable(f"{endpoint.url} does not support idempotency keys")
         if self._key is None:
             return super()._attempt(endpoint)
         return self._send_hedged(endpoint)
 
     async def _query_and_attempt(self, endpoint: Endpoint) -> R:
-        """First ask the member about its support for keys. The timeout grows, in case all members are slow."""
+        """Query whether the member supports idempotency keys, and then send the write.
+
+        The query's timeout doubles each time that it expires, in case all members are slow.
+        """
         seconds = self._share(self._left)
         if len(self._pool.endpoints) > 1:
             seconds = min(seconds, slow_seconds(self._timeout) * 2**self._query_timeouts)

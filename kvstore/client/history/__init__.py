@@ -48,7 +48,7 @@ class Difference:
     before: KeyValue | None
     after: KeyValue | None
     before_ttl: float | None = field(default=None, repr=False, compare=False)  # seconds; 0: no TTL; None: unknown
-    after_ttl: float | None = field(default=None, repr=False, compare=False)  # the same at the second point
+    after_ttl: float | None = field(default=None, repr=False, compare=False)  # the same for `after`
 
     @property
     def key(self) -> bytes:
@@ -229,7 +229,8 @@ class HistoryCalls:
         """Yield the changes. `has_filters` means that the request has fields that older members would ignore."""
         yielded = at_revision = revision = 0  # changes yielded in total, and in the latest `revision`
         while True:
-            # The server begins with a whole revision, so what was already yielded of it comes again and is skipped.
+            # The server starts at the beginning of a revision, so the changes already yielded from that revision arrive
+            # again and are skipped.
             request.limit = limit - yielded + at_revision if limit else 0
             skip, before = at_revision, yielded
             stream = await self._calls.open(lambda e: e.history.Read, request, timeout)
@@ -466,7 +467,7 @@ async def follow_lists(
         except QuotaExceeded as error:
             if responded_at == -math.inf:
                 raise
-            await wait_for_quota(error)  # the stream that broke may still count
+            await wait_for_quota(error)  # the broken stream may still count towards the quota
             responded_at = now()
             continue
         except Unavailable:

@@ -23,7 +23,7 @@ class Erasure:
     number: int  # erasures are numbered from 1; 0 in a dry run
     key: bytes
     range_end: bytes  # empty for a single key
-    revision: int  # it covers the values that were overwritten or deleted up to this revision
+    revision: int  # values that were overwritten or deleted up to this revision are erased
     user: str  # empty if authentication was off
     time_ns: int  # Unix time
 
@@ -39,7 +39,7 @@ class EraseResult:
 
     erasure: Erasure
     values: int  # the number of past values that the history had
-    keys: int  # the number of keys that had them
+    keys: int  # the number of keys that had those values
     first_keys: tuple[bytes, ...]  # up to ten of these keys
     kept: int  # the number of keys that exist, and whose current values are not erased
     first_kept: tuple[bytes, ...]  # up to ten of these keys
@@ -49,13 +49,13 @@ class EraseResult:
 @final
 @dataclass(frozen=True, slots=True)
 class ErasureProgress:
-    """How far one member has got with the erasures."""
+    """One member's progress in removing erased values from its files."""
 
     member_id: int
     name: str
-    finished: int  # none of its files holds a value of the erasures up to this number
-    activity: str  # what it is doing about later ones
-    problem: str  # why it cannot go on: it is unreachable, or lacks disk space
+    finished: int  # the member's files hold no value of the erasures up to this number
+    activity: str  # what the member is doing about later erasures
+    problem: str  # why the member cannot continue: it is unreachable, or lacks disk space
 
 
 @final

@@ -59,7 +59,7 @@ class Lock(LockBase):
 
 
 async def _release(contender: Contender) -> None:
-    """Release the lock even if the caller is cancelled. Errors are ignored, since no caller may be left."""
+    """Release the lock even if the caller is cancelled. Errors are ignored, since the caller may be gone."""
 
     async def delete() -> None:
         with suppress(ClientError):  # the key is then deleted with the session

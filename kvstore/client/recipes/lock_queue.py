@@ -70,7 +70,7 @@ class Contender:
             await self._session.retry(partial(wait_deleted, self._client, found.kvs[0].key, found.header.revision))
 
     async def put(self, value: Bytes) -> bool:
-        """Change the value. Returns False if the key is no longer the one that was created."""
+        """Change the value. Returns False if the contender's key has been deleted since it joined the queue."""
         same = [txn.create_revision(self.key).equals(self.revision)]
         put = txn.put(self.key, value, lease=self._session.lease)
         return (await self._session.retry(partial(self._client.txn, same, [put]))).succeeded
@@ -81,7 +81,7 @@ class Contender:
 
 
 class LockBase(ABC):
-    """The base of Lock and Election: a contender, and a session that is either private or shared."""
+    """The base class of Lock and Election. It holds a contender, and a session that is private or shared."""
 
     def __init__(self, client: KeysAndLeases, name: Bytes, ttl: int, session: Session | None) -> None:
         """Use `session`, which must outlive this object, or create a session with `ttl` if it is None."""
@@ -147,7 +147,7 @@ async def observe(client: KeysAndLeases, name: Bytes) -> AsyncIterator[GetResult
         options: Any = {"start_revision": found.header.revision + 1}
         if found.kvs:
             key = found.kvs[0].key
-            if found.kvs[0] != last:  # a compaction alone changes nothing
+            if found.kvs[0] != last:  # after a compaction, the same holder must not be yielded again
                 last = found.kvs[0]
                 yield found
         else:

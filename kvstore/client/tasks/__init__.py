@@ -57,7 +57,7 @@ class Completed:
 
     completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
     txn: TxnResult | None
-    duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty for a repeat, and below feature level 4
+    duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty for a retry, and below feature level 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,9 +165,9 @@ class SubscriptionInfo:
     readers: int  # the former name of `consumers`
     revision: int  # the offset: messages up to this revision are processed or in the group's queue
     missed_revision: int  # unread messages before this revision were pruned; 0 if none were
-    is_ordered: bool = False  # if only older clients have opened it, its keys are empty and `waiting` is unknown
+    is_ordered: bool = False  # if only older clients have opened it, the keys are empty and `waiting` is unknown
     active_consumer: str = ""  # the host and process id, or the lease, of an ordered subscription's active subscriber
-    retries: int | None = None  # None if it is not set, like the next two
+    retries: int | None = None  # None if it is not set, as are `backoff` and `run_timeout`
     backoff: float | None = None  # seconds
     run_timeout: float | None = None  # seconds
 
@@ -205,7 +205,7 @@ class SubscriptionInfo:
 
 
 _COMPLETED: Final = Completed(True, None)
-_PAUSE_TRIES: Final = 10  # each change or run of the schedule between the read and the write costs one
+_PAUSE_TRIES: Final = 10  # a try fails if the schedule changes or runs between the read and the write
 
 
 def state_name(state: "TaskState.ValueType") -> str:
@@ -233,15 +233,16 @@ class TaskCalls:
     ) -> Submitted:
         """Submit up to 1,000 tasks, atomically with `txn` if one is given. Tasks without an id are given one.
 
-        Tasks whose ids are known are skipped. If all are known, the request counts as a retry and `txn` does not run.
-        Nor does it run if a unique key is taken.
+        A task whose id already exists is skipped. If all ids exist, the request counts as a retry and `txn` does not
+        run. Nor does `txn` run if a task's unique key is taken.
         """
         await self._require_options(tasks, timeout)
         write = self._write_without_key if txn is None else self._write
         for task in tasks:
             if not task.id:
                 task.id = new_id()
-            # Otherwise the cluster may not know the id at a repeat, or a repeat would look like a duplicate.
+            # These tasks need an idempotency key. The cluster may no longer know the id when a retry arrives, or the
+            # retry would look like a duplicate.
             if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
         request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))
@@ -302,14 +303,16 @@ class TaskCalls:
         """
         if txn is None and not tasks:
             await self._completions.complete(pb.TaskCompleteRequest(id=id_, token=token, result=result), timeout)
-            return _COMPLETED  # only a comparison could have prevented it
+            return _COMPLETED  # only a failed comparison could have prevented the completion
         await self._require_options(tasks, timeout)
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(
             id=id_, token=token, result=result, tasks=tasks, **await self._field(txn, timeout)
         )
-        if txn is not None and txn.failure:  # that branch leaves the attempt open, so the token would not stop a repeat
+        # The failure branch leaves the attempt open, so the fencing token would not stop a retry from running that
+        # branch again.
+        if txn is not None and txn.failure:
             response = await self._write(lambda e: e.tasks.Complete, request, timeout)
         else:
             response = await self._completions.complete(request, timeout)
@@ -391,7 +394,7 @@ class TaskCalls:
         queue, state: return only tasks in this queue or state.
         prefix: return only tasks whose id starts with this text.
         """
-        name = "FAILED" if state == "dead" else (state or "unknown").upper()  # queue counts use that word
+        name = "FAILED" if state == "dead" else (state or "unknown").upper()  # as in `QueueInfo.dead`
         if name not in TaskState.keys():  # noqa: SIM118 (it is not a dictionary)
             raise InvalidOption(f"state must be one of {', '.join(TaskState.keys()[1:]).lower()}, not {state!r}")
         wanted = TaskState.Value(name)
@@ -488,7 +491,8 @@ class TaskCalls:
         cron, time_zone: a cron expression (minute hour day month weekday) and its time zone, by default UTC.
         every: an interval in seconds or as a `timedelta`, instead of `cron`.
         may_overlap: submit the task even if the previous run has not finished.
-        owner: the app that declares the schedule. An existing schedule must have this owner, and keeps its pause.
+        owner: the app that declares the schedule. An existing schedule must have this owner, and stays paused
+            if it is paused.
         """
         if not isinstance(task, Task):
             raise InvalidOption(f"task must be a Task, such as report.task('sales'), not {task!r:.200}")
@@ -550,7 +554,7 @@ class TaskCalls:
     def work(self, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False) -> WorkStream:
         """Return a stream of attempts for a worker. `worker` is the id of a lease that the caller keeps alive.
 
-        reports_starts: the caller calls `WorkStream.start` before each attempt. Timeouts then run from that call, and
-            losing the worker does not count against its tasks, unless one of them is to blame.
+        reports_starts: the caller calls `WorkStream.start` before each attempt. Timeouts then count from that call.
+            If the worker is lost, only the attempts whose start the cluster has stored count against their retries.
         """
         return WorkStream(self._pool, worker, queues, capacity, reports_starts=reports_starts)

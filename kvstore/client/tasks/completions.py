@@ -10,7 +10,7 @@ from kvstore.client.errors import Unavailable, from_status
 from kvstore.errors import APPLIED, Code
 from kvstore.pb import tasks_pb2 as pb
 
-COMPLETIONS_MAX: Final = 100  # in one request
+COMPLETIONS_MAX: Final = 100  # the most completions in one request
 COMPLETION_BYTES_MAX: Final = 8 << 10  # a larger completion is sent in its own request
 
 
@@ -60,7 +60,7 @@ class CompletionBatcher:
                 elif found.error.startswith(APPLIED):  # resending would run its transaction again
                     one.fail(from_status(Code(found.code), found.error, mutation=True))
                 else:
-                    refused.append(one)  # a retry or a new login may fix it
+                    refused.append(one)  # the completion may succeed after a retry or a new login
             if refused:
                 await asyncio.gather(*[self._send_one(one) for one in refused])
 

@@ -23,7 +23,8 @@ async def submit_in_parts(
     position = GroupPart(group=secrets.token_hex(16))
     response = await send(TaskSubmitRequest(tasks=first, part=position))
     position.offset = len(first)
-    # Only a cluster with members of an earlier version returns an id here: it creates each part at once.
+    # Only a cluster with members of an earlier version returns an id here, because it creates the tasks of each part
+    # immediately.
     final_id = response.ids[0] if response.ids else ""
     for part in others:
         request = TaskSubmitRequest(tasks=part, part=position)
@@ -32,7 +33,7 @@ async def submit_in_parts(
         response = await send(request)
         position.offset += len(part)
     final_id, duplicate = final_id or response.group, bool(response.duplicates)
-    # The group is committed. The cluster would move the rest into the queues by itself, only more slowly.
+    # The group is committed. These requests only speed up moving its remaining tasks into their queues.
     with suppress(ClientError):
         while response.pending:
             response = await send(TaskSubmitRequest(part=position))

@@ -13,7 +13,7 @@ from kvstore.common.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
 CONNECT_SECONDS: Final = 2.0
-RESEND_SECONDS: Final = 1.0  # a start whose proposal was lost gets no response
+RESEND_SECONDS: Final = 1.0  # a start is resent, because it gets no response if its proposal is lost
 
 
 def must_confirm(attempt: pb.TaskAttempt) -> bool:
@@ -37,7 +37,7 @@ class WorkStream:
         self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
         self._starts: dict[int, asyncio.Future[bool]] = {}  # by token
         self._has_ended = False
-        self.reconnects = True  # if False, iteration ends with the first connection
+        self.reconnects = True  # if False, iteration stops when the first connection closes
 
     def set_capacity(self, capacity: int) -> None:
         """Set how many attempts the worker may hold. With 0, it is assigned no more."""
@@ -45,7 +45,10 @@ class WorkStream:
         self._outbox.put_nowait(self._hello)
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Before iterating, say how much of the capacity is for prefetching, which a queue's limits switch off."""
+        """Set how much of the capacity is for prefetching. Call this before iterating.
+
+        That part is not used while one of the worker's queues has a rate or concurrency limit.
+        """
         self._hello.prefetch = prefetch
 
     def beat(self, progress: dict[int, str], stalled: Sequence[int] = ()) -> None:
@@ -59,7 +62,7 @@ class WorkStream:
     async def start(self, attempt: pb.TaskAttempt) -> bool:
         """With `reports_starts`, call this right before running an attempt. Returns False if the attempt is over.
 
-        It usually returns at once. Otherwise it waits for a response, so another task must be iterating the stream.
+        The call usually returns at once. Otherwise it waits for a response, so another asyncio task must be iterating.
         """
         if not must_confirm(attempt):
             return True

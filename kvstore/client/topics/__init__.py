@@ -20,12 +20,12 @@ from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 ID_SECONDS: Final = 600  # the minimum time for which a message id is deduplicated
 _EVENT_DIGITS: Final = 16
-_EVENTS_MAX: Final = 10**12  # so event keys begin with four zeros, which few other keys under a stream's prefix do
+_EVENTS_MAX: Final = 10**12  # so event numbers begin with four zeros, unlike most other keys under the prefix
 _PAGE: Final = 1000
 
 
 class VersionConflict(PreconditionFailed):
-    """A stream or a topic's key does not have the `expected` version, but the `actual` one. Nothing was written."""
+    """A stream or a topic's key is at the version `actual` instead of `expected`. Nothing was written."""
 
     def __init__(self, what: str, expected: int, actual: int) -> None:
         super().__init__(f"{what} is at version {actual}, not at the expected version {expected}")
@@ -156,7 +156,7 @@ class TopicCalls:
         except (PermissionDenied, InvalidRequest) as error:
             if isinstance(error, InvalidRequest) and error.message != TOO_MANY_OPS.message:
                 raise
-        return await append(None)  # the version key is beyond the user's permissions or the transaction's limit
+        return await append(None)  # the version key exceeds the user's permissions or --max-txn-ops
 
     async def _append(
         self,
@@ -166,8 +166,8 @@ class TopicCalls:
         timeout: float | None,
         version_key: bytes | None,
     ) -> int:
-        """version_key: remembers the version, so that deleting the last events does not lower it."""
-        while True:  # it is repeated only if another append has succeeded
+        """Append the events. `version_key` stores the version, so that deleting the last events does not lower it."""
+        while True:  # the loop repeats only if a concurrent append has succeeded
             stored = [] if version_key is None else (await self._kv.get(version_key, timeout=timeout)).kvs
             last = await self._last_event(stream, timeout)
             if stored and stored[0].value.isdigit():

@@ -1,7 +1,7 @@
 """Gaps: how both kinds of subscription tell their consumer that unread messages were pruned.
 
-A subscription reads ahead of its consumer, so it passes a gap along with its messages, as a `PendingGap`. Only when the
-consumer has reached it is the gap reported and marked as seen. A consumer that stops earlier leaves it to the next one.
+A subscription reads ahead of its consumer, so it buffers a gap among its messages, as a `PendingGap`. The gap is
+reported and marked as seen only when the consumer reaches it. If the consumer stops earlier, the next consumer gets it.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ OnGap = Callable[[MessagesPruned], object]  # a function or a coroutine function
 
 
 def check_on_gap(on_gap: object) -> None:
-    """A wrong value would otherwise go unnoticed until the first gap."""
+    """Raise `InvalidOption` unless `on_gap` is callable or None. A mistake would otherwise show only at a gap."""
     if on_gap is not None and not callable(on_gap):
         raise InvalidOption(f"on_gap must be a function, not {on_gap!r}")
 
@@ -76,9 +76,10 @@ def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
 async def follow_past_gaps(
     calls: Calls, name: str, request: FollowRequest, after: Offset
 ) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
-    """Like `follow_lists`, for an ordered subscription at the offset `after`. It continues behind pruned history.
+    """Like `follow_lists`, for an ordered subscription at the offset `after`, but continue after pruned history.
 
-    It also waits for an unreachable cluster or a full quota, and may then repeat changes of the last revision.
+    This also waits while the cluster is unreachable or the quota is full, and may then repeat changes of the last
+    revision.
     """
     refused: RevisionError | None = None
     while True:

@@ -1,7 +1,7 @@
 """The session of a consumer or an ordered subscriber. It survives outages, and handlers that block the event loop.
 
-The lease is normally renewed on the handler's loop. A watcher on the process's background loop (blocking.py) pings that
-loop, and renews the lease over a connection of its own while the pings go unanswered.
+The lease is normally renewed on the handler's loop. A watchdog on the process's background loop (blocking/) pings the
+handler's loop, and renews the lease over a connection of its own while that loop does not respond.
 """
 
 import asyncio
@@ -18,20 +18,21 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import RETRY_SECONDS, Session, T
 from kvstore.client.topics.throttling import until_admitted
 
-BLOCKED_SECONDS_MAX: Final = 300.0  # after that, a handler without a `run_timeout` counts as hung
+BLOCKED_SECONDS_MAX: Final = 300.0  # a handler without a `run_timeout` that blocks for longer counts as hung
 PINGS_PER_TTL: Final = 10
 PING_SECONDS_MAX: Final = 0.5
-TRUSTED_PART: Final = 0.8  # of the TTL after a renewal; the rest allows for noticing that renewal late
+TRUSTED_PART: Final = 0.8  # the fraction of the TTL in which the lease counts as held; a renewal may be noticed late
 
 
 @final
 class SubscriptionSession(Session):
     def __init__(self, client: KeysAndLeases, ttl: Duration) -> None:
         super().__init__(client, math.ceil(duration_ms("ttl", ttl) / 1000), outlasts_outages=True)
-        self.run_timeout = 0.0  # of the handler, in seconds
+        self.run_timeout = 0.0  # the handler's run timeout in seconds
         self.needs_pause = False  # the next delivery must first await `pause`
         self._is_pinged = False
-        self._ran_at = self._renewed_at = time.monotonic()  # the handler's loop, and the lease
+        # When the handler's loop last ran, and when the lease was last renewed.
+        self._ran_at = self._renewed_at = time.monotonic()
         self._renewals = 0
 
     async def __aenter__(self) -> Self:

@@ -1,4 +1,4 @@
-"""Consumers wait out their user's rate limit, since giving up would cost a healthy message an attempt."""
+"""Makes consumers wait for their user's rate limit, since giving up would cost a healthy message an attempt."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -128,7 +128,7 @@ class KvstoreBackend(BaseTaskBackend):
             if info.state != "done":
                 runs = records.read_runs(await client.get(records.runs_prefix(self.settings.prefix, id_), prefix=True))
                 if info.attempt and not runs and (again := await client.tasks.get(id_)).state == "done":
-                    info = again  # its completion has deleted the keys
+                    info = again  # the task completed meanwhile, which deleted the keys of its runs
         except (NotFound, InvalidRequest, UnicodeError):
             raise exceptions.TaskResultDoesNotExist(id_) from None
         return info, runs

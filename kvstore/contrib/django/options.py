@@ -15,14 +15,14 @@ from kvstore.tasks.options import TaskOptions, task_template
 CLIENT_OPTIONS: Final = tuple(ClientOptions.__annotations__)
 TASK_OPTIONS: Final = ("retries", "backoff", "backoff_max", "run_timeout", "start_timeout", "keep")
 OPTIONS: Final = ("endpoints", *CLIENT_OPTIONS, "prefix", *TASK_OPTIONS)
-FAILED_KEEP_SECONDS: Final = 7 * 86400  # for which the cluster keeps a failed task by default
+FAILED_KEEP_SECONDS: Final = 7 * 86400  # how long the cluster keeps a dead-lettered task by default
 
 _APPS: Final[dict[str, App]] = {}  # by their options
 
 
 @final
 class Options:
-    """Raises `ImproperlyConfigured` if an option cannot work."""
+    """The validated OPTIONS of a backend. The constructor raises `ImproperlyConfigured` for an invalid option."""
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         where = f"TASKS[{alias!r}]['OPTIONS']"
@@ -57,5 +57,5 @@ class Options:
 
     @property
     def client(self) -> Client:
-        """The running loop's client. Django creates a backend for each thread or request, and these share it."""
+        """The running loop's client. Django creates a backend for each thread or request, and they share the client."""
         return self._app.client

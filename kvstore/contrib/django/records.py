@@ -21,7 +21,7 @@ from kvstore.contrib.django.api import base
 # The keyword argument that carries `Enqueued`. The rest of the payload is that of any kvstore task, so that kvctl and
 # schedules can submit Django's tasks too.
 ENQUEUED: Final = "django.tasks"
-TRACEBACKS_MAX: Final = 20  # in the result of a task, which must fit into one request
+TRACEBACKS_MAX: Final = 20  # the most tracebacks in a task's result, which must fit into one request
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ def split(alias: str, keywords: Mapping[str, Any]) -> tuple[Enqueued, dict[str, 
 
 
 def find_task(path: str, id_: str) -> "base.Task[..., Any]":
-    """Import a task. Anything but a `Task` is refused, or a queue's writers could call any function."""
+    """Import a task. Only a `Task` is accepted, or anyone who can write to a queue could call any function."""
     task = import_string(path)
     if not isinstance(task, base.Task):
         raise SuspiciousOperation(f"Task {id_} does not point to a Task ({path})")
@@ -93,7 +93,7 @@ def task_result(
     finished: float | None = None,
     value: object = None,
 ) -> "base.TaskResult[Any]":
-    # The times come from the clocks of three machines, and none may be before the previous one.
+    # The times come from the clocks of three machines, so each time is raised to at least the previous time.
     times = [max(run.time, enqueued.time or 0) for run in runs]
     result: base.TaskResult[Any] = base.TaskResult(
         task=task,

@@ -1,7 +1,7 @@
 """Runs Django's tasks on a kvstore worker.
 
-Every task runs in a thread of the worker, a coroutine on an event loop of its own. So each task has its own database
-connections, which the worker checks before it and closes after it.
+Every task runs in a thread of the worker, and an asynchronous task also gets its own event loop. So each task has its
+own database connections, which the worker checks before the task and closes after it.
 """
 
 import json
@@ -50,7 +50,7 @@ class _Functions(dict[str, TaskFunction[..., Any]]):
         if isinstance(name, str) and not super().__contains__(name):
             try:
                 task = records.find_task(name, name)
-            except (Exception, SystemExit) as error:  # the worker puts the task back, for one with newer code
+            except (Exception, SystemExit) as error:  # the worker releases the task, for a worker with newer code
                 log.warning("could not import task", name=name, error=repr(error))
                 return False
             self[name] = TaskFunction(_Function(self._backend, task).run, name, options={})
@@ -93,7 +93,11 @@ class _Function:
 
 
 def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool:
-    """Django does not retry a task that raises an exception, so it takes the option `retries`, or `Retry`."""
+    """Return whether a failed task gets no further attempt.
+
+    Django does not retry a task that raises an exception, so a retry needs the option `retries`, or a `Retry`
+    exception.
+    """
     if failure.is_released:
         return False
     if failure.is_final or (retries is None and not failure.is_requested):
@@ -125,7 +129,7 @@ class _Runs:
         return records.shortened(self.all)
 
     async def _save(self) -> None:
-        """An error is only logged, because a task must not fail for the sake of its statistics."""
+        """Store the current run. An error is only logged, because a task must not fail for its statistics' sake."""
         ttl = self._options.keep_seconds + RUN_SLACK_SECONDS
         put = txn.put(self._key, json.dumps(asdict(self.all[-1])), ttl=ttl)
         try:

@@ -71,7 +71,7 @@ class Records:
     ) -> bool:
         """Try to write a record, and return whether it was written.
 
-        It is not written if another writer or a deletion has removed the uploaded parts meanwhile.
+        The record is not written if another writer or a deletion has removed the uploaded parts meanwhile.
 
         revision: write only if the record still has this revision.
         also: operations that take effect together with the write.
@@ -98,7 +98,7 @@ class Records:
         discard = [txn.delete(parts + upload, prefix=True)]
         try:
             keys = await self._upload(parts + upload, value, size)
-            # The first part expires first, and a deletion removes all parts that exist, so it stands for all of them.
+            # The first part expires first, and a deletion removes all parts, so checking the first part is enough.
             when.append(txn.version(keys[0]).greater(0))
             then = [
                 txn.put(key, record),
@@ -131,6 +131,9 @@ class Records:
 
 
 def _nested(operations: Sequence[txn.AnyRequest]) -> txn.AnyRequest:
-    """Arrange operations in a square, because --max-txn-ops counts only those on one path of nested transactions."""
+    """Split n operations into about sqrt(n) nested transactions.
+
+    --max-txn-ops counts only the operations on one path of nested transactions.
+    """
     width = isqrt(len(operations))
     return txn.txn(then=[txn.txn(then=operations[at : at + width]) for at in range(0, len(operations), width)])

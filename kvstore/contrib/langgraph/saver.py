@@ -27,7 +27,7 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
     """A LangGraph checkpointer for synchronous and asynchronous graphs. Threads and forked processes can share it.
 
     cluster: the members' addresses, or a `SyncClient` for TLS, credentials and timeouts.
-    prefix: the prefix of all keys that it reads and writes.
+    prefix: the prefix of all keys that the checkpointer reads and writes.
     serde: LangGraph's serializer, such as an `EncryptedSerializer`.
     """
 
@@ -210,7 +210,7 @@ def _checkpoint_id(config: RunnableConfig | None) -> str | None:
 
 
 def _text(identifier: object) -> str | None:
-    """Programs also use numbers and UUIDs as ids."""
+    """Convert an id to a string. Programs also use numbers and UUIDs as ids."""
     return None if identifier is None else str(identifier)
 
 

@@ -34,7 +34,7 @@ class KvstoreStore(BaseStore):
     """A LangGraph store for synchronous and asynchronous graphs, with TTLs and without semantic search.
 
     cluster: the members' addresses, or a `SyncClient` for TLS, credentials and timeouts.
-    prefix: the prefix of all keys that it reads and writes.
+    prefix: the prefix of all keys that the store reads and writes.
     ttl: LangGraph's `default_ttl` in minutes and `refresh_on_read`. The cluster itself deletes expired items.
     """
 
@@ -60,7 +60,7 @@ class _Items:
         self._prefix = prefix
 
     async def run(self, batch: list[Op]) -> list[Result]:
-        """As in LangGraph's own stores, reads precede the batch's writes, and the last write of an item counts."""
+        """Run a batch. As in LangGraph's own stores, all reads come first, and the last write of an item wins."""
         writes = {self._key(op): _fields(op) for op in batch if isinstance(op, PutOp)}
         results = await map_concurrently(self._read, batch)
         await map_concurrently(lambda key: self._write(key, writes[key]), list(writes))
@@ -129,7 +129,7 @@ class _Items:
         return found
 
     async def _namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
-        """Look at one key of each namespace, and skip the others."""
+        """List namespaces by reading one key of each and skipping its other keys."""
         conditions = op.match_conditions or ()
         scan = Scan(self._client, self._prefix + folder(*fixed_prefix(conditions)), expected=1, keys_only=True)
         found: list[tuple[str, ...]] = []
@@ -144,7 +144,7 @@ class _Items:
 
 
 def _check_ttl_config(config: object) -> None:
-    """LangGraph ignores a misspelt name, and the items would then never expire."""
+    """Reject unknown TTL settings. LangGraph ignores a misspelt name, and the items would then never expire."""
     if config is None:
         return
     if not isinstance(config, Mapping):

@@ -93,7 +93,10 @@ class Threads:
             pass  # another write or a deletion came first
 
     async def put_writes(self, address: Address, task: str, writes: Sequence[Write]) -> None:
-        """Add writes of one task. At each position, the first regular write stays and the last special write does."""
+        """Add writes of one task. At each position, the first regular write wins, but the last special write wins.
+
+        Special writes, such as errors and interrupts, have negative positions.
+        """
         path = address.path + _PENDING + folder(task)
         stored, revision = None, 0  # most tasks write once, so the first attempt does not read
         while True:

@@ -1,8 +1,9 @@
 """Counts the failed attempts of an ordered subscription's changes, also when a handler kills its process.
 
-With `retries`, the counts are stored in a key, along with whether a subscriber is active. A subscriber that finds this
-mark knows that its predecessor died, but not on which change, because acknowledgements are batched. So it stores the
-start of each of the next changes. Only a death during such a change counts, and usually nothing is written at all.
+With `retries`, a key stores the counts and whether a subscriber is active. A new subscriber that finds the key still
+marked as active knows that its predecessor crashed, but not on which change, because acknowledgements are batched. So
+it records the start of each of the next changes. Only a crash during such a change counts as a failed attempt. Without
+a crash or a failure, nothing is written for a change.
 """
 
 import json
@@ -15,7 +16,7 @@ from kvstore.client.topics.ordered.turn import Turn
 from kvstore.common.offsets import Offset, attempts_key
 from kvstore.pb.tasks_pb2 import Subscription
 
-SUSPECTS_MAX: Final = 2048  # changes whose start is stored after a crash
+SUSPECTS_MAX: Final = 2048  # the most changes whose start is stored after a crash
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
 SUBSCRIBER_GONE: Final = "the subscriber is gone"
@@ -23,7 +24,7 @@ SUBSCRIBER_GONE: Final = "the subscriber is gone"
 
 class Failure(NamedTuple):
     attempts: int
-    error: str  # of the last attempt, once the change is dead
+    error: str  # the error of the last attempt if the change is to be dead-lettered, or ""
     is_dead_letter: bool
     delay: float | None  # seconds to wait instead of the backoff
 
@@ -38,7 +39,7 @@ class Attempts:
         self._is_stored = source.HasField("retries")
         self._started: Offset | None = None  # the change whose start is stored
         self._suspects = 0
-        self._failed_at = time.monotonic()  # for the failures of an earlier subscriber, when this one began
+        self._failed_at = time.monotonic()  # failures under an earlier subscriber count from this subscriber's start
 
     @property
     def is_idle(self) -> bool:
@@ -63,9 +64,9 @@ class Attempts:
         await self._store(is_active=False)
 
     async def start(self, offset: Offset) -> None:
-        """Store that a change is about to be delivered, if it may kill the process."""
+        """Record that a change is about to be delivered, if its handler may kill the process."""
         if offset[0] > self._turn.first_revision:
-            self._suspects = 0  # it is newer than the crash
+            self._suspects = 0  # this change was made after the crash
         if self._is_stored and (self._suspects or offset in self.failures):
             self._suspects, self._started = max(self._suspects - 1, 0), offset
             await self._store()

@@ -22,10 +22,14 @@ class LoopGuard:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._owner: asyncio.Task[Any] | threading.Thread | None = None
-        self._loop: Callable[[], object] = lambda: None  # a weak reference, which ends when a `for` loop is left
+        # A weak reference to the generator, which is freed when its `for` loop is left.
+        self._loop: Callable[[], object] = lambda: None
 
     def admit(self, loop: G, task: "asyncio.Task[Any] | None" = None) -> G:
-        """Return `loop`, a new generator of `task` or else of this thread. Raises RuntimeError if another one reads."""
+        """Register and return `loop`, a new generator that belongs to `task`, or to this thread if `task` is None.
+
+        Raises RuntimeError if another task or thread is still iterating.
+        """
         owner = task or threading.current_thread()
         with self._lock:
             if owner is not self._owner and self._is_reading():

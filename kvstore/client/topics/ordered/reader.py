@@ -27,8 +27,8 @@ class ChangeReader:
         self, calls: Calls, request: TaskSetSubscriptionRequest, after: Offset, changed: asyncio.Event
     ) -> None:
         self.pending: deque[Change] = deque()
-        self.gap: MessagesPruned | None = None  # it follows the pending changes, and reading waits until it is cleared
-        self.error: Exception | None = None  # likewise, and reading has ended
+        self.gap: MessagesPruned | None = None  # comes after the pending changes; reading waits until it is cleared
+        self.error: Exception | None = None  # also comes after the pending changes; reading has stopped
         self.backlog_end: Offset | None = None  # the last change that existed at the start, once that is known
         self._calls = calls
         self._last = after
@@ -80,7 +80,10 @@ class ChangeReader:
             await self._has_room.wait()
 
     def _wanted(self, items: list[Change | CaughtUp]) -> list[Change]:
-        """The keys of subscriptions are left out, or a subscriber to all keys would see its own commits."""
+        """Return the changes to deliver.
+
+        The subscriptions' own keys are left out, or a subscriber to all keys would see its own commits.
+        """
         changes = [one for one in items if type(one) is Change and not one.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
         changes = [one for one in changes if not one.event.kv.erased]
         if changes and changes[0].revision <= self._last[0]:

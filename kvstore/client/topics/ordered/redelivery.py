@@ -27,9 +27,9 @@ PRUNED: Final = "the message was pruned from the history, or erased"
 class Redelivery:
     def __init__(self, turn: Turn, tasks: TaskCalls, name: str) -> None:
         self.waiting: TaskAttempt | None = None  # assigned, but not delivered yet
-        self.change: Change | None = None  # the one that was delivered last
-        self.is_held = False  # that change is not settled yet
-        self._attempt = TaskAttempt()  # of that change
+        self.change: Change | None = None  # the change that was delivered last
+        self.is_held = False  # that change has not been acknowledged or failed yet
+        self._attempt = TaskAttempt()  # the attempt of that change
         self._turn = turn
         self._tasks = tasks
         self._queue = SUBSCRIPTION_QUEUE + name
@@ -38,7 +38,7 @@ class Redelivery:
     async def watch(self) -> None:
         """Receive assignments. Run this in the background."""
         while True:
-            with suppress(ClientError):  # the other changes do not depend on this stream
+            with suppress(ClientError):  # ordinary changes are delivered even without this stream
                 async for response in self._stream:
                     if response.HasField("is_paused"):
                         self._turn.is_paused = response.is_paused
@@ -83,7 +83,7 @@ class Redelivery:
                 await self._turn.session.retry(fail)
 
     async def release(self) -> None:
-        """Return what is not settled to the queue, without counting an attempt."""
+        """Return the assigned dead letters to the queue, without counting an attempt."""
         held, self.is_held = [self._attempt] if self.is_held else [], False
         for attempt in [*held, *([self.waiting] if self.waiting else [])]:
             with suppress(PreconditionFailed):

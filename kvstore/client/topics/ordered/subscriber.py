@@ -1,4 +1,4 @@
-"""The active subscriber of an ordered subscription during one turn: which change comes next, and what became of it."""
+"""The active subscriber of an ordered subscription during one turn: it delivers changes and records their outcomes."""
 
 import asyncio
 from collections.abc import Sequence
@@ -25,7 +25,7 @@ UNREGISTERED: Final = (
     "dead letters need a registered subscription: upgrade all members, and use a name of at most 107 bytes of "
     "printable text that no consumer group has"
 )
-KEY_BYTES_MAX: Final = 1024  # of a dead letter's key
+KEY_BYTES_MAX: Final = 1024  # the most bytes of its key that a dead letter stores
 
 
 def _offset(change: Change) -> Offset:
@@ -45,10 +45,10 @@ class Subscriber:
         self._attempts = Attempts(turn, self._source)
         self._redelivery = Redelivery(turn, tasks, self._source.name)
         self._reader: ChangeReader | None = None
-        self._delivered = self._previous = turn.offset  # of the last change that was delivered, and the one before
-        self._handling: Change | None = None  # the last change that was delivered, until it is settled
-        self._has_gone_back = not is_first  # so the handler may hold changes that are yet to be delivered again
-        self._dead_letter: Offset | None = None  # of the newest dead letter
+        self._delivered = self._previous = turn.offset  # the offsets of the last two changes that were delivered
+        self._handling: Change | None = None  # the last delivered change, until it is acknowledged or has failed
+        self._has_gone_back = not is_first  # if True, the handler may hold changes that will be delivered again
+        self._dead_letter: Offset | None = None  # the offset of the newest dead letter
         self._floor = NO_OFFSET if is_first else turn.offset  # changes up to here belong to an earlier turn
         self._run_timeout = turn.session.run_timeout = self._source.run_timeout_ms / 1000
         turn.is_paused = self._source.queue.paused
@@ -105,7 +105,7 @@ class Subscriber:
         return change
 
     async def restart(self) -> None:
-        """Begin an iteration. What an earlier one has delivered without committing it comes again."""
+        """Begin an iteration. Changes that an earlier iteration delivered but did not commit are delivered again."""
         if self._reader is not None:
             await self.turn.flush()
             # A program that polls with a timeout begins many iterations, and each must not start reading afresh.
@@ -113,7 +113,7 @@ class Subscriber:
                 await self._read_after(self.turn.offset)
 
     async def next(self) -> Change | MessagesPruned | None:
-        """Wait for the next change, or for a gap, which comes until it is passed. Returns None if the turn is over."""
+        """Wait for the next change or gap. A gap repeats until `pass_gap`. Returns None if the turn is over."""
         self._stop_timer()
         if self._expiring is not None:
             await asyncio.wait([self._expiring])
@@ -164,7 +164,7 @@ class Subscriber:
                 await self._skip(self._dead_letter)
             return
         if failure is not None and (backoff := self._attempts.backoff(failure)):
-            await asyncio.wait(self._background[:1], timeout=backoff)  # or the turn's end
+            await asyncio.wait(self._background[:1], timeout=backoff)  # the wait also stops when the turn ends
         await self._attempts.start(_offset(change))
         if not self.turn.is_over and reader is self._reader and reader.pending and reader.pending[0] is change:
             self._deliver(reader.pending.popleft())
@@ -188,10 +188,13 @@ class Subscriber:
             self._timer.cancel()
             self._timer = None
 
-    # Settling
+    # Acknowledging and failing
 
     def own(self, given: Change | Message) -> Change:
-        """Return the change that a handler means. One of another subscription would skip unread changes."""
+        """Return the `Change` in a handler's argument.
+
+        Raises `InvalidOption` for a change of another subscription, because committing it would skip unread changes.
+        """
         change = given.change if isinstance(given, Message) else given
         if not isinstance(change, Change):
             raise InvalidOption(f"expected a change that the subscription has delivered, not {given!r:.200}")
@@ -208,7 +211,10 @@ class Subscriber:
         return not self.turn.is_over and self._is_current(change) and _offset(change) > self.turn.offset
 
     def _is_current(self, change: Change) -> bool:
-        """False for a change from before a seek or a failure. Committing it would skip what is to come again."""
+        """Return False for a change that was delivered before a seek or a failure.
+
+        Committing such a change would skip the changes that must be delivered again.
+        """
         offset = _offset(change)
         return offset != self._dead_letter and (not self._has_gone_back or self._floor < offset <= self._delivered)
 
@@ -283,7 +289,7 @@ class Subscriber:
             await reader.close()
 
     async def _add_dead_letter(self, change: Change, failure: Failure) -> bool:
-        """Returns False if the turn is over instead. Repeating this does no harm."""
+        """Store a dead letter, which is idempotent. Returns False if the turn is over."""
         request = TaskAddDeadLetterRequest(
             name=self._source.name,
             id=self._source.id,

@@ -1,8 +1,8 @@
 """A turn: the time during which one subscriber holds the lock of an ordered subscription and may move its offset.
 
-Every commit compares the lock key and the offset, so nothing is committed after the turn. It ends with the subscriber's
-lease, when the cluster deletes the key because the subscription was changed, or when a restore has moved the offset
-back. The subscriber then takes another turn, unless it has lost its lease and another subscriber has taken over.
+Every commit compares the lock key and the offset, so nothing is committed after the turn. A turn ends when the lease
+expires, when the cluster deletes the lock key because the subscription was changed, or when a restore has moved the
+offset back. The subscriber then takes another turn, unless its lease has expired and another subscriber has taken over.
 """
 
 import asyncio
@@ -45,20 +45,20 @@ NO_OFFSET: Final[Offset] = (0, 0)
 class Turn:
     def __init__(self, session: SubscriptionSession, tasks: TaskCalls, name: str) -> None:
         self.session = session
-        self.offset = NO_OFFSET  # as it is stored
-        self.newest_ack = NO_OFFSET  # which may not be stored yet
+        self.offset = NO_OFFSET  # the offset that the cluster stores
+        self.newest_ack = NO_OFFSET  # the newest acknowledged offset, which may not be stored yet
         self.first_revision = 0  # the cluster's revision when the turn began
         self.is_over = False
         self.is_paused = False
-        self.error: Exception | None = None  # why the subscriber cannot go on; iteration raises it
-        self.changed = asyncio.Event()  # set when the turn ends, and by whatever else the subscriber waits for
+        self.error: Exception | None = None  # why the subscriber cannot continue; iteration raises this error
+        self.changed = asyncio.Event()  # set when the turn ends, and on every other event that the subscriber awaits
         self._client = session.client
         self._tasks = tasks
         self._key = offset_key(name)
         self._contender = Contender(session, self._key)
         self._stored: bytes | None = None  # the value of the offset's key
-        self._unsure: Offset | None = None  # of the last commit that was sent, which may have been applied
-        self._is_expired = False  # the turn has ended with its lease
+        self._unsure: Offset | None = None  # the offset of the last commit that was sent, which may have been applied
+        self._is_expired = False  # the turn has ended because the lease expired
         self._has_successor = False
         self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
         self._acked: Offset | None = None  # the newest acknowledged change that is not being committed yet
@@ -81,15 +81,15 @@ class Turn:
                 try:
                     await self.session.run(self.session.retry(deleted))
                 except SessionExpired:
-                    pass  # the next check finds out what that means
+                    pass  # the next `_check` decides whether the turn is over
                 except WatchCanceled as refusal:
                     if QUOTA_EXCEEDED not in refusal.message:
                         raise
-                    await wait_for_quota(refusal)  # the subscriber's own streams may have taken the room
+                    await wait_for_quota(refusal)  # the subscriber's own streams may have used up the quota
         except ClientError as failure:
             error = failure
         finally:
-            if self.session._is_client_closed:  # which may have cancelled a call of this task
+            if self.session._is_client_closed:  # closing the client may have cancelled a call of this task
                 self.end(SessionExpired(CLIENT_CLOSED))
         self.end(error)
 
@@ -111,7 +111,7 @@ class Turn:
         self._has_successor = True
 
     async def _persist(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a call through outages and throttling. Unlike `Session.retry`, this goes on if the lease is lost."""
+        """Retry a call through outages and rate limits. Unlike `Session.retry`, continue if the lease is lost."""
         while True:
             self.session._check_client()
             with suppress(Unavailable, RateLimited):
@@ -168,7 +168,7 @@ class Turn:
             self._stored, self.offset = stored, offset
 
     async def _is_rewound(self) -> bool:
-        committed = self.offset  # taken first, since another commit may finish during the read
+        committed = self.offset  # read first, since another commit may finish during the request
         return (await self._read_offset())[1] < committed
 
     @property
@@ -242,11 +242,12 @@ class Turn:
         if tasks:
             made = await self._tasks.submit(tasks, txn.txn(when, then))
             succeeded = made.txn is not None and made.txn.succeeded
-            if not succeeded and made.duplicates:  # this request was applied before, or its duplicates prevent it
+            if not succeeded and made.duplicates:  # either this request was applied before, or duplicates prevent it
                 await self._reload()
                 if self.offset != before:
                     return True
-                # `txn` skips what is a duplicate by then. It needs feature level 4, which a repeat does not prove.
+                # `Client.txn` skips duplicate tasks instead of failing. With tasks it needs feature level 4, which the
+                # cluster may lack if the request was only a repeat.
                 succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
             warn_if_reused([task for task in tasks if task.id in made.duplicates])
         else:
