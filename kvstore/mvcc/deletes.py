@@ -25,8 +25,8 @@ from raft.varint import varint
 # A delete or revoke is big if it takes its group above so many keys or bytes.
 BIG_DELETE: Final = 10_000
 BIG_DELETE_BYTES: Final = 16 << 20
-FILE_KEYS_MIN: Final = 30_000  # for fewer deletions, a table file saves less than its flush and its fsyncs cost
-FILE_BYTES: Final = 16 << 20  # the keys of a file wait in memory, where they take about as much
+FILE_KEYS_MIN: Final = 30_000  # for fewer deletions, a table file's flush and fsyncs cost more than the file saves
+FILE_BYTES: Final = 16 << 20  # the size of one table file; its keys take about as much memory until it is written
 _DELETION_BYTES: Final = 45  # about the size of a deletion's two rows, without the key that each contains
 _CHUNK: Final = 256
 
@@ -39,7 +39,7 @@ async def delete_keys(
     """Delete the live keys of [low, high), and return their number. `found` gets their KeyValues, some at a time."""
     budget = group.budget()
     scan = _KeyScan(group, low, high)
-    waiting: list[_Found] = []  # found so far, while the delete may still turn out to be small
+    waiting: list[_Found] = []  # the keys found so far, while the delete may still turn out to be small
     count, size, before = 0, group.deleted_bytes, max(group.request_changes, len(group.died))
     unseen, is_big = _UnseenRows(group, budget), False
     while not scan.done:
@@ -70,7 +70,7 @@ async def delete_keys(
 async def revoke(group: WriteGroup, lease: int) -> None:
     """Revoke a lease and delete its keys, in key order."""
     budget = group.budget()
-    keys: list[bytes] = []  # found so far, while the revoke may still turn out to be small
+    keys: list[bytes] = []  # the keys found so far, while the revoke may still turn out to be small
     kvs: list[bytes] = []
     # If an earlier revoke of this id has left hidden rows, they must stay hidden.
     unseen, is_big = _UnseenRows(group, budget), bool(group.ended.get(lease))
@@ -151,7 +151,7 @@ class _KeyScan:
                 break
         if keys:
             self._at = schema.LATEST + keys[-1] + b"\0"
-        else:  # this is the end, or a read has failed: an ordinary scan of the rest tells which
+        else:  # the rows have ended or a read has failed, and an ordinary scan of the rest tells which
             self._scan = latest_scan(self._engine.scan(self._at, self._high), {})
             self._unchecked, self._may_skip_checks = None, False
         return keys, kvs
@@ -161,15 +161,16 @@ class _KeyScan:
 class _UnseenRows:
     """Writes the rows of `versions` and `events` for consecutive deletions, whose keys must come in order.
 
-    Many of them go into a table file, which costs less than half as much as the way through the memtable.
+    A large number of rows goes into a table file, which costs less than half as much as writing to the memtable.
     """
 
     def __init__(self, group: WriteGroup, budget: Budget) -> None:
         self._group = group
         self._budget = budget
-        self._chunks: list[tuple[list[bytes], int]] = []  # keys without rows so far, and the sub of the first one
-        self._count = 0  # of these keys
-        self._size = 0  # of their rows
+        # Keys whose rows are not written yet, with the first sub-revision
+        self._chunks: list[tuple[list[bytes], int]] = []
+        self._count = 0  # the number of these keys
+        self._size = 0  # the size of their rows
 
     async def add(self, keys: list[bytes], kvs: list[bytes]) -> None:
         for at in range(0, len(keys), _CHUNK):
@@ -179,7 +180,7 @@ class _UnseenRows:
             self._size += _DELETION_BYTES * len(some) + 2 * sum(map(len, some))
             if self._size >= FILE_BYTES:
                 await self.write()
-            await self._group.spill_if_large(self._budget)  # the records of keys that had expired
+            await self._group.spill_if_large(self._budget)  # writes the TTL records of keys that had expired
             await self._budget.pause_if_spent()
 
     async def write(self) -> None:

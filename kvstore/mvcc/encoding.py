@@ -10,7 +10,7 @@ from typing import Final
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import SHORT_VARINTS, varint, varint_at
 
-_UNSIGNED: Final = (1 << 64) - 1  # makes a negative number what protobuf writes for it
+_UNSIGNED: Final = (1 << 64) - 1  # this mask turns a negative number into the one that protobuf writes
 _LEASE_TAG: Final = 0x30
 _LEASE_FIELD_BYTES_MAX: Final = 11
 
@@ -31,7 +31,7 @@ def field(tag: bytes, content: bytes) -> bytes:
 def key_value(key: bytes, create: bytes, mod: bytes, version: int, value: bytes, lease: int) -> bytes:
     """An encoded KeyValue. create, mod: revisions as varints, so that a request need encode its own only once."""
     if value:
-        try:  # nearly always enough, and twice as fast as calling varint
+        try:  # the table nearly always suffices, and is twice as fast as calling varint
             key_size, count, size = SHORT_VARINTS[len(key)], SHORT_VARINTS[version], SHORT_VARINTS[len(value)]
         except IndexError:
             key_size, count, size = varint(len(key)), varint(version), varint(len(value))
@@ -84,7 +84,7 @@ def key_of(kv: bytes, at: int = 0) -> bytes:
 
 
 def leases_of(kvs: list[bytes]) -> set[int]:
-    """The leases that live KeyValues are bound to. A lease is the last field, so most without one need no parsing."""
+    """Return the leases of encoded KeyValues. The lease is the last field, so most keys without one need no parsing."""
     return {KeyValue.FromString(kv).lease for kv in kvs if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]} - {0}
 
 

@@ -11,7 +11,7 @@ from typing import Final, final
 from kvstore.errors import not_applied
 from kvstore.mvcc.reads.meter import Allowance
 
-ENTRY_KEYS: Final = 1_000_000  # one to two seconds
+ENTRY_KEYS: Final = 1_000_000  # examining this many keys takes one to two seconds
 ENTRY_BYTES: Final = 256 << 20
 SHARE_KEYS: Final = 1_000
 SHARE_BYTES: Final = 2 << 20  # more than the largest value

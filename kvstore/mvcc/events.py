@@ -48,8 +48,8 @@ class RevisionEvents:
     def __init__(self, revision: int, events: list[AppliedEvent], stored: bool = False) -> None:
         self.revision = revision
         self.events = events
-        # True after a big delete: `events` is empty, since it would be hundreds of thousands of objects. Whoever wants
-        # them reads them with read_events.
+        # True after a big delete. Then `events` is empty, since it would have hundreds of thousands of objects, and
+        # callers use read_events instead.
         self.stored = stored
 
     def __eq__(self, other: object) -> bool:

@@ -41,10 +41,10 @@ async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
 
 
 async def corrupt_key(reader: Reader) -> bytes | None:
-    """The first key whose row of `latest` is not what its newest event says; None if there is none.
+    """Return the first key whose row of `latest` disagrees with its newest event, or None.
 
-    A small value is stored twice, and `hash_kv` sees only one of the two. Both kinds of row have the same order, so one
-    walk over both is enough.
+    A small value is stored twice, and `hash_kv` sees only one of the copies. Both kinds of row have the same order, so
+    one walk over both is enough.
     """
     budget = reader.budget()
     versions = Versions(reader, b"", None, reader.current_revision, reader.current_revision)

@@ -8,8 +8,8 @@ from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.scans import Scan
 from kvstore.pb.kv_pb2 import KeyValue
 
-# Leases whose keys are gone although their rows may still be there (leases.py): lease -> revision of the revoke, or
-# 0 when only rows `k` are left. Replaced, never changed.
+# Maps each revoked lease whose rows may remain (leases.py) to the revision of its revoke, or to 0 if only rows `k`
+# remain. The dict is replaced, never modified.
 Ended = dict[int, int]
 
 
@@ -48,7 +48,7 @@ def load_ended(engine: Engine) -> Ended:
 class LatestScan(ABC):
     """Live keys in key order, some at a time, until `done`."""
 
-    is_unfiltered = False  # it leaves out no stored row, so `count` reads no values
+    is_unfiltered = False  # True if the scan skips no stored row, so that `count` reads no values
 
     @property
     @abstractmethod

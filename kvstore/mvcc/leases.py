@@ -35,14 +35,14 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
 _ROW: Final = Struct(">qq")
-_HEAD_BYTES: Final = 9  # of a row `k` before the key
+_HEAD_BYTES: Final = 9  # the bytes before the key in a row `k`
 
 
 class LeaseRow(NamedTuple):
-    """A lease as the log knows it. Times are in seconds."""
+    """The replicated state of a lease. Times are in seconds."""
 
     ttl: int
-    remaining: int  # at the last checkpoint; 0: there was none since the lease was last renewed
+    remaining: int  # the time left at the last checkpoint; 0 if there was none since the last renewal
 
     def encode(self) -> bytes:
         return _ROW.pack(self.ttl, self.remaining)
@@ -58,7 +58,7 @@ def lease_of(kv: bytes) -> int:
 
 
 async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]]]:
-    """All leases, some at a time, with pauses in between."""
+    """Yield all leases in chunks, pausing between chunks."""
     budget = reader.budget()
     scan = reader.scan(schema.LEASE, schema.after(schema.LEASE))
     while rows := scan.rows(_CHUNK):
@@ -188,7 +188,9 @@ def _stored_keys(scan: Scan) -> Iterator[bytes]:
 
 @final
 class LeaseSweeper:
-    """Removes what large revokes and deletes leave behind. `run` it when `pending`: at the start, after each commit."""
+    """Removes the rows that large revokes and deletes leave behind. Check `pending` at startup and after each
+    commit.
+    """
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store

@@ -28,7 +28,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.scans import Scan
 
-KEY_BYTES: Final = 64  # of a live key, beside its KeyValue: for the keys of its rows
+KEY_BYTES: Final = 64  # added to the size of each live KeyValue, for the keys of its rows
 LEASE_BYTES: Final = 64
 MARK_BYTES: Final = 64 << 10
 NO_MARK: Final = (0, -1)
@@ -41,7 +41,7 @@ _MARK: Final = Struct(">qq")
 class LiveBytes(NamedTuple):
     keys: int = 0  # the size of the live keys and the leases
     written: int = 0  # the size of all rows since the store began
-    base_keys: int = 0  # both as of the compact revision, or a little before it
+    base_keys: int = 0  # `keys` and `written` at the compact revision, or shortly before it
     base_written: int = 0
 
     @property

@@ -58,7 +58,7 @@ class OverlayScan(LatestScan):
         self._at, self._high = schema.latest_rows(low, high)  # the stored rows before `_at` have been read
         self._scan: LatestScan | None = None  # of the rows from `_at` to `_scan_end`, where an obsolete interval begins
         self._scan_end = self._high
-        self._has_skipped = False  # rows after `_at` were read and did not count
+        self._has_skipped = False  # whether rows after `_at` were read and skipped
         self._ahead: list[tuple[bytes, bytes]] = []  # rows that were read but not yet returned
 
     @property

@@ -52,7 +52,7 @@ class QuotaTable:
     def __init__(self) -> None:
         self.prefixes: dict[bytes, PrefixQuota] = {}
         self.users: dict[str, UserQuota] = {}
-        self.lengths: list[int] = []  # of the prefixes, ascending
+        self.lengths: list[int] = []  # the distinct lengths of the prefixes, ascending
         self.refusals: dict[bytes, int] = {}  # by prefix: the writes refused since this process started, for /metrics
         self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
         self.subscriptions: Callable[[], dict[str, Subscription]] = dict  # by queue, as apply sees them; Tasks sets it
@@ -81,12 +81,12 @@ class QuotaChanges:
 
     def __init__(self, table: QuotaTable) -> None:
         self._table = table
-        # These are the table's own until a quota is set or removed, so that ordinary writes copy nothing.
+        # These are shared with the table until a quota is set or removed, so that ordinary writes copy nothing.
         self.prefixes = table.prefixes
         self.users = table.users
         self._lengths = table.lengths
         self._edited: dict[bytes, PrefixQuota] = {}  # this group's copies
-        self._rows: dict[bytes, bytes | None] = {}  # of users and removed prefixes
+        self._rows: dict[bytes, bytes | None] = {}  # the changed rows of users and of removed prefixes
 
     def quota(self, prefix: bytes) -> PrefixQuota:
         return self._edited[prefix] if prefix in self._edited else self.prefixes[prefix]
@@ -152,7 +152,7 @@ class QuotaChanges:
         self.users = {other: quota for other, quota in self.users.items() if other != user}
         self._rows[user_row(user)] = None
 
-    # To the engine
+    # Committing
 
     def write(self, batch: WriteBatch) -> None:
         for row, value in self._rows.items():

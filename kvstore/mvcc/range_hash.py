@@ -22,8 +22,8 @@ from kvstore.mvcc.reads.range import check_revision
 from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.store import ReadView
 
-RANGE_VERSIONS: Final = 1000  # a range ends with the key that has reached this ...
-RANGE_BYTES: Final = 1 << 20  # ... or this
+RANGE_VERSIONS: Final = 1000  # a hashed range ends with the key that brings it to this many versions
+RANGE_BYTES: Final = 1 << 20  # or to this size
 _CHUNK: Final = 128
 _HASH: Final = Struct(">I?")
 
@@ -45,9 +45,9 @@ class RangeHash(NamedTuple):
 async def hash_keys(
     view: ReadView, low: bytes, high: bytes, compact: int, revision: int
 ) -> AsyncGenerator[KeyHash, None]:
-    """Each key in [low, high), in order. high: b"" is no end. Takes half a core at most.
+    """Yield the hash of each key in [low, high), in order. `high` is b"" for no bound. Uses at most half a core.
 
-    Raises FUTURE_REVISION, and COMPACTED if more than `compact` says is gone here.
+    Raises FUTURE_REVISION, or COMPACTED if this member has compacted beyond `compact`.
     """
     check_revision(view, revision)
     if view.compact_revision > compact:
@@ -81,7 +81,7 @@ async def hash_keys(
 async def hash_ranges(
     view: ReadView, low: bytes, ends: list[bytes], compact: int, revision: int
 ) -> AsyncGenerator[RangeHash, None]:
-    """The ranges from `low` on that end before these keys. Without any, they end where this member finds enough."""
+    """Hash consecutive ranges from `low` on, which end before the keys `ends`. Without `ends`, cut ranges by size."""
     given = iter(ends)
     end = next(given, None)
     value, damaged, versions, size = 0, False, 0, 0
@@ -89,7 +89,8 @@ async def hash_ranges(
         while end and one.key >= end:
             yield RangeHash(end, value, damaged)
             end, value, damaged = next(given), 0, False
-        if one.versions or one.damaged:  # else nothing of the key can be read, and others may have no row of it left
+        # Skip a key with no readable version, since other members may have deleted its rows
+        if one.versions or one.damaged:
             value = crc32(_HASH.pack(one.hash, one.damaged), value)
         damaged, versions, size = damaged or one.damaged, versions + one.versions, size + one.bytes
         if end is None and (versions >= RANGE_VERSIONS or size >= RANGE_BYTES):

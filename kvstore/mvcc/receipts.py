@@ -26,8 +26,8 @@ RESPONSES: Final = schema.RECEIPT + b"r"
 GENERATION_BYTES: Final = 4
 FULL_BYTES: Final = 3000  # a shared row of this size takes no more receipts, so it rarely becomes a blob
 
-_END_AT: Final = GENERATION_BYTES + 14  # in a name
-_LENGTHS: Final = Struct(">II")  # of a name's end and of its receipt
+_END_AT: Final = GENERATION_BYTES + 14  # where a name is split into START and END
+_LENGTHS: Final = Struct(">II")  # the lengths of END and of RECEIPT
 _SIZES: Final = Struct(">4sQQ")
 
 
@@ -40,9 +40,9 @@ class ReceiptRows:
         self._shared: dict[bytes, bytes] = {}  # by GENERATION START: the rows that were read; b"" if there is none
         self._receipts: dict[bytes, bytes] = {}  # by row
         self._responses: dict[bytes, bytes] = {}
-        self._forgotten: list[bytes] = []  # generations
+        self._forgotten: list[bytes] = []  # the generations to delete at the commit
         self._drops_responses = False
-        self._sizes: dict[bytes, list[int]] = {}  # by generation: of its receipts and of its responses
+        self._sizes: dict[bytes, list[int]] = {}  # by generation: the size of its receipts and of its responses
         self.changed_bytes = 0
         self._load()
         store.on_swap.append(self._load)
@@ -89,7 +89,7 @@ class ReceiptRows:
         return None if self._drops_responses else self._store.get(row)
 
     def put_receipts(self, names: list[bytes], receipts: list[bytes]) -> None:
-        """Each name must have been looked for in this write group."""
+        """Store receipts. Each name must have been looked up in this write group."""
         shared, pack = self._shared, _LENGTHS.pack
         generation, size = names[0][:GENERATION_BYTES], 0
         for at, name in enumerate(names):

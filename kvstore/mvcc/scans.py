@@ -7,8 +7,8 @@ from rocksdict import RdictIter
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_erased
 
-CHUNK_BYTES: Final = 256 << 10  # at most so many bytes are read at once, since values may be large
-_KEYS_BYTES: Final = 2 << 20  # the same for keys alone, which are rarely large
+CHUNK_BYTES: Final = 256 << 10  # the most that one step reads, since values may be large
+_KEYS_BYTES: Final = 2 << 20  # the most that one step reads of keys alone, which are rarely large
 LARGE: Final = schema.EVENT[0]  # the first byte of a row of `latest` that names an event instead of having the KeyValue
 
 
@@ -21,9 +21,9 @@ class Database(Protocol):
 
 
 def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = None) -> bytes:
-    """The KeyValue of a row of `latest` that only names the event that has it. Raises StoreCorrupt.
+    """Read the large KeyValue that a row of `latest` points to in an event. Raises StoreCorrupt.
 
-    iterator: where the row of `latest` comes from. It may be old, and the event pruned or erased since then.
+    iterator: the one that read the row of `latest`. It is used if the event has been pruned or erased since.
     """
     event = engine.get(event_row)
     if iterator is not None and (event is None or is_erased(event)):
@@ -36,7 +36,7 @@ def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = No
 
 
 def value_in(iterator: RdictIter, row: bytes) -> bytes | None:
-    """The row as it was when the iterator was made."""
+    """Read a row as it was when the iterator was created."""
     iterator.seek(row)
     value: bytes | None = iterator.value() if iterator.key() == row else None
     return value

@@ -57,7 +57,7 @@ QUOTA: Final = b"u"  # + a row of quotas.py
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy
 FEATURE_LEVEL: Final = CLUSTER + b"features"
 ERASURE: Final = CLUSTER + b"erasure/"  # + its number, from 1: an Erasure (history/erasing.py)
-ERASURES: Final = CLUSTER + b"erasures"  # how many there are
+ERASURES: Final = CLUSTER + b"erasures"  # the number of erasures
 
 TOMBSTONE: Final = b"t"  # the value of a `versions` row for a deletion; for a put it is empty
 
@@ -65,8 +65,8 @@ META_FORMAT: Final = META + b"format"
 META_STATE: Final = META + b"state"
 # The revision up to which pruned history has been deleted (history/pruning.py).
 META_PRUNED: Final = META + b"forgotten"
-META_HORIZON: Final = META + b"horizon"  # the same by key, where it has got further: a HistoryHorizon
-META_COMPACTED: Final = META + b"compacted"  # the same of earlier versions, which removed only rows of `versions`
+META_HORIZON: Final = META + b"horizon"  # that revision by key, where pruning is further: a HistoryHorizon
+META_COMPACTED: Final = META + b"compacted"  # the progress of earlier versions, which deleted only rows of `versions`
 META_ERASED: Final = META + b"erased"  # how many erasures are done, and the last row that the next one has handled
 META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have left no value in the database's files
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
@@ -110,7 +110,7 @@ def escape(key: bytes) -> bytes:
 
 
 def version_key(key: bytes, revision: int, sub: int) -> bytes:
-    """Newest first: revision and sub are inverted."""
+    """Return the row of a key's version. Revision and sub are inverted, so that the newest version sorts first."""
     if 0 in key:  # faster than b"\0" in key, which Python first tries to convert to a number
         key = key.replace(b"\0", b"\0\xff")
     return b"v" + key + _VERSION_TAIL.pack(b"\0\x01", REVISION_MAX - revision, _SUB_MAX - sub)
@@ -135,7 +135,7 @@ def _numbered(head: bytes, first: int, count: int) -> list[bytes]:
 
 
 def version_prefix(key: bytes) -> bytes:
-    """How the rows of all versions of a key begin."""
+    """Return the prefix that the rows of all versions of a key share."""
     return VERSION + escape(key)
 
 
@@ -161,7 +161,7 @@ def version_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
 
 
 def split_version(row: bytes) -> tuple[bytes, int, int]:
-    """(version_prefix of the key, revision, sub)"""
+    """Split a row of `versions` into the key's version_prefix, the revision and the sub-revision."""
     revision, sub = _REVISION_SUB.unpack_from(row, len(row) - 12)
     return row[:-12], REVISION_MAX - revision, _SUB_MAX - sub
 

@@ -25,9 +25,9 @@ MONOTONIC: Final[Clock] = time.monotonic_ns
 SLICE_NS: Final = 5_000_000
 READ_SLICE_NS: Final = 2_000_000
 BACKUP_SLICE_NS: Final = 3_000_000
-BACKUP_REST: Final = 0.5  # slices: two thirds of a core
+BACKUP_REST: Final = 0.5  # the pause as a multiple of the slice, which leaves the work two thirds of a core
 BACKGROUND_SLICE_NS: Final = 2_000_000
-BACKGROUND_REST: Final = 1  # slices: half a core
+BACKGROUND_REST: Final = 1  # likewise; this leaves half a core
 _STALL_SECONDS: Final = 0.002
 
 
@@ -38,9 +38,9 @@ class Budget:
     __slots__ = ("_clock", "_deadline", "_queue", "_rest_seconds", "_slice_ns")
 
     def __init__(self, clock: Clock, slice_ns: int, rest: float = 0, queue: asyncio.Lock | None = None) -> None:
-        """rest: how long a pause is, in slices; with 0 it ends when everything that was ready has run.
+        """rest: the length of a pause, as a multiple of the slice. With 0, a pause lasts one turn of the loop.
 
-        queue: of the budgets that share it, at most one ends its pause in a turn of the loop.
+        queue: among the budgets that share this lock, at most one resumes in each turn of the loop.
         """
         self._queue = queue
         self._clock = clock
@@ -68,10 +68,10 @@ class Budget:
 
 
 async def in_thread(work: Callable[[], T]) -> T:
-    """Run work that blocks and releases the GIL in a thread.
+    """Run blocking work, which must release the GIL, in a thread.
 
-    A thread cannot be cancelled. If the caller is, this still waits for the thread, since the caller may close what the
-    work uses.
+    A thread cannot be cancelled. So a cancelled caller still waits for the thread, since the caller may go on to close
+    what the work uses.
     """
     running = asyncio.ensure_future(asyncio.to_thread(work))
     try:

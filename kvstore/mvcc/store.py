@@ -61,7 +61,7 @@ __all__ = [
     "UnknownStoreFormat",
 ]
 
-REVISION_EMPTY: Final = 1  # of a store that nothing was ever written to, as at etcd
+REVISION_EMPTY: Final = 1  # the revision of an empty store, as in etcd
 READ_AHEAD: Final = 256  # keys that are worth reading together
 PAGE_BYTES: Final = 4096
 # Keys expire by the time of the last entry, which is the same on all members. If no entry follows a deadline for this
@@ -75,10 +75,10 @@ class StoreOptions:
     slice_ns: int = SLICE_NS  # how long work may hold the event loop before it pauses
     clock: Clock = MONOTONIC  # only decides when to pause
     engine: Callable[[Path], Engine] = Engine  # the simulator has one in memory
-    count_walked_min: int = WALKED_MIN  # a count of fewer keys is not worth keeping
+    count_walked_min: int = WALKED_MIN  # counts of fewer keys are not cached
     large_bytes: int = schema.LARGE_BYTES  # tests use a smaller number
     peek: Callable[[Path], Engine] = open_read_only  # opens an engine read-only
-    responses: ResponseBudget = field(default_factory=ResponseBudget)  # the RPC server has the same one
+    responses: ResponseBudget = field(default_factory=ResponseBudget)  # shared with the RPC server
 
 
 class StateRow(NamedTuple):
@@ -88,7 +88,7 @@ class StateRow(NamedTuple):
     applied_term: int = 0
     revision: int = REVISION_EMPTY
     compact_revision: int = 0  # 0: never compacted
-    entry_time: int = 0  # of the last entry, nanoseconds since 1970
+    entry_time: int = 0  # the time of the last entry, in nanoseconds since 1970
 
     def encode(self) -> bytes:
         return _STATE.pack(*self)
@@ -111,7 +111,7 @@ class Totals:
         self.puts = 0
         self.deletes = 0  # delete requests and operations, whatever their number of keys; for a revoked lease, its keys
         self.txns = 0
-        self.rows_bytes = 0  # of versions and events
+        self.rows_bytes = 0  # the size of the written rows of `versions` and `events`
 
 
 def _no_estimate() -> int:
@@ -130,10 +130,10 @@ def load_auth(engine: Engine) -> AuthTable:
 
 
 class Reader(ABC):
-    """What ranges, events and hashes are read from: the store itself, a view of it, or a write that is under way."""
+    """A source of rows for ranges, events and hashes: the store itself, a view of it, or a write group."""
 
     current_revision: int  # the newest revision that can be read by its number
-    compact_revision: int  # the oldest one
+    compact_revision: int  # the oldest such revision
     ended: Ended
 
     @property
@@ -195,7 +195,7 @@ class Reader(ABC):
         return None
 
     def begin_counts(self, low: bytes, high: bytes | None) -> KeyCounts | None:
-        """Where to note what a walk over [low, high) finds, if it begins now; None if it should not be noted."""
+        """Return a KeyCounts for a walk over [low, high) that begins now, or None if its counts cannot be cached."""
         return None
 
 
@@ -203,8 +203,8 @@ class EngineReader(Reader):
     """A Reader that finds all rows in the engine."""
 
     first_revision: int  # the oldest revision whose state the history has; 0 if nothing is pruned
-    horizon: Horizon  # the same by key; never below `first_revision`
-    pruned: Horizon  # what is deleted: all before `horizon`, and messages that topics have dropped
+    horizon: Horizon  # that revision for each key; never below `first_revision`
+    pruned: Horizon  # how far rows are deleted: up to `horizon`, and further for topics with limits
     indexed_revision: int  # from here on, every change has its row of `versions`
     hidden: Hidden
 
@@ -235,12 +235,12 @@ class EngineReader(Reader):
         return self._engine.get(schema.TTL + key)
 
     def has_ttl_records(self) -> bool:
-        """Whether there may be rows `y`. If not, nobody needs to look for them."""
+        """Whether there may be TTL records (rows `y`). If not, readers skip the lookup."""
         return True
 
     @abstractmethod
     def deadlines_from(self) -> bytes:
-        """A row before which there is no row `t`."""
+        """Return a lower bound for the rows of deadlines (rows `t`)."""
 
     def count_expired(self, low: bytes, high: bytes | None) -> int | None:
         until = self.expired_until()
@@ -267,11 +267,11 @@ class EngineReader(Reader):
         return Budget(self._options.clock, self._options.slice_ns)
 
     def background_budget(self) -> Budget:
-        """For work that no client waits for."""
+        """Return a throttled budget, for work that no client waits for."""
         return Budget(self._options.clock, min(self._options.slice_ns, BACKGROUND_SLICE_NS), BACKGROUND_REST)
 
     def backup_budget(self) -> Budget:
-        """For writing a snapshot file, which takes seconds and is not urgent."""
+        """Return the budget for writing a snapshot file, which takes seconds and is not urgent."""
         slice_ns = min(self._options.slice_ns, BACKUP_SLICE_NS)
         return Budget(self._options.clock, slice_ns, BACKUP_REST)
 
@@ -376,24 +376,24 @@ class MvccStore(EngineReader):
         super().__init__(engine, options)
         self.engine = engine
         self.options = options
-        self.writes = 0  # grows with every batch: a view that remembers this number still shows the current state
-        # Called in this order after `swap`. Whoever keeps something that was read from the store reads it again.
-        # Must not raise.
+        self.writes = 0  # counts batches, so that a view can tell whether it still shows the current state
+        # Called in order after `swap`, so that components reload what they have cached from the store. The callbacks
+        # must not raise.
         self.on_swap: list[Callable[[], None]] = []
         self.totals = Totals()
         self.read_queue = asyncio.Lock()  # where the readers of views wait for their next slice
         self.quotas = quotas.QuotaTable()
-        self.estimate_time: Callable[[], int] = _no_estimate  # of the log time; the member sets it
+        self.estimate_time: Callable[[], int] = _no_estimate  # estimates the log time; the member sets it
         self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/tasks/)
         self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
         self.page_counts = PageCounts()
         self._counts: list[KeyCounts] = []  # newest first
-        self._counting: KeyCounts | None = None  # what the walk that is under way notes
+        self._counting: KeyCounts | None = None  # the counts of the walk that is under way
         self._load()
 
     @classmethod
     def open(cls, path: Path, options: StoreOptions | None = None) -> "MvccStore":
-        """Raises StoreError."""
+        """Open or create the store. Raises StoreError."""
         options = options or StoreOptions()
         engine = options.engine(path)
         try:
@@ -439,7 +439,8 @@ class MvccStore(EngineReader):
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
         self.erasures = int.from_bytes(self.engine.get(schema.ERASURES) or b"", "big")  # how many are applied
-        self.erased = int.from_bytes((self.engine.get(schema.META_ERASED) or b"")[:8], "big")  # and done in the rows
+        # How many erasures have been carried out in the rows.
+        self.erased = int.from_bytes((self.engine.get(schema.META_ERASED) or b"")[:8], "big")
         self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
         # If this is not 0, only the states since the compact revision can be read (history/pruning.py).
@@ -463,7 +464,7 @@ class MvccStore(EngineReader):
         return self.scan(low, high).rest()
 
     def read_ahead(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
-        """What `get_latest` returns now, for those of the keys that are read faster together."""
+        """Read keys together, and return what `get_latest` would. Keys that gain nothing from a batch are left out."""
         found: dict[bytes, bytes | None] = {}
         keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
         if len(keys) > 1 and not self.ended:
@@ -534,7 +535,7 @@ class MvccStore(EngineReader):
                 self._counts = [counts, *others[: COUNTS_MAX - 1]]
 
     def update_counts(self, born: list[bytes], died: list[bytes]) -> None:
-        """A commit has created the keys `born` and deleted the keys `died`."""
+        """Update the cached counts after a commit that created the keys `born` and deleted the keys `died`."""
         walks = [] if self._counting is None else [self._counting]
         if not self._counts and not walks:
             return
@@ -550,7 +551,7 @@ class MvccStore(EngineReader):
 
     async def flush(self) -> int:
         """Make the state durable. Returns the applied index up to which it certainly is."""
-        # From before the flush, which may miss what is applied while it runs.
+        # Read the index first, since the flush may miss entries that are applied while it runs.
         index = self.applied_index
         await self.engine.flush()
         return index

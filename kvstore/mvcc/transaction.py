@@ -39,7 +39,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
 
 SPILL_BYTES: Final = 64 << 10  # about 700 deletions, for which RocksDB holds the GIL for 1 ms
-EVENTS_BYTES_MAX: Final = 32 << 20  # of the values kept for watchers; beyond it they read the group from the store
+EVENTS_BYTES_MAX: Final = 32 << 20  # if a group's events are larger, watchers read them from the store instead
 _NEVER_SEEN: Final = (-1, -1)
 
 
@@ -55,35 +55,35 @@ class WriteGroup(Reader):
         # The last key and result of `_look_up`, since a txn usually compares a key and then writes or returns it.
         self._last: tuple[bytes, bytes | None] = (b"", None)
         self._rows = store.engine.batch()
-        self._versions: list[bytes] = []  # of puts. RocksDB is faster when they are added to the batch together
+        self._versions: list[bytes] = []  # the `versions` rows of puts; RocksDB is faster if they are added together
         self._overlay: dict[bytes, bytes | None] = {}
         self._large_bytes = store.options.large_bytes
         self._large: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
         self._sorted: list[bytes] | None = None  # the live keys of the overlay, from the first scan on
         self._cleared: list[bytes] = []  # the intervals of big deletes (overlay.py)
-        self._obsolete: list[bytes] = []  # these, and others that scans need not read
+        self._obsolete: list[bytes] = []  # those intervals, and others that scans need not read
         self._has_scanned = False
-        self.deleted_bytes = 0  # of the KeyValues of `died`
+        self.deleted_bytes = 0  # the size of the KeyValues of `died`
         self._events_bytes = 0
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
         self.is_metered = True  # False during a request whose response every member must build
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
         self.write_receipts: Callable[[WriteBatch], None] | None = None
-        self._born: list[bytes] = []  # keys that were created, and those that were deleted by themselves
+        self._born: list[bytes] = []  # keys that were created; `died` has those that were deleted one by one
         self.died: list[bytes] = []
-        self._live = store.live  # the sizes of live.py: as of the last compaction, and the two that grow
+        self._live = store.live  # the sizes of live.py; the next two fields track the sums that grow
         self._live_keys = store.live.keys
         self._written = store.live.written
         self._permanent_bytes = self.spills = 0
         self.leases = LeaseOverlay(store)
         self.ttls = TtlChanges(store.engine, store.deadlines)
         self.ttl_records = TtlRecords(store.engine, store.deadlines)
-        self.user = ""  # of the current request
+        self.user = ""  # the user of the current request
         self._expired_until = 0
         self.auth = AuthChanges(store.auth)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None: writes need no counting
-        self.ended, self._hidden = store.ended, NOWHERE  # the latter only for this group's revokes
+        self.ended, self._hidden = store.ended, NOWHERE  # `_hidden` covers only this group's revokes
         self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
         self.tasks: dict[bytes, bytes | None] = {}  # changed rows of tasks; None: deleted
         self.has_subscriptions = False  # whether the tasks include a subscription
@@ -93,7 +93,7 @@ class WriteGroup(Reader):
         self.entry_time = store.last_entry_time
         self.feature_level = store.feature_level
         self.events: list[RevisionEvents] = []
-        # Of the request that is under way: its changes, how many, and whether it has a big delete.
+        # The current request's changes. `_sub` is their number, and `_stored` says whether they include a big delete.
         self._changes: list[AppliedEvent] = []
         self._before: dict[bytes, bytes | None] = {}  # the KeyValues of the changed keys as of the revision before
         self._sub, self._stored = 0, False
@@ -488,7 +488,7 @@ class WriteGroup(Reader):
         """Store the EntryRecord of the entry that made the current revision, and possibly earlier ones."""
         self._rows.put(schema.record_row(self.current_revision), record)
 
-    # -- to the engine -------------------------------------------------------------------------------
+    # -- committing ----------------------------------------------------------------------------------
 
     @property
     def size_bytes(self) -> int:
@@ -550,7 +550,7 @@ class WriteGroup(Reader):
             self.store.format = needed
 
     async def settle(self) -> None:
-        """Wait until `commit` will not be delayed. The responses are sent next, and the RPC server counts them."""
+        """Wait until `commit` will not be delayed. Release the meters, since the RPC server counts responses next."""
         if self.store.engine.crowded():
             await self.store.engine.settle(self.budget())
         while self._meters:

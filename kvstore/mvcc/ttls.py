@@ -23,7 +23,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 MILLISECOND: Final = 1_000_000
 NEVER: Final = 1 << 63  # later than every deadline
 LOOK_AHEAD_NS: Final = 1_000_000_000
-CHANGES_MAX: Final = 8  # in one record: the first change and the latest ones
+CHANGES_MAX: Final = 8  # TTL changes in one record, which keeps the first change and the latest ones
 _ROWS_BYTES: Final = 64
 _KEY_AT: Final = 9
 
@@ -68,12 +68,13 @@ class Deadlines:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         first = engine.scan(schema.DEADLINE, schema.after(schema.DEADLINE)).keys(1)
-        self.is_used = bool(first)  # if not, the store has no TTL
+        self.is_used = bool(first)  # False if the store has no TTL
         self.has_records = bool(engine.scan(schema.ttl_record_row(0), schema.after(schema.TTL_RECORD)).keys(1))
         self.floor = first[0] if first else deadline_row(NEVER)  # no row `t` is before this one
         self._earliest = split_deadline(self.floor)[0]
-        self._is_exact = True  # `floor` is a stored row, or there is none
-        self.created = 0  # how many keys have got rows since the store was opened; the leader paces expiry by it
+        self._is_exact = True  # whether `floor` is a stored row, or no row exists
+        # How many keys have been given a TTL since the store was opened; the leader paces expiry by it
+        self.created = 0
 
     def earliest(self, now: int) -> int:
         """Return the earliest deadline if it has passed, and otherwise a time after `now` that is not later than it."""
@@ -87,7 +88,7 @@ class Deadlines:
         self.floor, self._earliest, self._is_exact = floor, split_deadline(floor)[0], is_exact
 
     def changed(self, rows: dict[bytes, bool]) -> None:
-        """A commit has added (True) or removed these rows `t`."""
+        """Note the rows `t` that a commit has added (True) or removed (False)."""
         for row, is_added in rows.items():
             if is_added and row < self.floor:
                 self.is_used = True
@@ -105,7 +106,7 @@ class TtlChanges:
         self._stored = stored
         self._ttls: dict[bytes, bytes | None] = {}  # by key: the new value of its row `x`
         self._deadlines: dict[bytes, bool] = {}  # rows `t` that were added (True) or removed
-        self._earliest = NEVER  # of the added deadlines
+        self._earliest = NEVER  # the earliest of the added deadlines
         self._created = 0
         self.added_bytes = 0
         self.removed_bytes = 0

@@ -27,7 +27,7 @@ ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, key=b"", rang
 
 # Every member has all users and roles in memory, and each change of a role writes all of its permissions.
 TABLE_BYTES_MAX: Final = 16 << 20
-PERMISSIONS_MAX: Final = 10_000  # of one role
+PERMISSIONS_MAX: Final = 10_000  # in one role
 _GROWING: Final = (Op.AUTH_USER_ADD, Op.AUTH_USER_GRANT_ROLE, Op.AUTH_ROLE_ADD, Op.AUTH_ROLE_GRANT_PERMISSION)
 
 
@@ -50,10 +50,10 @@ class AuthService(AuthServicer):
     async def _change(
         self, op: Op, request: Message, context: Any, password: str = "", hashed: str = ""
     ) -> pb.ResponseHeader:
-        """Propose a change. A request that sets a password comes without it, and `hashed` is added to it here.
+        """Propose a change. A request that sets a password comes without it, and `hashed` is added to the request here.
 
-        A quick digest of a password could be searched for it, and its hash differs in each attempt. So the idempotency
-        tag covers neither, and the password of a repeat is checked against the first hash, which apply returns.
+        The idempotency tag covers neither the password, whose fast digest could be brute-forced, nor the hash, which
+        differs in each attempt. A repeat's password is checked against the first hash, which apply returns.
         """
         who = identify(self._server, context)
         tag = idempotency_tag_of(ContextCaller(context), bytes([op, bool(hashed)]), request.SerializeToString())
@@ -70,7 +70,7 @@ class AuthService(AuthServicer):
         await self._server.linearizable()
         return self._server.header_message(self._server.store.current_revision)
 
-    # Switching it on and off, and logins
+    # Enabling and disabling authentication, and logins
 
     async def AuthEnable(self, request: pb.AuthEnableRequest, context: Any) -> pb.AuthEnableResponse:
         return pb.AuthEnableResponse(header=await self._change(Op.AUTH_ENABLE, request, context))
@@ -125,7 +125,7 @@ class AuthService(AuthServicer):
         password = request.password
         request.ClearField("password")
         request.ClearField("hashedPassword")
-        # As in etcd, an empty password removes the old one, and then no password fits.
+        # As in etcd, an empty password removes the old one, after which no password is accepted.
         hashed = await self._server.auth.passwords.hash(password) if password else ""
         header = await self._change(Op.AUTH_USER_CHANGE_PASSWORD, request, context, password, hashed)
         return pb.AuthUserChangePasswordResponse(header=header)

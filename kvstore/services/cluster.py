@@ -68,9 +68,9 @@ class ClusterService(ClusterServicer):
         return MemberPromoteResponse(header=self._server.header_message(0), members=done.members)
 
     def _peer_urls(self, urls: Iterable[str]) -> list[str]:
-        """Only a cluster that already uses Unix sockets accepts them.
+        """Validate peer URLs. Unix sockets are accepted only if the cluster already uses them.
 
-        Any other may span machines, or have members of earlier builds, which would exit on applying such a URL.
+        Any other cluster may span machines, or have members of earlier builds, which would exit on applying such a URL.
         """
         known = [url for member in self._server.cluster.members() for url in member.peer_urls]
         return good_peer_urls(urls, allow_unix=any(map(unix_path, known)))

@@ -41,7 +41,9 @@ class ElectionService(ElectionServicer):
         self._waiters = waiters
 
     async def Campaign(self, request: CampaignRequest, context: Any) -> CampaignResponse:
-        """Returns when the caller leads, however long that takes. As at etcd, the header is from when it joined."""
+        """Wait without a time limit until the caller leads. As in etcd, the header dates from when the caller
+        joined.
+        """
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             contender, joined = await queue.join(request.lease, request.value)
@@ -49,9 +51,9 @@ class ElectionService(ElectionServicer):
                 try:
                     await self._proclaim(contender, request.value)
                 except KvError:
-                    await contender.delete()  # as etcd, which resigns: the next in the queue goes on
+                    await contender.delete()  # etcd also resigns here, so the next contender can lead
                     raise
-            # The lease may have ended while the caller waited. etcd does not check that, and reports a victory.
+            # The lease may have expired while the caller waited. etcd does not check that, and reports a victory.
             if not (await queue.wait_first(contender)).kvs:
                 raise NOT_LEADER.fresh()
         leader = LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)
@@ -76,7 +78,7 @@ class ElectionService(ElectionServicer):
         return LeaderResponse(header=found.header, kv=found.kvs[0])
 
     async def Observe(self, request: LeaderRequest, context: Any) -> AsyncIterator[LeaderResponse]:
-        """The leader, each new value that it proclaims, then the next leader, and so on without end."""
+        """Stream the leader's value whenever the leader changes or proclaims a new value."""
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             async with aclosing(queue.observe()) as values:
@@ -84,12 +86,12 @@ class ElectionService(ElectionServicer):
                     yield LeaderResponse(header=header, kv=kv)
 
     async def Resign(self, request: ResignRequest, context: Any) -> ResignResponse:
-        """As at etcd, this also succeeds for one that no longer leads."""
+        """Give up leadership. As in etcd, this also succeeds for a contender that no longer leads."""
         return ResignResponse(header=(await _contender(self._inner(context), request).delete()).header)
 
 
 def _contender(inner: InnerClient, request: ProclaimRequest | ResignRequest) -> Contender:
-    """The contender that the answer to Campaign named."""
+    """Return the contender that the request's `leader` field names. That field comes from Campaign's response."""
     if not request.HasField("leader"):
         raise MISSING_LEADER.fresh()
     leader = request.leader

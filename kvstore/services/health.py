@@ -1,7 +1,7 @@
-"""grpc.health.v1: tells load balancers and probes whether the member serves.
+"""grpc.health.v1: tells load balancers and probes whether the member is serving.
 
-As in etcd, the only known service is the whole server, by the empty name, and its status is SERVING whenever there is
-an answer. No token is needed.
+As in etcd, the only known service is the whole server, whose name is empty. Its status is SERVING whenever the member
+responds at all. No token is needed.
 """
 
 from typing import Final, final
@@ -15,7 +15,7 @@ from kvstore.rpc.server.interface import RpcServer
 
 PREFIX: Final = "/grpc.health.v1.Health/"
 SERVING: Final = HealthCheckResponse(status=HealthCheckResponse.SERVING)
-# HealthListResponse(statuses={"": SERVING}): grpcio-health-checking has this class only since it needs protobuf 7.
+# An encoded HealthListResponse(statuses={"": SERVING}). The releases that have this class need protobuf 7.
 ALL_SERVING: Final = b"\n\x06\n\x00\x12\x02\x08\x01"
 UNKNOWN_SERVICE: Final = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
 NO_SUCH_SERVICE: Final = KvError(Code.NOT_FOUND, "unknown service")
@@ -47,7 +47,7 @@ def _list(calls: list[Call]) -> None:
 
 @final
 class _Watch:
-    """Answers once. The status never changes, since a member that stops serving closes the stream."""
+    """Sends the status once. The status never changes, since a member that stops serving closes the stream."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -68,7 +68,7 @@ class _Watch:
         pass
 
     def half_closed(self) -> None:
-        """The client still listens."""
+        """Keep the stream open, since the client is still reading."""
 
     def closed(self) -> None:
         pass

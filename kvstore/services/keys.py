@@ -47,7 +47,7 @@ def _check_key(request: FindTtlRequest | TimeToLiveRequest) -> None:
 def _check_put(request: KeysPutRequest) -> None:
     check_put(request)
     if not request.keep_ttl:
-        check_ttl(request.ttl_ms)  # so that a misspelt field in JSON does not make a key that stays for ever
+        check_ttl(request.ttl_ms)  # so that a misspelt JSON field does not create a key without a TTL
 
 
 @final
@@ -101,13 +101,13 @@ class KeysService:
             self._background.start(self._read(call, partial(_find_ttl, request)))
 
     async def _read(self, call: Call, read: LongRead) -> None:
-        """Answer a linearizable read that may be long."""
+        """Serve a linearizable read that may take long."""
         server = self._server
         meter = Meter(server.store.responses)
         try:
             await server.linearizable()
             async with self._long_reads:
-                await asyncio.sleep(0)  # or any number of reads that are too short to pause would run in one turn
+                await asyncio.sleep(0)  # otherwise any number of short reads would run in one turn of the loop
                 with server.store.view() as view:
                     body = await read(view, server.auth.identify(call), meter)
                     response = server.header(view.current_revision) + body

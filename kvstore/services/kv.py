@@ -46,14 +46,14 @@ from kvstore.state.txn import read_txn
 
 log = structlog.get_logger(__name__)
 
-LONG_READS_MAX: Final = 64  # at the same time: each holds a view, and its answer in memory
-FIRST_READS: Final = 10  # are read before the others, so that their clients are busy meanwhile
-TURN_BYTES_MAX: Final = 4 << 20  # of large responses to one list of reads; the rest follows in later turns of the loop
+LONG_READS_MAX: Final = 64  # concurrent long reads; each holds a view and its response in memory
+FIRST_READS: Final = 10  # reads of a list that are served first, so that their clients can go on meanwhile
+TURN_BYTES_MAX: Final = 4 << 20  # large responses per list of reads; the other reads wait for later turns of the loop
 MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS  # long enough for the backlogs of stalled clients to be dropped
 MEMORY_POLL_SECONDS: Final = 0.1
 COMPACTION_POLL_SECONDS: Final = 0.02
 
-# Metadata of a read: how many milliseconds old its answer may be. Whoever does not know it answers with the newest.
+# Metadata of a read: the staleness that it accepts. A server that does not know this key reads linearizably.
 MAX_STALENESS: Final = "max-staleness-ms"
 MAX_STALENESS_DIGITS: Final = 12
 BAD_STALENESS: Final = KvError(
@@ -65,7 +65,7 @@ TOO_STALE: Final = KvError(
 
 Message = TypeVar("Message")
 Query = RangeRequest | TxnRequest
-Read = Query | bytes  # a key alone, as most reads are
+Read = Query | bytes  # bytes: just a key, which is the most common read
 
 _KEY_TAG: Final = 0x0A
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
@@ -123,7 +123,7 @@ class KvService:
         self._writes.propose(Op.COMPACTION, logical)
 
     async def _compact_physically(self, call: Call) -> None:
-        """Compact, and answer once what history has forgotten is removed from this member."""
+        """Compact, and respond once this member has deleted the pruned history."""
         try:
             who = self._server.auth.identify(call)
             tag = idempotency_tag_of(call, bytes([Op.COMPACTION]), call.request)
@@ -171,7 +171,7 @@ class KvService:
         self._read(local, newest)
 
     def _read(self, local: list[tuple[Call, Read]], newest: list[tuple[Call, Read]]) -> None:
-        """local: the serializable reads. newest: the others."""
+        """Serve reads. `local` has the serializable reads, and `newest` the linearizable ones."""
         began = Histogram.now()
         barred = self._sort_out(newest, local)
         if barred:
@@ -180,9 +180,9 @@ class KvService:
             self._read_now(local, began)
 
     def _sort_out(self, reads: list[tuple[Call, Read]], local: list[tuple[Call, Read]]) -> list[tuple[Call, Read]]:
-        """Returns the reads that have to wait for the barrier.
+        """Return the reads that must wait for the read barrier.
 
-        The others are refused, or may be as old as what this member has: those are put into `local`.
+        The other reads are refused, or are moved to `local` because they accept this member's staleness.
         """
         server, left = self._server, []
         only_learner = is_only_learner(server)
@@ -215,12 +215,12 @@ class KvService:
         REQUESTS["RANGE", False].observe(Histogram.now() - began, ranges)
 
     def _read_now(self, reads: list[tuple[Call, Read]], began: float, may_wait: bool = True) -> None:
-        """began: when the reads came in. may_wait: whether to leave it to threads to wait for the disk."""
+        """Serve reads from the current state. `began` is their arrival time; `may_wait` allows waiting for the disk."""
         store = self._server.store
         header = self._server.header(store.current_revision)
         guarded = store.auth.enabled
         since = Histogram.now()
-        together = len(reads)  # those measured together; the others are measured one by one
+        together = len(reads)  # how many reads the metrics observe as a batch and not one by one
         ahead: dict[bytes, bytes | None] = {}
         upto = large_bytes = 0
         later: list[tuple[Call, Read]] = []
@@ -265,7 +265,7 @@ class KvService:
         _measure_together(together, len(reads), began, since)
 
     def _read_cold(self, reads: list[tuple[Call, Read]], began: float) -> None:
-        """Answer the reads that need no file, and start tasks for the others."""
+        """Serve the reads whose rows are in memory, and start tasks for the other reads."""
         store = self._server.store
         at_once: list[tuple[Call, Read]] = []
         waiting: list[tuple[Call, Read]] = []
@@ -284,7 +284,7 @@ class KvService:
         self._read_now(at_once, began, False)
 
     def _may_read(self, call: Call, request: Read) -> bool:
-        """A refusal must not wait for the disk, or its delay would reveal that the key exists."""
+        """Check permissions before waiting for the disk, or a refusal's delay would reveal that the key exists."""
         try:
             if self._server.store.auth.enabled:
                 self._check_read(call, request, self._server.store.auth)
@@ -302,7 +302,7 @@ class KvService:
                 call.fail(UNEXPECTED)
 
     async def _read_paced(self, reads: list[tuple[Call, Read]], began: float) -> None:
-        """Answer one read in each turn of the loop, since thousands of large values would hold it for seconds."""
+        """Serve one read per turn of the loop, since thousands of large values would block the loop for seconds."""
         for read in reads:
             async with self._paced_reads:
                 try:
@@ -313,7 +313,7 @@ class KvService:
                 await asyncio.sleep(0)
 
     def _check_read(self, call: Call, request: Read, table: AuthTable) -> None:
-        """Check that the caller may read these keys. table: of the state that is read. Raises KvError."""
+        """Check that the caller may read these keys. `table` belongs to the state that is read. Raises KvError."""
         check(refuse_read(table, self._server.auth.identify(call), request))
 
     async def _read_long(self, call: Call, request: Query, began: float) -> None:
@@ -330,7 +330,7 @@ class KvService:
         _measure(request, began, since, good)
 
     async def _read_when_there_is_room(self, call: Call, request: Query) -> None:
-        """Retry one read at a time, so that they do not take the memory from each other again. Raises KvError."""
+        """Retry one read at a time, so that the retries do not compete for memory again. Raises KvError."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + MEMORY_WAIT_SECONDS
         async with self._waiting_reads:
@@ -341,9 +341,9 @@ class KvService:
         raise RESPONSE_MEMORY_FULL.fresh()
 
     async def _read_view(self, call: Call, request: Query) -> bool:
-        """Answer the read. Returns False if other responses leave no memory for it. Raises KvError."""
+        """Serve the read from a view. Returns False if other responses leave no memory for it. Raises KvError."""
         async with self._long_reads:
-            await asyncio.sleep(0)  # or any number of reads that are too short to pause would run in one turn
+            await asyncio.sleep(0)  # otherwise any number of short reads would run in one turn of the loop
             meter = Meter(self._server.store.responses, None, lambda: call.cancelled)
             try:
                 parts = [b""] if call.cancelled else await self._response(call, request, meter)
@@ -391,7 +391,7 @@ def _small_response(store: MvccStore, header: bytes, request: Read) -> bytes | N
 
 
 def _measure(request: Read, began: float, since: float, good: bool) -> None:
-    """Measure a single read, which came in at `began` and waited for the barrier until `since`."""
+    """Record the latency of a read that arrived at `began` and waited for the barrier until `since`."""
     now = Histogram.now()
     if not isinstance(request, TxnRequest):
         RANGES[good].observe(now - since)
@@ -401,7 +401,7 @@ def _measure(request: Read, began: float, since: float, good: bool) -> None:
 
 
 def _measure_together(answered: int, reads: int, began: float, since: float) -> None:
-    """Measure those of a list of reads that were answered at once."""
+    """Record the latency of the `answered` reads of a list that were served immediately."""
     if answered:
         now = Histogram.now()
         RANGES[True].observe((now - since) / reads, answered)
@@ -411,7 +411,7 @@ def _measure_together(answered: int, reads: int, began: float, since: float) -> 
 def parsed(
     calls: list[Call], parse: Callable[[bytes], Message], check: Callable[[Message], None]
 ) -> list[tuple[Call, Message]]:
-    """The valid calls, with their parsed requests. The others are answered with an error."""
+    """Return the valid calls with their parsed requests, and fail the other calls."""
     good = []
     for call in calls:
         try:

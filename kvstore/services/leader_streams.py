@@ -32,7 +32,7 @@ class LeaderStreams:
         self._streams.pop(id(stream), None)
 
     def tick(self, now: float) -> None:
-        """Call it several times per `seconds_max`."""
+        """Close the streams if the leader has been missing too long. Call this several times per `seconds_max`."""
         if self._server.has_leader:
             self._leaderless_since = None
         elif self._leaderless_since is None:

@@ -1,8 +1,8 @@
 """etcdserverpb.Lease: grants and revocations go through the log, the other requests to the leader's lessor.
 
-Keep-alives that come in together are renewed together, also those of different streams. The header of their answer is
-from before the renewal. As in etcd, a lease that does not exist is no error: the answer to a keep-alive then has TTL 0,
-and that to a time-to-live request has -1.
+Keep-alives that arrive together are renewed together, even from different streams. A response's header dates from
+before the renewal. As in etcd, a missing lease is not an error: a keep-alive then gets TTL 0, and a time-to-live
+request gets -1.
 """
 
 import asyncio
@@ -46,11 +46,11 @@ from raft.varint import varint
 
 log = structlog.get_logger(__name__)
 
-LEASES_MAX: Final = 1_000_000  # they take about 190 MB of memory; more are refused
-QUEUED_BYTES_MAX: Final = 4 << 20  # of answers that a stream's client has not read
-CHECKING_MAX: Final = 1000  # lists of one stream that wait while permissions for keys are checked
+LEASES_MAX: Final = 1_000_000  # so many leases take about 190 MB of memory; further grants are refused
+QUEUED_BYTES_MAX: Final = 4 << 20  # the limit on a stream's unread responses
+CHECKING_MAX: Final = 1000  # lists of keep-alives per stream that may wait for their permission check
 LISTED_MAX: Final = 4000  # leases encoded in one step
-_ID_BYTES: Final = 11  # of a request that has nothing else
+_ID_BYTES: Final = 11  # the largest size of a keep-alive request that has only an id
 UNSIGNED: Final = 1 << 64  # added to a negative id, which is how protobuf encodes it
 
 
@@ -80,7 +80,7 @@ class LeaseService:
             self._leader_streams.tick(asyncio.get_running_loop().time())
             await asyncio.sleep(self._leader_streams.seconds_max / 4)
 
-    # Through the log
+    # Requests that go through the log
 
     def grant(self, calls: list[Call]) -> None:
         server = self._server
@@ -111,7 +111,9 @@ class LeaseService:
             self._propose(Op.LEASE_GRANT, granted, request_id)
 
     def revoke(self, calls: list[Call]) -> None:
-        """The request is encoded anew, so that a client cannot set fields that only the leader may use."""
+        """Revoke leases. Each request is re-encoded, so that a client cannot set fields that only the leader
+        may use.
+        """
         good = parsed(calls, LeaseRevokeRequest.FromString, lambda _: None)
         self._propose(
             Op.LEASE_REVOKE, [(call, LeaseRevoke(ids=[request.ID]).SerializeToString()) for call, request in good]
@@ -139,7 +141,7 @@ class LeaseService:
         else:
             call.reply(self._server.header(result.revision) + result.body)
 
-    # From the lessor
+    # Requests that the lessor serves
 
     def time_to_live(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, LeaseTimeToLiveRequest.FromString, lambda _: None):
@@ -147,7 +149,7 @@ class LeaseService:
 
     async def _time_to_live(self, call: Call, keys: bool) -> bytes:
         body = await self._leases.time_to_live(call.request)
-        if keys:  # they come from the leader, so the permissions must come from a state that is not older
+        if keys:  # the keys come from the leader, so the permissions must be at least as recent
             await self._server.linearizable()
         if keys and self._server.auth.is_on:
             table, who = self._server.auth.table, self._server.auth.identify(call)
@@ -172,7 +174,7 @@ class LeaseService:
             call.reply(self._server.header(self._server.store.current_revision) + body)
 
     async def _listed(self, call: Call) -> bytes:
-        """The leases that this member knows. As in etcd, this needs no quorum."""
+        """Encode the leases that this member knows. As in etcd, this needs no quorum."""
         await self._leases.loaded()
         ids = self._leases.lessor.ids()
         if self._server.auth.is_on:
@@ -205,11 +207,11 @@ class KeepAliveHandler:
         self._store, self._leases, self._headers = server.store, server.leases, server.headers
         self._leader_streams = leader_streams
         self._background = background
-        self._waiting = 0  # lists of keep-alives without an answer
+        self._waiting = 0  # lists of keep-alives that have no response yet
         self._half_closed = False
-        # Most streams ask the same each time and get the same answers, so the last ones are kept.
-        self._request = (b"", 0)  # and its id
-        self._answer = (0, 0, b"")  # id, TTL, and both encoded
+        # Most streams repeat the same request and get the same response, so the last of each is cached.
+        self._request = (b"", 0)  # the encoded request and its lease id
+        self._answer = (0, 0, b"")  # the lease id, the TTL and the encoded response
 
     def received(self, messages: list[bytes]) -> None:
         try:
@@ -284,7 +286,7 @@ class KeepAliveHandler:
         pass
 
     def half_closed(self) -> None:
-        """The client sends no more requests. As in etcd, the stream ends after the last answer."""
+        """As in etcd, close the stream after the last response, since the client sends no more requests."""
         self._half_closed = True
         if not self._waiting:
             self._stream.close()

@@ -37,24 +37,24 @@ from kvstore.services.loopback import InnerClient, unknown
 
 log = structlog.get_logger(__name__)
 
-SESSION_TTL: Final = 60  # seconds; for callers that name no lease. Nobody keeps theirs alive (as at etcd)
-# Calls of both services that wait or observe, of each client and in all. Each has a task and a watch.
+SESSION_TTL: Final = 60  # seconds; the TTL of the lease for a caller without one. As in etcd, nobody renews it
+# How many Lock and Election calls may wait or observe: per client, and in total. Each has a task and a watch.
 WAITER_SLOTS: Final = (10_000, 12_000)
-TIDY_SECONDS: Final = 1.0  # when the member stops: for deleting the keys of the calls that this ended
+TIDY_SECONDS: Final = 1.0  # how long a stopping member spends on deleting the keys of cancelled calls
 
 Value: TypeAlias = tuple[ResponseHeader, KeyValue]
 
 
 @final
 class Waiters:
-    """Counts the calls that wait, and cleans up after those that have ended."""
+    """Limits the number of waiting calls, and cleans up after abandoned calls."""
 
     def __init__(self) -> None:
         self.slots = Slots(*WAITER_SLOTS, unknown(TOO_MANY_REQUESTS))
         self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
 
     def tidy(self, work: Coroutine[Any, Any, Any]) -> None:
-        """Do this although the caller may be gone."""
+        """Run cleanup work in the background, so that the caller's cancellation does not interrupt it."""
         task = asyncio.create_task(_quietly(work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -104,7 +104,7 @@ class Contender:
 
 @final
 class Queue:
-    """The keys of one name, used on behalf of one caller."""
+    """The contenders for one lock or election, accessed on behalf of one caller."""
 
     def __init__(self, waiters: Waiters, inner: InnerClient, name: bytes) -> None:
         self._waiters = waiters
@@ -112,7 +112,7 @@ class Queue:
         self._prefix = name + b"/"
 
     async def join(self, lease: int, value: bytes) -> tuple[Contender, TxnResponse]:
-        """Create the key (`succeeded`), or find it if the lease has it already. Returns who is first, too."""
+        """Create the lease's key (`succeeded`) or find the existing key. The response also has the oldest key."""
         if not lease:
             lease = await new_lease(self._inner)
         contender = Contender(self._inner, b"%b%x" % (self._prefix, lease), 0, lease)
@@ -132,13 +132,13 @@ class Queue:
         return contender, response
 
     async def first(self) -> RangeResponse:
-        """The oldest key: whoever created it holds the lock, or leads."""
+        """Read the oldest key, whose creator holds the lock or leads."""
         return await self._inner.range(self._first())
 
     async def wait_first(self, contender: Contender) -> RangeResponse:
-        """Wait until no key is older, and read the contender's key, whose lease may have ended in the meantime.
+        """Wait until no key is older, then read the contender's key, whose lease may have expired meanwhile.
 
-        If that fails, or the caller is gone, the contender's key is deleted.
+        If that fails or is cancelled, the contender's key is deleted.
         """
         try:
             await self._wait_first(contender.revision)
@@ -149,7 +149,7 @@ class Queue:
 
     async def _wait_first(self, revision: int) -> None:
         while True:
-            # The youngest of the older keys.
+            # Find the contender's predecessor.
             found = await self._inner.range(
                 self._range(sort_order=RangeRequest.DESCEND, max_create_revision=revision - 1)
             )
@@ -158,14 +158,14 @@ class Queue:
             await self._wait_deleted(found.kvs[0].key, found.header.revision)
 
     async def _wait_deleted(self, key: bytes, revision: int) -> None:
-        """Return when this key, which existed at `revision`, is gone; or may be, if later revisions are compacted."""
+        """Wait until a key that existed at `revision` is deleted, or until a compaction cancels the watch."""
         request = WatchCreateRequest(key=key, start_revision=revision + 1, filters=[WatchCreateRequest.NOPUT])
         async with aclosing(self._inner.watch(request)) as responses:
             async for _ in responses:
                 return
 
     async def observe(self) -> AsyncGenerator[Value, None]:
-        """Who is first, every new value of it, then who is first next, and so on. Compacted values are skipped."""
+        """Yield each value of the oldest key, then of its successor, and so on. Compacted values are skipped."""
         while True:
             found = await self.first()
             value = (found.header, found.kvs[0]) if found.kvs else await self._next_put(found.header.revision + 1)
@@ -185,7 +185,7 @@ class Queue:
                     break
 
     async def _next_put(self, revision: int) -> Value | None:
-        """The first one from `revision` on; None if it is compacted."""
+        """Wait for the queue's first put from `revision` on. Returns None if that revision is compacted."""
         first = self._first()
         request = WatchCreateRequest(
             key=first.key, range_end=first.range_end, start_revision=revision, filters=[WatchCreateRequest.NODELETE]
@@ -210,14 +210,14 @@ async def new_lease(inner: InnerClient) -> int:
 
 
 def _created(response: TxnResponse) -> int:
-    """The revision that created the key, from the answer to `join`."""
+    """Return the key's create revision, from the response to the transaction of `join`."""
     return (
         response.header.revision if response.succeeded else response.responses[0].response_range.kvs[0].create_revision
     )
 
 
 async def _abandon(contender: Contender, answer: "asyncio.Future[TxnResponse]") -> None:
-    """The caller left while its key was being created: delete it. One that existed before is not touched."""
+    """Delete a key whose creation was in flight when the caller left. A key that existed before is kept."""
     response = await answer
     if response.succeeded:
         contender.revision = _created(response)

@@ -1,8 +1,8 @@
 """Calls this member's own services on behalf of a client.
 
-Lock and Election are made of keys, leases and watches. They make the same calls that a client could make over the wire,
-in the name of the client, through the ordinary methods of the front (kvstore/rpc/server/local.py). So the same
-checks, limits and permissions apply as for a plain put or watch.
+Lock and Election are built on keys, leases and watches. They make the calls that a client could make over the wire, in
+the client's name, through the RPC server's ordinary methods (kvstore/rpc/server/local.py). So the same checks, limits
+and permissions apply as for a plain put or watch.
 
 Errors are those of etcd's in-process client: the text stays, and the code becomes Unknown.
 """
@@ -31,23 +31,23 @@ from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalCall, LocalMethods, Origin
 from kvstore.server.auth import Auth
 
-LEADER_WANTED: Final = "hasleader"  # would end the inner streams without a leader; the outer call decides that
+LEADER_WANTED: Final = "hasleader"  # not passed on: only the outer call may fail for lack of a leader
 
 
 def unknown(error: KvError) -> KvError:
-    """The error as etcd's Lock and Election return it: the errors of Go's client carry no gRPC status."""
+    """Convert an error as etcd's Lock and Election do: the errors of Go's client carry no gRPC status."""
     return KvError(Code.UNKNOWN, error.message)
 
 
 def origin_of(context: Any) -> Origin:
-    """The client, for the inner calls. context: a ServicerContext of any front.
+    """Return the client's metadata and address for the inner calls. `context` is a ServicerContext.
 
-    The deadline of the outer call is left out. When it passes, the outer call is cancelled anyway, and the calls that
-    clean up after it must still work.
+    The outer call's deadline is left out. When it passes, the outer call is cancelled anyway, and the inner calls that
+    clean up must still work.
     """
     metadata = {str(key).lower(): value for key, value in context.invocation_metadata() or ()}
     metadata.pop(LEADER_WANTED, None)
-    metadata.pop(IDEMPOTENCY_KEY, None)  # it names one request, and there are several inner ones
+    metadata.pop(IDEMPOTENCY_KEY, None)  # the key identifies one request, and there are several inner requests
     return Origin(metadata, context.peer(), common_name=ContextCaller(context).common_name, is_inner=True)
 
 
@@ -58,7 +58,7 @@ class InnerClient:
     def __init__(self, methods: LocalMethods, context: Any, auth: Auth | None = None) -> None:
         self._methods = methods
         self._origin = origin_of(context)  # the only source of identity for inner requests
-        # A lock may be awaited, and an election observed, for longer than a token lasts.
+        # Delegate the identity, since a call may wait for longer than the client's token is valid.
         self._delegated = None if auth is None else auth.delegate(LocalCall(b"", self._origin))
         if self._delegated is not None:
             self._origin = replace(self._origin, metadata={**self._origin.metadata, "token": self._delegated[0]})
@@ -82,7 +82,7 @@ class InnerClient:
             raise unknown(error) from None
 
     async def watch(self, request: WatchCreateRequest) -> AsyncGenerator[WatchResponse, None]:
-        """The responses with events. It ends when the next events are compacted: then read again. Close it."""
+        """Yield the responses that have events, until the next events are compacted. The caller must close this."""
         create = WatchRequest(create_request=request).SerializeToString()
         try:
             async with aclosing(

@@ -77,7 +77,7 @@ class MaintenanceService(MaintenanceServicer):
         )
 
     async def Hash(self, request: HashRequest, context: Any) -> HashResponse:
-        """A hash of the keys. etcd hashes its file instead, but here files differ between members."""
+        """Hash the keys. etcd hashes its file instead, but here files differ between members."""
         with await comparable_view(self._server.store) as view:
             with HASHES.time():
                 value, _, _ = await hash_kv(view, 0)
@@ -92,7 +92,7 @@ class MaintenanceService(MaintenanceServicer):
         return response
 
     async def Defragment(self, request: DefragmentRequest, context: Any) -> DefragmentResponse:
-        """As in etcd, the response has no header."""
+        """Reclaim disk space. As in etcd, the response has no header."""
         await self._server.defragmenter.run()
         return DefragmentResponse()
 

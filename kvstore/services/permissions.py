@@ -1,4 +1,4 @@
-"""Checks of permissions in services, in addition to those of the front (kvstore/auth/methods.py)."""
+"""The permission checks of services, in addition to those of the RPC server (kvstore/auth/methods.py)."""
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
@@ -23,12 +23,12 @@ def check(refused: KvError | None) -> None:
 
 
 def identify(server: KvServer, context: Any) -> Identity:
-    """Who is calling. context: the ServicerContext of a generated service, of any front. Raises KvError."""
+    """Return the caller's identity. `context` is the ServicerContext of a generated service. Raises KvError."""
     return server.auth.identify(ContextCaller(context))
 
 
 def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) -> Callable[[StreamMethod], StreamMethod]:
-    """For a servicer's method that streams responses: the rule is asked before each, and a refusal ends the stream."""
+    """Decorate a streaming method, so that `rule` is checked before each response and a refusal closes the stream."""
 
     def decorate(method: Any) -> Any:
         @wraps(method)
@@ -46,15 +46,15 @@ def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) ->
 
 
 def may_read_range(table: AuthTable, who: Identity, request: Any) -> KvError | None:
-    """A rule for `while_allowed`. request: has a key and a range_end."""
+    """A rule for `while_allowed`: the user must be allowed to read the request's key and range_end."""
     return table.refuse_read(who, request.key, request.range_end)
 
 
 def is_only_learner(server: KvServer) -> bool:
-    """Whether this member only answers what a learner of etcd does.
+    """Whether this member serves only the requests that a learner of etcd serves.
 
-    A former voter, or a learner with --learner-forwards, serves clients as a follower does: it asks the leader, and
-    responds when it has applied the same. So it has to have caught up once.
+    A former voter, or a learner with --learner-forwards, serves clients as a follower does: it forwards requests to the
+    leader, and responds once it has applied their entries. For that it must have caught up once.
     """
     return server.is_learner and not (server.peers.forwards_as_learner and server.published.is_set())
 
@@ -62,7 +62,7 @@ def is_only_learner(server: KvServer) -> bool:
 async def check_root(server: KvServer, context: Any) -> None:
     """Check after a read barrier that the caller is root, for a request that apply does not authorize. Raises KvError.
 
-    This member may have been behind, even so far that it did not know of authentication.
+    Without the barrier, a lagging member might not even know that authentication is enabled.
     """
     await server.linearizable()
     if server.auth.is_on:

@@ -27,7 +27,7 @@ class _Pools:
 
 
 def register(rpc: RpcServer) -> None:
-    """Call it after all other services have been registered."""
+    """Register the reflection service. Call this after all other services have been registered."""
     names = {path.lstrip("/").partition("/")[0] for path in rpc.local.paths()}
     names.add(reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"].full_name)
     servicer: Any = _async.ReflectionServicer(names, _Pools())

@@ -100,7 +100,7 @@ class WatchHandler:
         self._watches = watches
         self._on_closed = on_closed
         self._login = Login(server.auth, stream)
-        # The hub does not limit answers, since they are small. This stops a client that sends requests and never reads.
+        # The hub does not limit control responses, since they are small. This limit stops a client that never reads.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
 
     def received(self, messages: list[bytes]) -> None:
@@ -125,7 +125,7 @@ class WatchHandler:
             self._watches.progress()
 
     def _refusal(self, request: WatchCreateRequest) -> str:
-        """Why the caller may not create this watch, in the words of etcd's cancel reason; "" if it may."""
+        """Return why the caller may not create this watch, as etcd's cancel reason, or "" if the watch is allowed."""
         server, user = self._server, ""
         try:
             if server.store.auth.enabled:
@@ -138,9 +138,11 @@ class WatchHandler:
         return ""
 
     def check_again(self) -> None:
-        """Users or roles have changed. Unlike at etcd, a watch ends when its user may no longer read its keys."""
+        """Cancel the watches whose user may no longer read their keys after a change of users or roles. etcd
+        does not.
+        """
         if not self._watches.watchers:
-            self._login = Login(self._server.auth, self.stream)  # its next watch is checked from the beginning
+            self._login = Login(self._server.auth, self.stream)  # the stream's next watch authenticates again
             return
         try:
             who = self._login.identity()
@@ -157,7 +159,7 @@ class WatchHandler:
         self._watches.drained()
 
     def half_closed(self) -> None:
-        """The client sends no more requests, but as in etcd it still gets events."""
+        """Keep sending events, as etcd does, although the client sends no more requests."""
 
     def closed(self) -> None:
         self._server.user_quotas.forget_watches(self._watches.watchers)
@@ -166,5 +168,5 @@ class WatchHandler:
 
 
 def _reason(error: KvError) -> str:
-    """The text of a gRPC error in Go."""
+    """Format an error as Go's gRPC library does."""
     return f"rpc error: code = {error.code.go_name} desc = {error.message}"

@@ -40,7 +40,7 @@ from kvstore.state.txn import is_read_only, measure_txn
 
 log = structlog.get_logger(__name__)
 
-MEASURED_MAX: Final = 16  # at the same time: each holds a view, and takes a slice in every turn of the loop
+MEASURED_MAX: Final = 16  # concurrent measurements; each holds a view, and takes a slice in every turn of the loop
 CHUNK: Final = 1024  # keys counted in one step
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -104,7 +104,9 @@ class Writes:
         return reads
 
     def _has_space(self, call: Call, txn: AnyTxn) -> bool:
-        """Apply takes a subscriber's progress in a full store, so only this keeps that from filling the disk."""
+        """Check the storage quota. Apply accepts a subscriber's progress in a full store, so only this check
+        limits it.
+        """
         store, quota = self._server.store, self._server.quota
         if not (txn_cost(txn) and only_progress(store.quotas, store.feature_level, txn)):
             return bool(quota.admit([(call, txn)], txn_cost))
@@ -161,12 +163,12 @@ class Writes:
             call.reply(self._headers.encode(result.revision) + result.body)
 
     def _is_permitted(self, call: Call, txn: AnyTxn) -> bool:
-        """Apply refuses other txns, and their callers must not learn how much the keys hold. Raises KvError."""
+        """Whether the caller may run the txn. If not, no error may reveal the size of its keys. Raises KvError."""
         table = self._server.store.auth
         return not table.enabled or refuse_txn(table, self._server.auth.identify(call), txn) is None
 
     def _check_deletes(self, call: Call, txn: AnyTxn) -> None:
-        """Protect other clients from a mistake. Apply cannot enforce this limit, because it is a setting."""
+        """Enforce --max-delete-keys. Apply cannot enforce it, because settings may differ between members."""
         keys_max = self._server.config.max_delete_keys
         deletes = [op.request_delete_range for op in all_ops(txn) if op.request_delete_range.range_end]
         for delete in deletes if deletes and self._is_permitted(call, txn) else []:
@@ -201,7 +203,7 @@ class Writes:
             call.fail(UNEXPECTED)
 
     async def _measure(self, txns: Sequence[AnyTxn]) -> EntryCost:
-        """Raises KvError."""
+        """Return what the txns would cost in apply on the current state. Raises KvError if that is too much."""
         store, cost = self._server.store, EntryCost()
         meter = Meter(store.responses, cost.ranges)
         try:
@@ -218,13 +220,13 @@ class Writes:
 
 
 def _check_kept_ttls(txn: AnyTxn) -> None:
-    """Apply cannot refuse this, because it must treat the requests that older members propose as those members do."""
+    """Refuse keep_ttl with ttl_ms. Apply cannot, since it must treat older members' proposals as those members do."""
     if any(isinstance(op, KeysOp) and op.request_put.keep_ttl and op.request_put.ttl_ms for op in all_ops(txn)):
         raise TTL_AND_KEEP.fresh()
 
 
 def request_id_of(call: Call) -> str:
-    """The name that the client has given to the change, or "". Raises KvError."""
+    """Return the request id that the client has given to the change, or "". Raises KvError."""
     request_id = call.text(REQUEST_ID)
     if len(request_id) > REQUEST_ID_LENGTH_MAX:
         raise REQUEST_ID_TOO_LONG.fresh()

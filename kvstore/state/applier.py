@@ -56,7 +56,7 @@ COMMAND: Final = 0  # the kind of entry that carries a RequestBatch
 CONFIGURATION: Final = 2  # the kind of entry that carries a Raft configuration, with a MemberChange as its context
 GROUP_BYTES: Final = 256 << 10  # a group ends after the entry that brings it to this size; writing it takes 2 to 3 ms
 
-_WARMED_KEYS_MAX: Final = 4096  # looking at so many takes about 10 ms
+_WARMED_KEYS_MAX: Final = 4096  # checking this many keys takes about 10 ms
 _NO_MEMBER: Final = -1  # no member has this id
 
 _PAUSE_MASK: Final = 15  # on the fast path, check the time slice only every 16 requests
@@ -213,7 +213,7 @@ class Applier:
     async def _apply_plain_puts_fast(
         self, group: WriteGroup, entry: LogEntry, runs: list[Run], revisions: list[int]
     ) -> list[tuple[int, Result]]:
-        """The fast path for an entry of plain or guarded puts, which no quota refuses. It equals `_apply_batch`.
+        """Apply an entry of plain or guarded puts that no quota refuses, with the same outcome as `_apply_batch`.
 
         revisions: receives the revision of each put. A put over an expired key follows a revision that deletes it.
         """
@@ -260,7 +260,7 @@ class Applier:
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
-        source, seen, author = _NO_MEMBER, (0, 0), b""  # the previous request's member, and that member's newest one
+        source, seen, author = _NO_MEMBER, (0, 0), b""  # the previous request's member, and its newest (boot, sequence)
         fast_path_ok = not (self._alarms or group.auth.table.enabled)
         requests = batch.requests[:]
         for position, request in enumerate(requests):
@@ -310,7 +310,7 @@ class Applier:
             _read_ahead(group, requests)
 
     def _try_fast(self, group: WriteGroup, request: Request, ours: bool, has_key: bool) -> Result | None:
-        """`try_fast_path`, which also serves plain puts with a key. Returns None, and changes nothing, otherwise."""
+        """Like `try_fast_path`, also for plain puts with an idempotency key. None means that nothing was changed."""
         if not has_key:
             return try_fast_path(group, self.tasks, request, ours)
         if not request.HasField("put"):
@@ -344,7 +344,7 @@ class Applier:
         return result
 
     async def _refuse_repeat(self, group: WriteGroup, request: Request) -> KvError | None:
-        """A remembered response may hold values, so its user must still be allowed to make the request."""
+        """Check permissions again for a repeated request, since its stored response may hold values."""
         refused = await auth.refuse(group, request, txn_in(request), self.tasks.ledger)
         if refused is None and request.HasField("task"):
             who = Identity(request.user, request.auth_revision)
@@ -423,7 +423,9 @@ def _named_keys(requests: list[Request]) -> list[bytes]:
 
 
 def _password_hash(request: Request) -> bytes:
-    """An idempotency tag omits the password, so a repeat's password is checked against this (services/auth.py)."""
+    """Return a request's password hash for its receipt. A repeat's password is checked against it
+    (services/auth.py).
+    """
     return (request.auth_user_add.hashedPassword or request.auth_user_change_password.hashedPassword).encode()
 
 

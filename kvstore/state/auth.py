@@ -35,7 +35,7 @@ def _user(table: AuthTable, who: Identity, _: Request) -> KvError | None:
 
 
 def _members(_: AuthTable, __: Identity, ___: Request) -> None:
-    """Members propose these requests themselves. If a client is behind one, the service has checked it."""
+    """Allow a request that members propose themselves. If a client caused it, the service has checked that client."""
 
 
 def _history(table: AuthTable, who: Identity, request: Request) -> KvError | None:
@@ -52,7 +52,7 @@ def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
 
 
 def _quota(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    return None if request.quota.HasField("count") else table.refuse_root(who)  # the leader has keys counted
+    return None if request.quota.HasField("count") else table.refuse_root(who)  # the leader proposes counts by itself
 
 
 def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError | None:
@@ -60,7 +60,7 @@ def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError 
 
 
 def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
-    """`refuse` checks the txn of every request. Permissions on queues are checked by state/tasks/permissions.py."""
+    """Allow the request here. `refuse` checks its txn, and state/tasks/permissions.py checks its queues."""
 
 
 _RULES: Final[dict[str, Rule]] = {
@@ -96,7 +96,7 @@ _RULES: Final[dict[str, Rule]] = {
 
 
 async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger: Ledger) -> KvError | None:
-    """Why the request may not be carried out, or None. Call it only while authentication is on. Works in slices."""
+    """Return why the request is forbidden, or None. Call this only while authentication is on. Works in slices."""
     table, who = group.auth.table, Identity(request.user, request.auth_revision)
     op = request.WhichOneof("op")
     if op is None:

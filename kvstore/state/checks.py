@@ -23,16 +23,16 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
 )
 
-LEASE_TTL_MAX: Final = 9_000_000_000  # seconds; etcd's
+LEASE_TTL_MAX: Final = 9_000_000_000  # seconds, as in etcd
 ALL_OPS_MAX: Final = 20_000  # in one request, unless --max-txn-ops allows more in a txn without nesting
-PEER_URLS_MAX: Final = 64  # of one member
+PEER_URLS_MAX: Final = 64  # per member
 URL_LENGTH_MAX: Final = 1024
 
 BAD_TTL: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: ttl_ms must be from 1 ms to 100 years")
 TTL_AND_PERSIST: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_ms or persist")
 BAD_BOUNDS: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the minimum of an increment is above its maximum")
 
-_MANY_READS: Final = 8  # reads of stored values, each of which may be as large as a request
+_MANY_READS: Final = 8  # a txn that reads this many stored values is costly, since each may be as large as a request
 _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 
@@ -75,7 +75,7 @@ def check_compaction(request: CompactionRequest) -> None:
 
 
 def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
-    """Returns whether applying the txn may read much, so that it should be measured before it is proposed.
+    """Validate a txn. Returns whether it may read much, in which case it is measured before it is proposed.
 
     max_ops: --max-txn-ops, which all levels of nesting share; None for no limit.
     """

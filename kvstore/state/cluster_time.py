@@ -11,7 +11,7 @@ from kvstore.pb.command_pb2 import TimeCorrection, TimeCorrections
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
-CORRECTIONS_MAX: Final = 100  # they fit into one small row
+CORRECTIONS_MAX: Final = 100  # this many corrections fit into one small row
 
 
 def time_offset(rows: TaskRows) -> int:

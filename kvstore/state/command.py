@@ -87,7 +87,7 @@ class MalformedBatch(CommandError):
 
 
 def encode_head(member: int, boot: int) -> bytes:
-    """The first bytes of all requests that a member makes between two starts."""
+    """Encode the prefix that all of a member's requests share until its next restart."""
     return b"\x09%b\x10%b\x18" % (_FIXED64.pack(member), varint(boot))
 
 
@@ -129,7 +129,7 @@ def encode_tail(
 
 
 def encode_batch(time_ns: int, requests: list[bytes]) -> bytes:
-    """The data of an entry. time_ns: 0 for a forwarded batch, which has no time yet."""
+    """Encode the data of an entry. `time_ns` is 0 for a forwarded batch, which has no time yet."""
     parts = [_FORMAT_HEAD]
     if time_ns:
         parts += (b"\x11", _SFIXED64.pack(time_ns))
@@ -159,7 +159,7 @@ def parse_batch(data: bytes) -> RequestBatch:
 
 
 def _readable_part(data: bytes) -> RequestBatch:
-    """The batch without the requests that protobuf cannot read, which no member can have applied.
+    """Parse a batch without the requests that protobuf cannot read, which no member can have applied.
 
     Members refuse such requests, but earlier versions put txns into the log that were nested too deeply.
     """

@@ -17,11 +17,11 @@ from raft.varint import varint
 _SIGN_BIT: Final = 1 << 63
 _UNSIGNED: Final = (1 << 64) - 1
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-_SHOWN_BYTES: Final = 100  # of a key in an error
+_SHOWN_BYTES: Final = 100  # how much of a key an error shows
 
 
 def _refusal(kind: str, key: bytes, problem: str) -> KvError:
-    """The text never has the key's value, since it may be kept for a repeat of the request after an erasure."""
+    """Return an error that omits the key's value, since a receipt may keep the text after the value is erased."""
     return KvError(Code.FAILED_PRECONDITION, f"{kind}the value of {repr(key[:_SHOWN_BYTES])[1:]} {problem}")
 
 

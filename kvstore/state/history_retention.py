@@ -44,7 +44,7 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
 
 
 def _record_erasure(group: WriteGroup, wanted: Erasure, user: str) -> AppliedResult:
-    """The result's body is the Erasure."""
+    """Store the record of an erasure. The result's body is that encoded Erasure."""
     number = int.from_bytes(group.get_cluster_row(schema.ERASURES) or b"", "big") + 1
     revision = min(wanted.revision, group.current_revision) if wanted.revision > 0 else group.current_revision
     row = Erasure(

@@ -34,7 +34,7 @@ def without_newer_fields(batch: bytes) -> bytes:
 
 
 def _strip(raw: bytes, paths: dict[int, Any]) -> bytes:
-    with suppress(DecodeError):  # no member can read it then
+    with suppress(DecodeError):  # a malformed request is left alone, since no member can read it
         message = EncodedFields.FromString(raw)
         for number, inner in paths.items():
             if values := getattr(message, f"field_{number}"):

@@ -31,7 +31,7 @@ def txn_in(request: Request) -> AnyTxn | None:
 async def apply_operation(
     group: WriteGroup, tasks: Tasks, request: Request, wanted: AnyTxn | None, term: int, answer: bool
 ) -> Result:
-    """The general path. wanted: what `txn_in` returns for the request."""
+    """Apply any request by the general path. `wanted` is what `txn_in` returns for the request."""
     op = request.WhichOneof("op")
     try:
         if op in ("task", "ack", "time"):

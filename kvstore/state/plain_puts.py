@@ -21,8 +21,8 @@ _REQUEST: Final = 0x1A
 _IDEMPOTENCY_TAG: Final = 0x3A
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
-_PUT: Final = 0x82  # of Request.op; 0x01 follows
-_TXN: Final = 0x92  # likewise
+_PUT: Final = 0x82  # the first byte of the tag of Request.put; 0x01 follows
+_TXN: Final = 0x92  # likewise for Request.txn
 _COMPARE: Final = 0x0A
 _COMPARED_KEY: Final = 0x1A
 _MOD_REVISION: Final = 0x30
@@ -55,7 +55,7 @@ class Run:
         self.sequences: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
-        self.tags: list[bytes] = []  # of the puts with an idempotency key
+        self.tags: list[bytes] = []  # the idempotency tags of the puts that have one
         self.tagged: list[int] = []  # the positions of these puts
         self.guards: dict[int, Guard] = {}  # by position. A guarded put with an idempotency tag is not recognised
 

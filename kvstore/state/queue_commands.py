@@ -58,7 +58,7 @@ class TaskEvents(NamedTuple):
     assigned: list[Delivery]
     cancelled: list[tuple[int, int]]  # (worker, token) of attempts that are no longer wanted
     ended: list[str]
-    queues: set[str]  # those that have changed
+    queues: set[str]  # the queues that have changed
 
 
 @final

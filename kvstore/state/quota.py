@@ -21,15 +21,15 @@ def task_cost(request: TaskCommand) -> int:
 
 
 def txn_cost(request: AnyTxn | None) -> int:
-    """The cost of the more expensive branch, whichever is taken: it must depend on nothing but the request.
+    """Return the cost of the more expensive branch, so that the cost depends only on the request.
 
-    etcd ignores nested txns, so they can go on filling a store that is full.
+    Nested txns count too. etcd ignores them, so there they can go on filling a full store.
     """
     return 0 if request is None else max(sum(map(op_cost, request.success)), sum(map(op_cost, request.failure)))
 
 
 def op_cost(op: AnyOp) -> int:
-    """Setting a TTL costs nothing, since it is a way to free space."""
+    """Return the cost of one operation. Setting a TTL costs nothing, since it is a way to free space."""
     if isinstance(op, KeysOp) and op.HasField("request_increment"):
         return PUT_OVERHEAD + len(op.request_increment.key)
     if op.HasField("request_put"):

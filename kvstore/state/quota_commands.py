@@ -29,9 +29,9 @@ from kvstore.state.prefix_quotas import prefix_bounds
 from kvstore.state.txn import AppliedResult
 
 EVERYONE: Final = "*"  # the name of the default quota
-QUOTAS_MAX: Final = 1000  # of prefixes, and as many of users
+QUOTAS_MAX: Final = 1000  # for prefixes, and separately for users
 PREFIX_BYTES_MAX: Final = 256
-TOPICS_MAX: Final = 256  # with limits; each costs pruning a walk over the changes that it has dropped
+TOPICS_MAX: Final = 256  # topics with limits; pruning walks the dropped changes of each
 # One step of a count ends at either limit. It takes a few milliseconds.
 STEP_KEYS: Final = 1000
 STEP_BYTES: Final = 2 << 20
@@ -51,11 +51,11 @@ BAD_TOPIC: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: limits need the name
 AGE_TOO_HIGH: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the maximum age of a topic may be at most 100 years")
 NO_LEVEL: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: quotas need feature level {schema.LEVEL_WRITES}")
 
-_CHUNK: Final = 16  # few, since values may be large
+_CHUNK: Final = 16  # keys per read; few, since values may be large
 
 
 async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult:
-    """The result's body is the response without its header. Raises KvError, and then nothing is changed."""
+    """Apply a quota command. The result's body is the response without its header. A KvError changes nothing."""
     if group.feature_level < schema.LEVEL_WRITES:
         raise NO_LEVEL.fresh()
     quotas, body = group.open_quotas(), b""
@@ -113,7 +113,7 @@ def _set_user(group: WriteGroup, quotas: QuotaChanges, wanted: UserQuota) -> Use
 
 
 def _set_topic(group: WriteGroup, wanted: TopicLimits) -> TopicLimits:
-    """The limits of topics are stored with the retention policy. The leader enforces them (topic_limits.py)."""
+    """Set a topic's limits, which are stored with the retention policy. The leader enforces them (topic_limits.py)."""
     try:
         check_name(wanted.topic)
     except ValueError:

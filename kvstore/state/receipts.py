@@ -26,18 +26,18 @@ from kvstore.state.txn import AppliedResult
 DIGEST_BYTES: Final = 8
 OPAQUE: Final = b"\xff" * GENERATION_BYTES  # the generation in the idempotency tag of a key without a time
 INLINE_BYTES_MAX: Final = 512  # a response up to this size is always kept
-RESPONSES_BYTES_MAX: Final = 128 << 20  # of the larger responses in one generation
-# One response may take this part of what is left, so that a few large ones leave room for many smaller ones.
+RESPONSES_BYTES_MAX: Final = 128 << 20  # the total size of the larger responses in one generation
+# One response may take 1/RESPONSE_PARTS of the remaining space, so that large responses leave room for small ones.
 RESPONSE_PARTS: Final = 64
 
 _KEY_AT: Final = DIGEST_BYTES + GENERATION_BYTES
 _GENERATION_NS: Final = RETENTION_MS * 1_000_000
-_RECEIPT: Final = Struct(f">{DIGEST_BYTES}sBQ")  # without its rest
+_RECEIPT: Final = Struct(f">{DIGEST_BYTES}sBQ")  # a receipt without its REST
 _INLINE: Final = 0
 _APART: Final = 255
 _NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
 _COMPARES: Final = {b"": "", b"\0": " (its compares failed)", b"\1": " (its compares succeeded)"}
-# These say "not now" or "not you", so the same request may succeed later.
+# Refusals with these codes get no receipt, because the same request may succeed later.
 _PASSING: Final = frozenset(
     (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNAVAILABLE, Code.DATA_LOSS)
 )
@@ -51,7 +51,7 @@ def generation_of(time_ms: int) -> bytes:
 class Receipts:
     def __init__(self, store: MvccStore) -> None:
         self.rows = ReceiptRows(store)
-        self._number = -1  # of the current generation
+        self._number = -1  # the number of the current generation
         self._kept: list[bytes] = []  # the previous, the current and the next generation
         # Since this process started, for /metrics.
         self.repeats = 0
@@ -110,7 +110,9 @@ class Receipts:
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
     def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
-        """Remember it, because an earlier attempt that is still under way must not succeed after the caller saw it."""
+        """Store a refusal, so that an earlier attempt that is still in flight cannot succeed after the caller
+        saw it.
+        """
         if error.code not in _PASSING and error != errors.AUTH_OLD_REVISION:
             self._put(self._names(tag, user)[0], tag, int(error.code), 0, error.message.encode())
 
@@ -147,5 +149,5 @@ class Receipts:
         return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else names
 
     def remember_puts(self, names: list[bytes], tags: list[bytes], revisions: list[int]) -> None:
-        pack = _RECEIPT.pack  # which keeps only the digest of an idempotency tag
+        pack = _RECEIPT.pack  # this truncates an idempotency tag to its digest
         self.rows.put_receipts(names, [pack(tag, _INLINE, revisions[at]) for at, tag in enumerate(tags)])

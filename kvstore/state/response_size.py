@@ -23,7 +23,7 @@ class Read(NamedTuple):
 
     key: bytes
     range_end: bytes
-    is_past: bool  # of an older revision, which an erasure may have reached on some members only
+    is_past: bool  # whether it reads an older revision, which only some members may have erased yet
     written: list[int]  # the sizes of the keys among them that the request itself may write before they are read
 
 

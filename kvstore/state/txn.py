@@ -84,7 +84,7 @@ def is_plain(request: AnyPut) -> bool:
 
 
 def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:
-    """The checks of a put that need the state. As in etcd, the lease comes before the key."""
+    """Return why the state does not allow a put, or None. As in etcd, the lease is checked before the key."""
     if request.lease and not reader.has_lease(request.lease):
         return errors.LEASE_NOT_FOUND
     if (request.ignore_value or request.ignore_lease) and reader.get_unexpired(request.key) is None:
@@ -188,7 +188,7 @@ def _refuse_revision(reader: Reader, revision: int) -> KvError | None:
 class TxnOutcome(NamedTuple):
     """A txn that has been carried out."""
 
-    succeeded: bool  # its compares held; the same on every member
+    succeeded: bool  # whether its compares held; the same on every member
     result: AppliedResult | KvError  # an error if this member cannot send the response; must not affect the state
 
 
@@ -220,7 +220,7 @@ def _delete_expired(group: WriteGroup, ops: list[AnyOp]) -> None:
 
 
 async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | KvError:
-    """Like `txn`, for an operation that is a request by itself, and so has that operation's response."""
+    """Like `txn`, for a request that is a single operation. The response is that operation's response."""
     check_op(op, None)
     cost = group.begin_metered_request()
     await _check_writes(group, [op], cost)
@@ -290,7 +290,7 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
     if len(success) > 1 or len(failure) > 1:
         return None
     succeeded, size, key = True, 0, b""
-    parsed: KeyValue | None = None  # of `key`
+    parsed: KeyValue | None = None  # the current KeyValue of `key`
     for compare in request.compare:
         key = compare.key
         kv = group.get_unexpired(key) if succeeded else None
@@ -434,7 +434,8 @@ class _Run:
         if group is not None and request.revision > 0:
             await group.spill(group.budget())  # older versions are read from the engine, so this group's must be there
         try:
-            if request == RangeRequest(key=request.key):  # as after a failed compare-and-swap, which needs no scan
+            # A plain get, as after a failed compare-and-swap, needs no scan
+            if request == RangeRequest(key=request.key):
                 result = range_point(self._reader, request.key)
                 self._meter.examine(result.count, sum(map(len, result.kvs)))
                 self._meter.keep(result.kvs)

@@ -56,20 +56,20 @@ from kvstore.mvcc.engine.table_file import TableFile, remove_table_file
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 
-_now = Histogram.now  # it only measures
-BUFFER_BYTES: Final = 32 << 20  # of a memtable
+_now = Histogram.now  # used only for measuring
+BUFFER_BYTES: Final = 32 << 20  # the size of a memtable
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
 _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
-_LEVEL0_HELD_MAX: Final = 20  # with more files, compactions are not held; half of what slows writes down
+_LEVEL0_HELD_MAX: Final = 20  # compactions are not held with more files; writes slow down at twice as many
 _CACHED_READS: Final = 8  # one read in this many fills the cache, so mostly hot blocks get there
 _READ_AHEAD_BYTES: Final = 64 << 10
 _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
 _WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
-_BLOBS_CHECKED: Final = 0.25  # of the blob files, the oldest: what is alive in them moves when a compaction meets it
-_GARBAGE_MAX: Final = 0.5  # of these files; with more, a compaction begins
-# Of all blob files; with less garbage, compactions move no values. While a large share of the history is being pruned,
-# many files are garbage in part, and moving the rest of them would be in vain.
+_BLOBS_CHECKED: Final = 0.25  # the oldest share of the blob files, whose live values compactions move
+_GARBAGE_MAX: Final = 0.5  # if those files have a larger share of garbage, a compaction begins
+# Compactions move no values while the blob files have a smaller share of garbage. While much of the history is being
+# pruned, many files are partly garbage, and moving their other values would be wasted work.
 _GARBAGE_KEPT: Final = 1 / 3
 _MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
 _CLEAN_ALL: Final = {"blob_garbage_collection_age_cutoff": "1", "blob_garbage_collection_force_threshold": "1e-15"}
@@ -125,8 +125,8 @@ def _unreadable(path: Path, what: object) -> StoreError:
 
 def _table_options() -> BlockBasedOptions:
     table = BlockBasedOptions()
-    # On whole keys, so that most gets of keys that do not exist end at the filter. The others read a block, perhaps
-    # from the disk, while the event loop stands still. With 10 bits for each key these are 1 % for each file.
+    # The filter covers whole keys, so that most gets of missing keys stop there. A false positive reads a block,
+    # perhaps from the disk, and blocks the event loop. With 10 bits per key, that would be 1 % for each file.
     table.set_bloom_filter(20, False)
     return table
 
@@ -140,7 +140,8 @@ def _options(cache_bytes: int) -> Options:
     options.set_write_buffer_size(BUFFER_BYTES)
     options.set_max_write_buffer_number(_BUFFERS_MAX)
     options.set_max_background_jobs(2)
-    options.set_memtable_prefix_bloom_ratio(0.01)  # 20 bits for each row of 256 B; it should fit into a CPU's cache
+    # 20 bits per row of 256 B, so that the filter fits into a CPU's cache
+    options.set_memtable_prefix_bloom_ratio(0.01)
     options.set_memtable_whole_key_filtering(True)  # a get of a key that does not exist does not search the memtables
     # Compactions share the cores with the event loops. With zstd and the default files they take a third of a put's CPU
     # time, with lz4 and twice as many files of twice the size a tenth. The first two levels are rewritten so soon that
@@ -163,12 +164,12 @@ def _options(cache_bytes: int) -> Options:
     options.set_auto_tuned_ratelimiter(_WRITE_RATE_MAX, 5000, 10)
     options.set_keep_log_file_num(4)
     options.set_max_open_files(store_files_max())
-    options.set_max_file_opening_threads(1)  # opening reads 16 files at most; 16 threads for that take longer to start
+    options.set_max_file_opening_threads(1)  # opening reads at most 16 files, which is faster than starting 16 threads
     return options
 
 
 def _past_cache(db: Rdict) -> Rdict:
-    """Another handle, whose reads add nothing to the cache. A `get` of a list ignores options of its own."""
+    """Return a handle whose reads bypass the cache. It is needed because a `get` of a list ignores per-call options."""
     options = ReadOptions()
     options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
     handle = db.get_column_family("default")
@@ -212,7 +213,7 @@ class Engine:
             options = _options(cache_bytes)
             access = AccessType.read_only() if read_only else AccessType.read_write()
             self._db = Rdict(str(path), options, {"default": options}, access)
-        except Exception as error:  # rocksdict has no class of its own for these
+        except Exception as error:  # rocksdict raises plain Exceptions
             text = str(error)
             if "lock hold by current process" in text or "Resource temporarily unavailable" in text:
                 raise StoreInUse(f"the store in {path} is in use by another process: stop it first") from error
@@ -231,7 +232,7 @@ class Engine:
         self._must_clean_blobs = False  # during a defragmentation or an erasure, however little garbage there is
         self._setting_blobs = asyncio.Lock()
         self._holds = False  # whether new compactions are held
-        self._hold_until = 0.0  # until this time of the loop
+        self._hold_until = 0.0  # the event loop's time at which the hold ends
 
     def get(self, row: bytes) -> bytes | None:
         began = _now()
@@ -249,7 +250,7 @@ class Engine:
         return large_kv(self, kv) if kv is not None and kv[0] == LARGE else kv
 
     def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
-        """The rows of `latest` as they are stored. Together they take a third to two thirds of the time."""
+        """Read the raw rows of `latest` together, which takes a third to two thirds of the time of single reads."""
         self._reads += 1
         get = cast("Callable[[list[bytes]], Rows]", (self._past_cache if self._reads % _CACHED_READS else self._db).get)
         began = _now()
@@ -262,7 +263,9 @@ class Engine:
         return rows
 
     def rows(self, rows: list[bytes]) -> list[bytes | None]:
-        """Read rows together and past the cache: it is for rows that are needed once, or mostly do not exist."""
+        """Read rows together, bypassing the cache. Use this for rows that are needed once, or that mostly do
+        not exist.
+        """
         try:
             return cast("Callable[[list[bytes]], Rows]", self._past_cache.get)(rows)
         except Exception as error:
@@ -285,13 +288,13 @@ class Engine:
         return self._db.iter()
 
     def scan(self, low: bytes, high: bytes) -> Scan:
-        """Rows as they are now."""
+        """Scan the current rows of [low, high)."""
         options = ReadOptions()
         options.set_iterate_upper_bound(high)  # so that RocksDB does not search deleted rows after the range
         return Scan(self, self._db.iter(options), low, high)
 
     def unchecked_rows(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Rows as they are now, past the cache and twice as fast as a scan. They end silently if a read fails."""
+        """Iterate over current rows twice as fast as `scan`, bypassing the cache. A failed read ends this silently."""
         options = ReadOptions()
         options.set_iterate_upper_bound(high)
         options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
@@ -299,7 +302,7 @@ class Engine:
         return cast("Iterator[tuple[bytes, bytes]]", self._db.items(from_key=low, read_opt=options))
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
-        """Rows as they are now, the last one first."""
+        """Scan the current rows of [low, high) in reverse order."""
         return ScanBack(self, self._db.iter(), low, high)
 
     def check(self, iterator: RdictIter, row: bytes = b"") -> None:
@@ -360,10 +363,10 @@ class Engine:
             await budget.stall()
 
     async def hold_compactions(self) -> None:
-        """Begin no compaction in the next seconds. Long writes call this again and again.
+        """Start no compaction for the next few seconds. Long writes call this repeatedly.
 
-        A compaction takes a whole core for seconds. All members would begin one at the same moment, while their event
-        loops are busy with the write, and rows that follow would make them repeat half of the work.
+        A compaction takes a whole core for seconds. All members would start one at the same moment, while their event
+        loops are busy with the write, and the following rows would make them repeat half of the work.
         """
         if not self.has_few_files():
             return
@@ -376,7 +379,9 @@ class Engine:
         loop.call_at(self._hold_until, self._release, self._hold_until)
 
     def _release(self, now: float) -> None:
-        """`now` is the time for which the timer was set: the clock may show a little less."""
+        """End the hold unless it was extended. `now` is the timer's due time, since the clock may show a
+        little less.
+        """
         loop = asyncio.get_running_loop()
         if now < self._hold_until:
             loop.call_at(self._hold_until, self._release, self._hold_until)
@@ -396,7 +401,7 @@ class Engine:
 
     @asynccontextmanager
     async def merging(self) -> AsyncIterator[None]:
-        """Inside, RocksDB merges files without waiting for more of them, which removes deleted rows. Writes go on."""
+        """While this context is open, RocksDB merges files eagerly, which removes deleted rows. Writes go on."""
         self._must_clean_blobs = True
         try:
             await self._clean_blobs()

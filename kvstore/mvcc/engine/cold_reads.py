@@ -1,8 +1,8 @@
 """Keeps the event loop from waiting for the disk.
 
-The loop reads the store itself, because a read from memory takes a few microseconds and the way to a thread and back a
-hundred. Once the loop has waited long for the disk, a caller first awaits threads that read the same rows, and then
-finds them in the caches. The threads return nothing, so they affect only timing, never a result.
+The loop reads the store itself, because a read from memory takes a few microseconds and a round trip to a thread takes
+a hundred. Once the loop has waited long for the disk, callers first have threads read the same rows, and then find
+these rows in the caches. The threads return nothing, so they affect only timing, never a result.
 
 A read may also be slow for lack of a core. The kernel counts what each thread has fetched, which tells the two apart.
 """
@@ -20,15 +20,15 @@ from rocksdict import Rdict
 from kvstore.mvcc import schema
 from kvstore.mvcc.scans import LARGE
 
-WAITING_MAX: Final = 4096  # rows; with more, the loop reads for itself, which slows the clients down
-APPLY_BYTES_MAX: Final = 64 << 20  # of large values in one wait; a txn may name gigabytes that it never reads
+WAITING_MAX: Final = 4096  # rows that wait for threads; beyond this the loop reads itself, which slows clients down
+APPLY_BYTES_MAX: Final = 64 << 20  # large values read per wait, since a txn may name gigabytes that it never reads
 SLOW_READ_SECONDS: Final = 0.0001
-_WAITED_SECONDS_MIN: Final = 0.02  # in a second; shorter waits are not worth slowing down all other reads
+_WAITED_SECONDS_MIN: Final = 0.02  # waiting less per second does not justify threads, which slow all reads down
 # A fast disk's waits are too short to delay other calls, and cost less than the threads unless they are very frequent.
 _FAST_DISK_SECONDS: Final = 0.001
 _FAST_DISK_WEIGHT: Final = 0.1
-_BLOCKS_MIN: Final = 128  # of 512 bytes, about ten rows: the threads go on while they fetch so many in a second
-_BLOCKS_A_ROW: Final = 2  # and so many more for each row that they read, which is a page for every fourth
+_BLOCKS_MIN: Final = 128  # the threads stay in use while they fetch this many blocks of 512 bytes per second (ten rows)
+_BLOCKS_A_ROW: Final = 2  # plus this many blocks per row that they read, which is one page for every fourth row
 _ACTIVE_SECONDS: Final = 2.0
 _THREADS: Final = 8
 _JOB_ROWS_MAX: Final = 32
@@ -57,12 +57,12 @@ class _Allowance:
 @final
 class ColdReads:
     def __init__(self, db: Rdict) -> None:
-        self._db: Any = db  # the stub does not tell the results of its overloads apart
+        self._db: Any = db  # the type stub does not distinguish the results of its overloads
         # Every write and every linearizable read waits for apply, so apply does not queue behind readers.
         self._for_apply = ThreadPoolExecutor(_THREADS, "cold-apply")
         self._for_readers = ThreadPoolExecutor(_THREADS, "cold-read")
-        self._waiting = 0  # rows of readers
-        self._usage = _usage()  # of the loop, after its last slow read
+        self._waiting = 0  # how many rows of readers wait for the threads
+        self._usage = _usage()  # the event loop thread's usage after its last slow read
         # In the second that ends at `_count_until`: how long the loop has waited, and what the threads have fetched.
         self._waited = 0.0
         self._blocks = 0
@@ -75,13 +75,15 @@ class ColdReads:
         return monotonic() < self._active_until and not self._is_closed
 
     def note_slow_read(self, seconds: float) -> None:
-        """A read on the event loop has taken longer than SLOW_READ_SECONDS."""
+        """Count a read on the event loop that took longer than SLOW_READ_SECONDS, if it went to the disk."""
         before, self._usage = self._usage, _usage()
         if _fetched(before, self._usage):
             self._count(seconds * (_FAST_DISK_WEIGHT if seconds < _FAST_DISK_SECONDS else 1), 0)
 
     def _count(self, waited: float, blocks: int) -> None:
-        """A count that is lost in a race of threads does no harm."""
+        """Add to this second's counts, and activate the threads if they are high. A count lost in a race is
+        harmless.
+        """
         now = monotonic()
         if now >= self._count_until:
             self._waited, self._blocks, self._count_until = 0.0, 0, now + 1
@@ -119,7 +121,7 @@ class ColdReads:
             await asyncio.gather(*[run(threads, self._read, job, allowance) for job in jobs])
 
     def _read(self, rows: list[bytes], allowance: _Allowance) -> None:
-        """Runs in a thread. Only a `get` of a list releases the GIL."""
+        """Read rows in a thread. They are read as lists, because only a `get` of a list releases the GIL."""
         if self._is_closed:
             return
         before = _usage()
@@ -135,7 +137,7 @@ class ColdReads:
         self._count(0.0, _fetched(before, _usage()) - _BLOCKS_A_ROW * len(rows))
 
     def close(self) -> None:
-        """Wait for the reads that have begun. The database must not be closed before."""
+        """Wait for the running reads. Call this before the database is closed."""
         self._is_closed = True
         self._for_apply.shutdown()
         self._for_readers.shutdown()

@@ -13,8 +13,8 @@ Rows = list[bytes | None]
 
 _THREADS: Final = 8
 _ROWS_A_THREAD: Final = 16
-_FROM_DISK_SECONDS: Final = 40e-6  # for a row; from memory it takes 3 to 10 us
-_GROWING: Final = 4  # the newest files: a table and a blob file each, of a flush and of a compaction
+_FROM_DISK_SECONDS: Final = 40e-6  # a slower row probably came from the disk; from memory it takes 3 to 10 us
+_GROWING: Final = 4  # files that may be growing: a table file and a blob file, for a flush and for a compaction
 _BEGIN_WRITING: Final = 2  # SYNC_FILE_RANGE_WRITE
 _ALL: Final = ctypes.c_int64(0)
 _sync_file_range: Final = getattr(ctypes.CDLL(None), "sync_file_range", None)  # only Linux has it
@@ -24,11 +24,11 @@ _sync_file_range: Final = getattr(ctypes.CDLL(None), "sync_file_range", None)  #
 class DiskThreads:
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._threads = ThreadPoolExecutor(_THREADS, "store")  # which start when they are needed
+        self._threads = ThreadPoolExecutor(_THREADS, "store")  # the threads start on demand
         self._under_way: Future[None] | None = None
-        self._sizes: dict[str, int] = {}  # of the newest files
-        self._names: list[str] = []  # of these files
-        self._listed = 0  # the folder's time of modification when they were listed
+        self._sizes: dict[str, int] = {}  # the sizes of the newest files
+        self._names: list[str] = []  # the names of the newest files
+        self._listed = 0  # the folder's modification time when the files were listed
 
     def read(self, get: Callable[[list[bytes]], Rows], rows: list[bytes]) -> Rows:
         """Read rows. If the first ones seem to come from the disk, the others are read in parallel."""
@@ -42,10 +42,10 @@ class DiskThreads:
         return found + [row for part in self._threads.map(get, parts) for row in part]
 
     def write_back(self) -> None:
-        """Send to the disk what RocksDB has added to its new files, without waiting.
+        """Start writing to the disk what RocksDB has added to its new files, without waiting.
 
-        Otherwise the kernel keeps each until RocksDB syncs it, and the Raft log's next fsync waits behind 30 to 60 MB.
-        The option `bytes_per_sync` is meant for this, but rocksdict is built without its system call.
+        Otherwise the kernel buffers each file until RocksDB syncs it, and the Raft log's next fsync waits behind 30 to
+        60 MB. The option `bytes_per_sync` is meant for this, but rocksdict is built without its system call.
         """
         if _sync_file_range is None or (self._under_way is not None and not self._under_way.done()):
             return
@@ -59,7 +59,7 @@ class DiskThreads:
         """Return the names of the newest files. A large store has thousands, so they are listed only after a change."""
         changed = self._path.stat().st_mtime_ns
         if changed != self._listed:
-            # Not in the thread, which would wait for the GIL after each name.
+            # List here, because a thread would wait for the GIL after each name.
             names = sorted([name for name in os.listdir(self._path) if name.endswith((".sst", ".blob"))])
             self._listed, self._names = changed, sorted(names, key=lambda name: name.index("."))[-_GROWING:]
         return self._names

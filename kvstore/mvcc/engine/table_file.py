@@ -13,13 +13,13 @@ NAME: Final = "incoming"  # in the store's directory, where RocksDB ignores it
 
 
 def remove_table_file(directory: Path) -> None:
-    """After a crash the name may be a second link to a file that is in use, so it must never be overwritten."""
+    """Unlink the file. It must never be overwritten, since after a crash it may be a second link to a file in use."""
     (directory / NAME).unlink(missing_ok=True)
 
 
 @final
 class TableFile:
-    """Use one at a time. All methods raise what `failed` returns."""
+    """Only one TableFile may exist at a time. All methods raise the error that `failed` returns."""
 
     def __init__(self, directory: Path, table: BlockBasedOptions, failed: Callable[[object], Exception]) -> None:
         self._path = directory / NAME
@@ -31,7 +31,7 @@ class TableFile:
         try:
             remove_table_file(directory)
             self._writer.open(str(self._path))
-        except Exception as error:  # rocksdict has no class of its own for these
+        except Exception as error:  # rocksdict raises plain Exceptions
             raise failed(error) from error
 
     def add(self, rows: list[bytes], values: list[bytes]) -> None:

@@ -37,7 +37,7 @@ def read_erasure(store: MvccStore, number: int) -> Erasure:
 
 
 async def comparable_view(store: MvccStore) -> ReadView:
-    """Return a view in which no erasure is half done. It equals those of other members with the same `erasures`."""
+    """Return a view in which no erasure is half done, so that members with the same `erasures` have equal views."""
     while store.erased < store.erasures:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
     return store.view()

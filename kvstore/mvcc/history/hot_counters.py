@@ -15,12 +15,12 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.pb.kv_pb2 import KeyValue
 
-SPARED_PARTS: Final = 16  # the other keys' older history may add this part of the limit
+SPARED_PARTS: Final = 16  # the other keys' older history may exceed the size limit by 1/SPARED_PARTS of it
 SAMPLES: Final = 256
-HOT_SAMPLES: Final = 6  # make a key or a prefix hot
-STEPS_MAX: Final = 1024  # of the horizon, which every pruning writes
+HOT_SAMPLES: Final = 6  # a key or prefix with this many samples is hot
+STEPS_MAX: Final = 1024  # steps of the horizon, which is written at every pruning
 PREFIX_BYTES_MAX: Final = 256
-_PART: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # of a key, with the separators that follow it
+_PART: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # a segment of a key, with the separators that follow it
 
 
 def counter_horizon(store: MvccStore, limit: int) -> Horizon:
@@ -28,7 +28,8 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
     if not limit or store.feature_level < schema.LEVEL_TRANSACTIONS or len(store.horizon.keys) > STEPS_MAX:
         return Horizon()
     first = due_revision(store, HistoryBudget(bytes=limit), 0)
-    # A small limit leaves too few revisions after `first`, and even intervals would miss counters that take turns.
+    # A small limit leaves too few revisions after `first`. Samples are scattered, since regular intervals would miss
+    # counters that alternate.
     low = first_with(store, written_at(store, first) - MARK_BYTES, first)
     keys: Counter[bytes] = Counter()
     for sample in range(SAMPLES if first else 0):

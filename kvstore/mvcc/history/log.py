@@ -20,12 +20,12 @@ from kvstore.mvcc.store import EngineReader
 
 StoredEvent = tuple[bytes, bytes]  # the row key (the event's offset) and the encoded event
 
-INDEXED_MAX: Final = 10_000  # rows of `versions` that are looked at, which takes 5 ms
+INDEXED_MAX: Final = 10_000  # the most rows of `versions` that a lookup examines, which takes 5 ms
 LIST_EVENTS: Final = 1024
 LIST_BYTES: Final = 512 << 10
-_FEW: Final = 100  # revisions that are read from the log, whichever keys are wanted: the index would cost more
+_FEW: Final = 100  # up to this many revisions are always read from the log, since the index would cost more
 _CHUNK: Final = 256
-_SHORT: Final = 40  # chunks of the log that are read without a rest, which takes 15 ms
+_SHORT: Final = 40  # chunks of the log that are read before throttling begins, which takes 15 ms
 
 
 async def events_of(
@@ -59,7 +59,7 @@ async def events_of(
 
 
 def _unpruned(reader: EngineReader, events: list[StoredEvent]) -> list[StoredEvent]:
-    """Members must respond alike, whether or not they have deleted the pruned events yet."""
+    """Drop pruned events, so that members respond alike whether or not they have deleted those events yet."""
     pruned = reader.pruned
     if min(events[0][0], events[-1][0]) >= schema.event_from(max(pruned.revisions)):
         return events
@@ -69,7 +69,7 @@ def _unpruned(reader: EngineReader, events: list[StoredEvent]) -> list[StoredEve
 async def indexed_rows(
     reader: EngineReader, low: bytes, high: bytes | None, first: bytes, end: bytes
 ) -> list[bytes] | None:
-    """The rows of the events, in order; None if it is cheaper to read the log."""
+    """Look up the event rows of these keys in `versions`, in order. Returns None if reading the log is cheaper."""
     if first >= end:
         return []
     if low <= b"\0" and high is None:
@@ -89,7 +89,7 @@ async def indexed_rows(
         chunks.append(rows)
         await budget.pause_if_spent()
     found: list[bytes] = []
-    for rows in chunks:  # only now, because the scan of a busy range is usually given up
+    for rows in chunks:  # decode only after the scan, which is usually abandoned for a busy range
         found += [schema.event_row(*schema.split_version(row)[1:]) for row in rows]
         await budget.pause_if_spent()
     return sorted(row for row in found if first <= row < end)

@@ -38,11 +38,11 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import EntryRecord, HistoryHorizon
 from kvstore.pb.kv_pb2 import KeyValue
 
-_EVENTS: Final = 128  # read at once
+_EVENTS: Final = 128  # events that are read in one step
 _VERSIONS: Final = 256
 _BATCH_BYTES: Final = 32 << 10
-_HANDLED_MAX: Final = 50_000  # keys; they take some MB
-_SWEPT_ROWS_MAX: Final = 32  # of the store, for each pruned revision; with more, following the events is cheaper
+_HANDLED_MAX: Final = 50_000  # keys that are remembered as handled, which take a few MB
+_SWEPT_ROWS_MAX: Final = 32  # with more stored rows per pruned revision, following the events is cheaper than a sweep
 
 
 class _Swapped(Exception):
@@ -56,7 +56,7 @@ class Compactor:
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         self.running = False
-        self.removed = 0  # changes, since the process started
+        self.removed = 0  # changes deleted since the process started
         self._kept = b""  # the key and revision of the last put that stays
         self.reload()
         store.on_swap.append(self.reload)
@@ -129,7 +129,7 @@ class Compactor:
             await self._reach(engine, goal, begin, target, budget)
 
     async def _reach(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
-        """Bring the keys of `goal` from `begin` to `target`: those with events in [begin, target]."""
+        """Prune the keys of `goal` from `begin` up to `target`. Only keys with events in [begin, target] have work."""
         # Each topic with limits has its own interval, so following the events would read them once for each topic.
         only_topics = all(topic_prefix(key) for key in goal.keys if goal.at(key))
         if only_topics or engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX:
@@ -150,13 +150,14 @@ class Compactor:
             lasts = [schema.unpack_u64(row[1:]) for row, _ in rows]
             origins = EntryRecord.FromString(rows[0][1]).origins
             first = origins[0].revision if origins else lasts[0]
-            # The times of the horizon's own revisions say where histories begin.
+            # Keep the records of the horizon's own revisions, whose times say where each history begins.
             kept = {bisect_left(lasts, revision) for revision in horizon.revisions if revision >= first}
             async for revision, _ in retained(store, horizon, first, lasts[-1] + 1, budget):
                 kept.add(bisect_left(lasts, revision))
             batch = engine.batch()
             for at, (row, record) in enumerate(rows):
-                if at not in kept and EntryRecord.FromString(record).origins:  # without any, it marks a restore
+                # A record without origins marks a restore
+                if at not in kept and EntryRecord.FromString(record).origins:
                     batch.delete(row)
             await self._save_progress(engine, batch, self._done, budget)
             first = lasts[-1] + 1
@@ -192,8 +193,8 @@ class Compactor:
     ) -> WriteBatch:
         """Add the removals for the keys of a scan of `versions` to the batch. Returns the batch to use next."""
         at_target = schema.pack_u64(schema.REVISION_MAX - target)
-        # A key's newest deletion goes last. Without it, an older version that is not removed yet would be the newest,
-        # or would have no event that leads to it after a crash (`_creates`).
+        # A key's newest deletion is removed last. Otherwise a remaining older version would become the newest, or after
+        # a crash no event would lead to it (`_creates`).
         prefix = deletion = b""
         while rows := versions.rows(_VERSIONS):
             for row, mark in rows:

@@ -71,7 +71,7 @@ def first_known(reader: EngineReader) -> int:
 def is_complete_after(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
     """Whether the history has every change of the keys [low, high) that a client at `revision` has not seen.
 
-    That is not so if a restore has skipped the revision, since the client may then have seen changes that were lost.
+    The result is False if a restore has skipped the revision, since the client may then have seen lost changes.
     """
     if revision + 1 < reader.pruned.highest(*keys):
         return False

@@ -23,8 +23,8 @@ from kvstore.mvcc.reads.range import source_of
 from kvstore.mvcc.store import MvccStore, ReadView
 from kvstore.pb.kv_pb2 import KeyValue
 
-KEYS_MAX: Final = 50_000  # they take some 5 MB
-_STEP: Final = 16  # keys
+KEYS_MAX: Final = 50_000  # this many keys take about 5 MB
+_STEP: Final = 16  # keys that are read in one step
 _POLL_SECONDS: Final = 0.05
 
 
@@ -42,7 +42,7 @@ async def _known_view(store: MvccStore, low: bytes, high: bytes | None, revision
 async def state_at(
     store: MvccStore, low: bytes, high: bytes | None, revision: int
 ) -> AsyncGenerator[list[bytes], None]:
-    """The KeyValues of [low, high), in lists of limited size. There may be empty ones."""
+    """Yield the KeyValues of [low, high) at `revision`, in lists of limited size. A list may be empty."""
     ended = False
     while not ended:
         found, ended = await _some_kvs(store, low, high, revision)
@@ -52,7 +52,7 @@ async def state_at(
 
 
 async def _some_kvs(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> tuple[list[bytes], bool]:
-    """Return the first KeyValues of [low, high), and whether they are all."""
+    """Return the first KeyValues of [low, high), and whether the range ends with them."""
     found: list[bytes] = []
     size = 0
     with await _known_view(store, low, high, revision) as view:
@@ -75,7 +75,7 @@ async def differences(
     store: MvccStore, low: bytes, high: bytes | None, old: int, new: int
 ) -> AsyncGenerator[list[Difference], None]:
     """Yield, in key order, the keys whose value or existence differs between two revisions, old <= new."""
-    if old <= 1:  # all keys are new, whatever is known of the changes that made them
+    if old <= 1:  # revision 1 is the empty store, so all keys are new, even if their changes are pruned
         async for kvs in state_at(store, low, high, new):
             yield [(None, kv) for kv in kvs]
         return
@@ -111,16 +111,16 @@ async def _take_differences(view: ReadView, keys: list[bytes], old: int, new: in
 async def _changed(
     store: MvccStore, low: bytes, high: bytes | None, old: int, new: int
 ) -> tuple[list[bytes], bytes | None]:
-    """The keys of [low, high) that changed after revision `old`, up to `new`, in order, and where they end.
+    """Return the sorted keys of [low, high) that changed in the revisions (old, new], and the bound that they reach.
 
-    If there are more than KEYS_MAX, they end before `high`.
+    The bound is `high`, unless there are more than KEYS_MAX such keys.
     """
     keys: list[bytes] = []
     known: set[bytes] = set()
     with await _known_view(store, low, high, old) as view:
         budget = view.background_budget()
         async for events in events_of(view, low, high, schema.event_from(old + 1), schema.event_from(new + 1)):
-            # Key by key, because fifty thousand keys at once would take long.
+            # Insert key by key, because sorting fifty thousand keys at once would block the event loop.
             for _, event in events:
                 key = event_key(event)
                 if key in known or (high is not None and key >= high):

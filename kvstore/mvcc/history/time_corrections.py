@@ -14,7 +14,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.command_pb2 import TimeCorrection, TimeCorrections
 
-ROW: Final = b"z"  # after schema.TASK
+ROW: Final = b"z"  # the row's key after the prefix schema.TASK
 
 
 def parse_corrections(row: bytes | None) -> Sequence[TimeCorrection]:

@@ -19,10 +19,10 @@ from typing import Final, final
 
 from kvstore.mvcc.engine import Engine
 
-WALKED_MIN: Final = 5_000  # numbers of fewer keys are not kept: walking is fast enough
-COUNTS_MAX: Final = 8  # intervals whose numbers are kept
+WALKED_MIN: Final = 5_000  # counts of fewer keys are not cached, since walking them is fast enough
+COUNTS_MAX: Final = 8  # intervals whose counts are cached
 BLOCK_MAX: Final = 2048  # keys; a larger block is split
-WAITING_MAX: Final = 10_000  # if more keys change during a walk, its numbers are discarded. They take 5 ms to add
+WAITING_MAX: Final = 10_000  # a walk's counts are discarded if more keys change during it; adding these takes 5 ms
 _CHUNK: Final = 256
 
 
@@ -35,12 +35,12 @@ class KeyCounts:
         self.high = high
         self._lows: list[bytes] = [low]  # where each block begins
         self._counts: list[int] = [0]
-        self._waiting: list[tuple[bytes, int]] | None = []  # during the walk: what was committed since it began
-        self._large: set[bytes] = set()  # where blocks begin that are to be split
+        self._waiting: list[tuple[bytes, int]] | None = []  # during the walk: the changes committed since it began
+        self._large: set[bytes] = set()  # the first rows of the blocks that must be split
         self.dropped = False
 
     def walked(self, rows: list[bytes]) -> None:
-        """The walk has passed these rows. They must come in order and without a gap."""
+        """Count rows that the walk has passed. They must come in order and without a gap."""
         if self._counts[-1]:
             self._lows.append(rows[0])
             self._counts.append(0)

@@ -18,7 +18,7 @@ _KEYS_AHEAD: Final = 256
 
 @final
 class Lookahead:
-    """It scans the keys for itself, so it affects neither the range's result nor what the range is charged."""
+    """Prefetches for one range. It has a scan of its own, so it affects neither the range's result nor its cost."""
 
     def __init__(self, reader: Reader, request: RangeRequest, fetch_max: int) -> None:
         """fetch_max: how many keys the range reads at most, or 0 for all."""
@@ -27,7 +27,7 @@ class Lookahead:
         self._fetch_max = fetch_max
         self._last = b""  # the KeyValue that the range has read last
         self._passed = 0  # how many keys the range has read
-        self._warmed = 0  # and up to which of them the values have been fetched
+        self._warmed = 0  # how many of the range's keys have had their values prefetched
 
     async def advance(self, kvs: list[bytes]) -> None:
         """Call this before the first step of the range, and after each step with what that has read."""

@@ -8,7 +8,7 @@ from kvstore.common.memory_budget import Reservation, ResponseBudget
 from kvstore.errors import REQUEST_CANCELED, KvError
 
 _KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
-_STREAMED_COPIES: Final = 5  # as read, parsed, in the response and encoded, and the next part while it is read
+_STREAMED_COPIES: Final = 5  # copies of a part: read, parsed, in the response, encoded, and the next part
 
 T = TypeVar("T")
 
@@ -20,7 +20,7 @@ class Allowance:
     __slots__ = ("_common", "_error", "_share", "keys", "size")
 
     def __init__(self, common: tuple[int, int], share: tuple[int, int], error: KvError) -> None:
-        """common, share: keys and bytes."""
+        """`common` is for all requests together, and `share` for each request. Both are (keys, bytes)."""
         self._common = common
         self._share = share
         self._error = error
@@ -86,7 +86,7 @@ def _footprint(kvs: list[bytes]) -> int:
 async def metered(
     parts: AsyncGenerator[list[T], None], budget: ResponseBudget, size_of: Callable[[T], int]
 ) -> AsyncGenerator[list[T], None]:
-    """The parts of a streamed response. Each counts for the budget until the next one has come. Raises KvError."""
+    """Yield the parts of a streamed response, charging each to the budget until the next arrives. Raises KvError."""
     memory = Reservation(budget)
     try:
         async with aclosing(parts):

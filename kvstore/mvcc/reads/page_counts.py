@@ -9,14 +9,14 @@ from collections import deque
 from typing import Final, NamedTuple, final
 
 PAGES_MAX: Final = 64
-_KEYS_BYTES_MAX: Final = 4096  # of the three keys that describe a page
+_KEYS_BYTES_MAX: Final = 4096  # the total size of the three keys in a PageEnd
 
 
 class PageEnd(NamedTuple):
     revision: int
     high: bytes | None  # the end of the listed interval
-    last_key: bytes  # of the page
-    next_key: bytes  # the first one after it
+    last_key: bytes  # the page's last key
+    next_key: bytes  # the first key after the page
     left: int  # keys in [next_key, high)
 
 

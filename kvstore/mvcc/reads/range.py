@@ -30,11 +30,11 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
 
 _CHUNK: Final = 256
-_CHUNK_BYTES: Final = 256 << 10  # of values that are read in one step
-_PART_BYTES: Final = 64 << 10  # of a response; so small that the allocator reuses the memory of the KeyValues
+_CHUNK_BYTES: Final = 256 << 10  # values that are read in one step
+_PART_BYTES: Final = 64 << 10  # one part of a response; small, so that the allocator reuses the KeyValues' memory
 _SORT_RUN: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
-_PRUNE_BYTES: Final = 4 << 20  # of candidates for a range with a limit, before those that cannot win are discarded
-_SEEK_ROWS: Final = 32  # what a step over old versions costs at least
+_PRUNE_BYTES: Final = 4 << 20  # a range with a limit discards keys beyond that limit after reading this much
+_SEEK_ROWS: Final = 32  # the least cost of a step over old versions, in rows
 SMALL_ROWS: Final = 128
 
 
@@ -148,7 +148,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     if known is None:
         known = count + await _count_rest(source, meter, budget)
     else:
-        meter.examine(max(0, known - count), 0)  # apply has no stored counts, and would walk over these keys
+        meter.examine(max(0, known - count), 0)  # charge as apply does, which has no cached counts and walks these keys
     if sorts:
         kvs = await _sorted(kvs, request.sort_target, descending, limit + 1 if limit else None, budget)
     elif len(kvs) == fetch_max > 0 and not isinstance(source, Unexpired):
@@ -164,7 +164,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
 
 
 def _note_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: int) -> None:
-    """Remember the count for the next page. `kvs` are those of this page, and the one after them."""
+    """Remember the count for the next page. `kvs` has this page's KeyValues and the first one after the page."""
     if isinstance(reader, ReadView):
         revision = request.revision if request.revision > 0 else reader.latest_revision
         high, left = _interval(request)[1], count - request.limit
@@ -224,7 +224,7 @@ async def _open(reader: Reader, request: RangeRequest, may_walk: bool, budget: B
 
 
 async def _walk(reader: Reader, request: RangeRequest, budget: Budget) -> int | None:
-    """Count keys, and keep the numbers for later counts. None if they should not be kept: then count as you read."""
+    """Count the range's keys, and cache the counts. Returns None if they cannot be cached; the caller then counts."""
     counts = reader.begin_counts(*_interval(request))
     if counts is None:
         return None
@@ -271,7 +271,7 @@ _SORT_FIELDS: Final = {
 
 
 async def _sorted(kvs: list[bytes], target: int, descending: bool, limit: int | None, budget: Budget) -> list[bytes]:
-    """Sort some keys at a time and then merge them, so that no step is long. Equal ones stay in key order."""
+    """Sort in runs and merge the runs, so that no step takes long. Ties stay in key order."""
     name = _SORT_FIELDS[RangeRequest.SortTarget.ValueType(target)]
     by_key = itemgetter(0)
     runs: list[list[tuple[Any, bytes]]] = []
@@ -310,7 +310,7 @@ class Source(ABC):
 
     ended = False
     passed_over = 0  # rows that the last step read besides those of its keys
-    counted_bytes = 0  # of the values that the last `count` had to read
+    counted_bytes = 0  # the size of the values that the last `count` had to read
 
     @abstractmethod
     def kvs(self, count: int) -> list[bytes]:
@@ -374,7 +374,7 @@ class _AtRevision(Source):
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
         self._reader = reader
         self._versions = Versions(reader, low, high, revision, revision)
-        self._live: list[Version] = []  # found but not yet returned
+        self._live: list[Version] = []  # versions that were found but not yet returned
 
     def _fill(self) -> None:
         self.passed_over = 0

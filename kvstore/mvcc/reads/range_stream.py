@@ -19,7 +19,7 @@ from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.pb.rpc_pb2 import RangeRequest
 
 FIRST_KEYS: Final = 10
-STEP_KEYS: Final = 16  # few, since what does not fit into the chunk is read again for the next one
+STEP_KEYS: Final = 16  # keys per step; few, since keys that do not fit into a chunk are read again
 COUNT_KEYS: Final = 256  # counted at once
 
 SORT_UNSUPPORTED: Final = KvError(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
@@ -43,7 +43,7 @@ class RangeChunk:
 
     def __init__(self, kvs: list[bytes], revision: int, last: bool, count: int = 0, more: bool = False) -> None:
         self.kvs = kvs  # encoded KeyValues
-        self.revision = revision  # of the store when the first chunk was read
+        self.revision = revision  # the store's revision when the first chunk was read
         self.last = last
         self.count = count
         self.more = more
@@ -98,7 +98,7 @@ async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int)
     try:
         with store.view() as view:
             whole, newest = await range_(view, request, meter), view.current_revision
-        del view  # it would keep a database open that a snapshot has replaced
+        del view  # the view would keep a database open after a snapshot has replaced it
         size = meter.size
     finally:
         meter.release()

@@ -18,14 +18,14 @@ class Version(NamedTuple):
     prefix: bytes  # schema.version_prefix of its key
     revision: int
     sub: int
-    gone: bool  # it is a deletion
+    gone: bool  # whether this version is a deletion
 
 
 @final
 class Versions:
-    """The versions of the keys of [low, high), in the order of keys and with the newest first.
+    """The versions of the keys of [low, high), in key order and newest first.
 
-    Of each key these are the ones of revisions in (oldest, newest], and the newest one at or before `oldest`.
+    For each key it returns the versions in the revisions (oldest, newest], and the newest one at or before `oldest`.
     """
 
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, oldest: int, newest: int) -> None:
@@ -60,6 +60,6 @@ class Versions:
                 self._scan.skip_to(schema.version_end(prefix))
             elif revision > newest:
                 self._scan.skip_to(prefix + schema.pack_u64(schema.REVISION_MAX - newest))
-        # Read on in small steps where most rows are left out.
+        # Take smaller steps where most rows are skipped.
         self._count = min(max(2 * len(found), _ROWS_MIN), _ROWS_MAX)
         return found

@@ -15,7 +15,7 @@ from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.pb.kv_pb2 import KeyValue
 
 CHUNK: Final = 256  # events encoded at once
-SLICES_MAX: Final = 16  # slices of catch-up that are kept for other watchers that lack the same; 16 MB at most
+SLICES_MAX: Final = 16  # slices that are cached for other watchers that lack the same events; 16 MB at most
 
 _revision = attrgetter("revision")
 
@@ -145,7 +145,7 @@ class StoredEvents:
         return encoded, encoded[-1][0] if encoded else high
 
     def _with_prev(self, event: AppliedEvent, revision: int) -> AppliedEvent:
-        # A creation has none, even if the same txn has deleted the key just before (IsCreateEvent at etcd).
+        # A creation has no previous value, even if its txn has just deleted the key (etcd's IsCreateEvent).
         if not event.is_delete and KeyValue.FromString(event_kv(event.event)).create_revision == revision:
             return event
         return AppliedEvent(event.key, event.event, event.is_delete, prev_kv(self._store, event.key, revision))

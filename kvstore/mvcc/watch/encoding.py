@@ -27,14 +27,14 @@ CANCELED: Final = b"\x20\x01"
 INVALID_ID: Final = b"\x10\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"  # watch_id -1
 
 _FRAGMENT: Final = b"\x38\x01"
-_ENVELOPE_BYTES: Final = 96  # at least what header, id and fragment mark take
+_ENVELOPE_BYTES: Final = 96  # an upper bound for the size of the header, the watch id and the fragment flag
 
 Header = Callable[[int], bytes]  # revision -> the encoded field 1
 Encoded = tuple[int, list[bytes]]  # a revision and its events, each as an encoded field
 
 
 def id_field(watch_id: int) -> bytes:
-    """Empty for 0, the default value of proto3."""
+    """Encode the field watch_id. It is empty for 0, the default value of proto3."""
     if watch_id == 0:
         return b""
     return b"\x10" + varint(watch_id & 0xFFFF_FFFF_FFFF_FFFF)

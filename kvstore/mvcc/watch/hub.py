@@ -48,7 +48,7 @@ NO_MEMORY: Final = "kvstore: too many watches on this member: they use half of -
 
 
 class WatchSink(Protocol):
-    """Where responses go: a Stream of kvstore.rpc, or a test's."""
+    """The destination of responses: a Stream of kvstore.rpc, or a test double."""
 
     @property
     def queued_bytes(self) -> int: ...
@@ -107,7 +107,7 @@ class Watcher:
         self.compaction_progress = compaction_progress  # such a watcher also passes compactions that hide no event
         self.synced = False
         self.removed = False  # cancelled, or its stream is closed
-        self.had_events = False  # since the last periodic progress
+        self.had_events = False  # whether the watcher has had events since the last periodic progress report
 
     @property
     def is_ahead(self) -> bool:
@@ -135,11 +135,11 @@ class WatchHub:
         self._recent = RecentEvents(store, limits)
         self._stored = StoredEvents(store, limits)
         self.watcher_bytes = 0  # the approximate memory of all watchers
-        self.sent_events = 0  # to all watchers
+        self.sent_events = 0  # the total over all watchers
         self._deliveries = 0
-        self._unflushed_bytes = 0  # of large responses that streams have not passed to their sinks, which count them
+        self._unflushed_bytes = 0  # large responses that are not in a sink yet, so the budget does not count them
         self.starved: dict[WatchStream, int] = {}  # streams that wait for memory, and how many bytes they need
-        self._next_progress = 0.0  # the earliest of all streams
+        self._next_progress = 0.0  # the earliest `next_progress` of all streams
         self._reported_compaction = store.compact_revision
         store.on_swap.append(self.reload)
 
@@ -164,7 +164,7 @@ class WatchHub:
 
         batch: empty if nobody was watching when it was applied.
         """
-        if not batch or not self.streams:  # watchers that came since, or will come, read it from the store
+        if not batch or not self.streams:  # any watchers that were created since then read the events from the store
             self.reload()
             return
         if not self._unsynced and not self._concerns_anybody(batch):
@@ -256,7 +256,7 @@ class WatchHub:
         self._recent.clear(self.revision)
         for group in self._index.groups():
             for watcher in list(group.watchers):
-                # One that begins at a future revision does not lack those before it.
+                # A watcher that starts at a future revision does not lack the earlier revisions.
                 missing = max(watcher.next_revision, first_missing)
                 if missing <= self.revision:
                     self._cut(watcher, missing)
@@ -303,7 +303,7 @@ class WatchHub:
         self._make_unsynced(watcher)
 
     def _cut_all(self, revision: int) -> None:
-        """The events of `revision` are only in the store, so everybody has to read them from there."""
+        """Make the watchers unsynced that need `revision`, whose events are only in the store."""
         for group in self._index.groups():
             for watcher in list(group.watchers):
                 if watcher.next_revision <= revision:
@@ -332,7 +332,7 @@ class WatchHub:
                 found, high = self._recent.read(watcher, self.revision)
             else:
                 found, high = await self._stored.read(watcher, self.revision, meter)
-            if not meter.size:  # they were in memory, and the response will be a copy
+            if not meter.size:  # the events were in memory, and the response will copy them
                 for _, events in found:
                     meter.keep(events)
         except KvError as error:
@@ -354,7 +354,8 @@ class WatchHub:
             self.sent_events += count
             watcher.stream.queue(watcher, responses)
             watcher.stream.flush()
-        elif watcher.next_revision < compacted:  # the history that was searched may be pruned before the next resume
+        # Report progress, since the searched history may be pruned before the client resumes
+        elif watcher.next_revision < compacted:
             watcher.stream.queue(watcher, [self.header(high)])
             watcher.stream.flush()
         watcher.next_revision = high + 1
@@ -441,7 +442,7 @@ class WatchStream:
             self._sink.send(messages)
 
     def drained(self) -> None:
-        """To be called when the sink has nothing queued any more."""
+        """Resume catching up. Call this when the sink's queue has become empty."""
         if self.unsynced_count:
             self.hub.wake()
 
@@ -518,7 +519,7 @@ class WatchStream:
     def progress(self) -> None:
         """Respond to the client's request for progress, but only if every watcher of the stream is synced (etcd#15220).
 
-        Nor if one of them begins at a future revision: the client would think that it has got that far (etcd#20221).
+        No watcher may start at a future revision either, or the client would think it had got that far (etcd#20221).
         """
         if not self.unsynced_count and not any(watcher.is_ahead for watcher in self.watchers.values()):
             self._sink.send([self.hub.header(self.hub.revision) + wire.INVALID_ID])
@@ -543,7 +544,7 @@ class WatchStream:
         self.flush()
 
     def close(self) -> None:
-        """To be called when the client is gone."""
+        """Remove all watchers. Call this when the client is gone."""
         for watcher in self.watchers.values():
             self.hub.remove(watcher)
         self.watchers.clear()

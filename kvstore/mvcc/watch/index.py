@@ -65,7 +65,7 @@ class WatchIndex(Generic[W]):
         if (group := self._exact.get(key)) is not None:
             found.append(group)
         for length, prefixes in self._prefixes.items():
-            # Of a key that is shorter than the prefix, the slice is the whole key: too short to be found.
+            # If the key is shorter than `length`, the slice is too short to match any of these prefixes.
             if (group := prefixes.get(key[:length])) is not None:
                 found.append(group)
         for group in self._others.values():

@@ -19,7 +19,7 @@ Span = tuple[int, int]  # the first and the last revision
 
 
 async def follow(hub: WatchHub, request: FollowRequest) -> AsyncGenerator[FollowResponse, None]:
-    """Has no end. The request's time is not read. Raises KvError for an empty range."""
+    """Stream changes until cancelled. The request's time is ignored. Raises KvError for an empty range."""
     caught_up = False
     async with aclosing(new_spans(hub, request.key, request.range_end, request.from_revision)) as spans:
         async for first, last in spans:
@@ -34,9 +34,12 @@ async def follow(hub: WatchHub, request: FollowRequest) -> AsyncGenerator[Follow
 
 
 async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
-    """Where to look for the changes of a range from revision `first` on: in all that there is by now, then in what is
-    new. Has no end. An empty span says that there is nothing up to there. Raises KvError for an empty range."""
-    done = max(first - 1, 0)  # everything up to here has been told
+    """Yield the spans of revisions in which a range may have changed, from revision `first` on, until cancelled.
+
+    The first span covers all existing revisions. An empty span means that nothing has changed up to its end. Raises
+    KvError for an empty range.
+    """
+    done = max(first - 1, 0)  # the last revision that a yielded span has covered
     while True:
         newest = max(done, hub.store.current_revision)
         yield done + 1, newest
@@ -50,7 +53,7 @@ async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> 
 async def _changes(
     hub: WatchHub, request: FollowRequest, first: int, last: int
 ) -> AsyncGenerator[FollowResponse, None]:
-    """At least one response, if only to say how far it is."""
+    """Yield the changes of these revisions. There is always at least one response, which reports the progress."""
     wanted = ReadHistoryRequest(
         key=request.key,
         range_end=request.range_end,
@@ -64,14 +67,14 @@ async def _changes(
         async for changes in lists:
             if waiting.changes:
                 yield waiting
-            # More of its last revision may follow in the next list.
+            # The next list may have more changes of this list's last revision.
             waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1)
     waiting.revision = last
     yield waiting
 
 
 async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
-    """Until the watch is overtaken by a compaction, or needs too much memory. The rest is read as history."""
+    """Yield spans from a watch until it is compacted or needs too much memory. The caller then reads the history."""
     done = first - 1
     mailbox = Mailbox(hub.store.responses)
     stream = hub.open_stream(mailbox)
@@ -91,9 +94,10 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
                 return
             revisions = [message.events[at].kv.mod_revision for at in (0, -1)] if message.events else []
             progress = 0 if revisions or message.created else message.header.revision
-            del message  # it has the values, and there may be thousands of readers that wait
+            del message  # the message holds values, and thousands of readers may be waiting here
             if revisions and revisions[-1] > done:
-                # All that there is by now: whoever is slower than the writers would else fall behind more and more.
+                # Cover all existing revisions, or a reader that is slower than the writers would fall ever further
+                # behind.
                 begin, done = max(revisions[0], done + 1), hub.store.current_revision
                 yield begin, done
             elif progress:

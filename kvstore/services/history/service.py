@@ -36,10 +36,10 @@ from kvstore.services.permissions import check, identify, may_read_range, while_
 
 T = TypeVar("T")
 
-HEARTBEAT_SECONDS: Final = 1.0  # how long a stream is silent at most
-DIGEST_SLOTS: Final = (16, 32)  # for each client, and in all
+HEARTBEAT_SECONDS: Final = 1.0  # the longest time between two responses of a stream
+DIGEST_SLOTS: Final = (16, 32)  # concurrent digests: per client, and in total
 ERASURES_MAX: Final = 100  # in one response
-ERASE_KEY_BYTES_MAX: Final = 4096  # the record of an erasure is kept for ever
+ERASE_KEY_BYTES_MAX: Final = 4096  # bounded, because the record of an erasure is kept for ever
 
 
 class HistoryService(HistoryServicer):
@@ -193,7 +193,7 @@ class HistoryService(HistoryServicer):
         )
 
     async def _store(self, request: Any, context: Any, *, serializable: bool = False) -> MvccStore:
-        """The store, when the caller may read these keys in it."""
+        """Validate the request, check that the caller may read its keys, and return the store. Raises KvError."""
         if not request.key:
             raise KEY_NOT_PROVIDED.fresh()
         if getattr(request, "kind", pb.Change.ANY) not in pb.Change.Kind.values():
@@ -221,7 +221,7 @@ def _check_erase(request: pb.EraseRequest) -> None:
 
 
 def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revision: int, time: int) -> int:
-    """The revision that a request means. Raises KvError if its state is not known."""
+    """Resolve a revision or a time to a revision. Raises KvError if the state at that revision is not available."""
     if revision and time:
         raise _bad("give a revision or a time, not both")
     if revision < 0:
@@ -234,7 +234,7 @@ def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revisi
 
 
 async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
-    """At most `limit` items (0: all) in lists, each with whether more are left out behind it. Empty ones are signs."""
+    """Yield up to `limit` items (0: all) in lists, each with whether items were cut off. Empty lists are heartbeats."""
     left = limit
     async with aclosing(with_heartbeats(lists)) as found:
         async for items in found:
@@ -246,7 +246,7 @@ async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGene
 
 
 async def with_heartbeats(source: AsyncGenerator[T, None]) -> AsyncGenerator[T | None, None]:
-    """What `source` gives, and None whenever it has given nothing for a while."""
+    """Yield the items of `source`, and None whenever `source` has been silent for HEARTBEAT_SECONDS."""
     coming: asyncio.Task[T | None] | None = None
     try:
         while True:

@@ -17,7 +17,7 @@ from raft.varint import varint
 
 @final
 class AttemptEncoder:
-    """Use one for all attempts that are sent at the same moment, since their messages share their history records."""
+    """Share one encoder among attempts that are sent together, since their messages share history records."""
 
     def __init__(self, store: MvccStore, tasks: Tasks) -> None:
         self._store = store
@@ -41,7 +41,7 @@ class AttemptEncoder:
         return field(b"\x12", attempt)
 
     def _change(self, id_: str) -> bytes:
-        """Return the field TaskAttempt.change, or no bytes if the message was pruned or erased, or is none."""
+        """Encode TaskAttempt.change. It is empty if the task is not a message, or the message was pruned or erased."""
         offset = message_offset(id_)
         if offset is None:
             return b""

@@ -1,7 +1,7 @@
 """The built-in job `backup`: writes a complete backup to --backup-dir, copies it to --backup-url, and prunes both.
 
-A job that fails deletes no finished backup, and adds none that would push one out later. If only its copy has failed,
-its file stays under another name, and is counted apart.
+A failed job deletes no finished backup, and adds no backup that would displace a good one later. If only the copy has
+failed, the local file stays under another name, and such files are pruned separately.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from kvstore.server.server import KvServer
 log = structlog.get_logger(__name__)
 
 BACKUPS_KEPT: Final = 7
-TRIAL_PREFIX: Final = "snapshot-file-trial"  # in the data directory, where a start removes it and an erasure awaits it
+TRIAL_PREFIX: Final = "snapshot-file-trial"  # a member removes such folders at startup, and an erasure waits for them
 
 
 @final
@@ -72,7 +72,7 @@ class BackupJob:
     async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
         """Write the backup under the name that it keeps until it has been copied."""
         server = self._server
-        # The name is fixed, so that each job removes what a killed one has left.
+        # The name is fixed, so that each job removes what a killed job has left.
         staging = folder / f".unfinished-{server.member_id:x}"
         clear = partial(shutil.rmtree, staging, ignore_errors=True)
         await in_daemon_thread(clear)
@@ -83,7 +83,7 @@ class BackupJob:
                 await in_daemon_thread(partial(disk.check_room, folder, header.store_bytes))
                 await in_daemon_thread(partial(Bucket(staging).put, name, checkpoint.encoded(key)))
             if try_restore:
-                # The trial's files are not encrypted, and the data directory has the same values already.
+                # The trial writes plaintext, so with a key it runs in the data directory, which has the same values.
                 await _try_restore(
                     staging / name, server.config.backup_key_file, server.config.data_dir if key else staging
                 )
@@ -111,7 +111,7 @@ def _move(source: Path, target: Path) -> None:
 
 
 async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:
-    """Return a failure as a warning for the job's result, because a retry would only write another backup."""
+    """Delete old backups. A failure becomes a warning in the job's result, since a retry would write another backup."""
     try:
         if keep:
             await in_daemon_thread(partial(prune_files, bucket, newest, keep, has_failed=has_failed))

@@ -37,13 +37,13 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.submission import unknown_tasks
 
 DEFAULT_QUEUE: Final = "default"
-NAME_BYTES_MAX: Final = 128  # of a queue, a task's id, a unique key
-ANY_ID_BYTES_MAX: Final = 256  # of the id of any task; those that the cluster makes are longer than a client's
-FUNCTION_BYTES_MAX: Final = 1024  # of Task.name
-GROUP_MAX: Final = 100_000  # tasks that one waits for
-SCHEDULE_NAME_BYTES_MAX: Final = 100  # the ids of its tasks have the time too
-QUEUES_MAX: Final = 64  # that one worker takes from
-CAPACITY_MAX: Final = 1000  # tasks of one worker at once
+NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id and a unique key
+ANY_ID_BYTES_MAX: Final = 256  # for references to tasks, since the ids that the cluster generates are longer
+FUNCTION_BYTES_MAX: Final = 1024  # for Task.name
+GROUP_MAX: Final = 100_000  # tasks in one group
+SCHEDULE_NAME_BYTES_MAX: Final = 100  # shorter, because the ids of a schedule's tasks also contain a time
+QUEUES_MAX: Final = 64  # per worker
+CAPACITY_MAX: Final = 1000  # tasks that one worker holds at a time
 RATE_MIN: Final = 0.001  # starts per second
 RATE_MAX: Final = 1_000_000
 FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
@@ -108,7 +108,7 @@ def _newest_field(command: TaskCommand) -> str:
 
 
 def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
-    """Below LEVEL_DELIVERY, apply takes a request for a retry if its first id is known, and drops its new tasks."""
+    """Refuse new tasks after a known first id. Below LEVEL_DELIVERY, apply would drop them as part of a retry."""
     is_repeated = len(tasks) > 1 and queue_of(rows, tasks[0].id) == tasks[0].queue
     new = unknown_tasks(lambda task: queue_of(rows, task.id) is not None, tasks) if is_repeated else []
     if any(not task.unique_key for task in new):
@@ -185,7 +185,7 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
         raise bad_request(f"the name of a schedule must have at most {SCHEDULE_NAME_BYTES_MAX} bytes")
     if schedule.every_ms > DURATION_MS_MAX:
         raise bad_request(f"every_ms is {schedule.every_ms}: it must be at most 100 years")
-    schedule.next_ms, schedule.last_id, schedule.skipped, schedule.owner = 0, "", 0, ""  # only the cluster knows these
+    schedule.next_ms, schedule.last_id, schedule.skipped, schedule.owner = 0, "", 0, ""  # only the cluster sets these
     task = schedule.task
     if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
         raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
@@ -194,7 +194,7 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
 
 
 def check_work(request: TaskWorkRequest) -> None:
-    """What a worker says of itself. Raises KvError."""
+    """Validate a worker's registration. Raises KvError."""
     if not request.worker:
         raise bad_request("a worker is identified by its lease: grant one first, and keep it alive")
     if len(request.queues) > QUEUES_MAX:

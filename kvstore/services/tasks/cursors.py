@@ -17,7 +17,7 @@ class Cursors:
         self._positions: dict[str, str] = {}  # by handle, the oldest first
 
     def make(self, seen: str, position: str) -> str:
-        """seen: the last id up to `position` that the caller may know."""
+        """Return the cursor for `position`. `seen` is the last id up to that position that the caller may know."""
         if seen == position:
             return seen
         if len(self._positions) >= KEPT_MAX:
@@ -27,6 +27,6 @@ class Cursors:
         return seen + _SEPARATOR + handle
 
     def read(self, cursor: str) -> tuple[str, str | None]:
-        """Return what `make` was given. The position is None if this member does not know it."""
+        """Return the `seen` and `position` of a cursor. The position is None if this member does not know it."""
         seen, _, handle = cursor.partition(_SEPARATOR)
         return seen, self._positions.get(handle) if handle else seen

@@ -34,7 +34,7 @@ from kvstore.state.tasks.reads import read_raw_task
 log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 0.5
-IDLE_SECONDS: Final = 5.0  # until it is no worker any more
+IDLE_SECONDS: Final = 5.0  # how long a member without a job stays registered as a worker
 TTL_SECONDS: Final = 10
 
 
@@ -63,7 +63,7 @@ class MemberJobs:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            queues = self._server.tasks.ledger.queues  # another one after each snapshot
+            queues = self._server.tasks.ledger.queues  # read each time, since a snapshot replaces this dict
             if any(name in queues and queues[name].row.waiting for name in self._queues):
                 try:
                     await self._work()
@@ -71,10 +71,10 @@ class MemberJobs:
                     log.warning("could not start a built-in job yet", reason=error.message)
                     await asyncio.sleep(IDLE_SECONDS)
 
-    # A worker, as others are
+    # The member acts as an ordinary worker
 
     async def _propose(self, op: Op, raw: bytes) -> None:
-        """Members may do what root may. Raises KvError."""
+        """Propose a request as the member, which has the permissions of root. Raises KvError."""
         await self._server.propose_one(op, raw, MEMBER.user, MEMBER.revision)
 
     async def _task(self, **command: Any) -> None:
@@ -96,7 +96,7 @@ class MemberJobs:
         await self._propose(Op.LEASE_REVOKE, LeaseRevoke(ids=[lease]).SerializeToString())
 
     async def _keep(self, lease: int) -> None:
-        """Until it has ended."""
+        """Renew the lease until it has expired or was revoked."""
         loop = asyncio.get_running_loop()
         ttl = TTL_SECONDS
         while ttl:

@@ -61,14 +61,14 @@ from raft.varint import varint
 
 log = structlog.get_logger(__name__)
 
-WAITING_MAX: Final = 20_000  # calls that wait for a task's end
+WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
 LISTED_MAX: Final = 1000  # tasks on a page
-PAGE_TASKS: Final = 100  # read at a time
-LOOKED_MAX: Final = 20_000  # tasks that one request for a page passes
-WAIT_SECONDS: Final = 10.0  # until such a call is answered all the same, and asks again
+PAGE_TASKS: Final = 100  # tasks that are read in one step
+LOOKED_MAX: Final = 20_000  # tasks that one List request examines
+WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again
 TICK_SECONDS: Final = 0.5
 
-# By the name of a command: its tag in a TaskCommand. Building that message would copy the request twice.
+# The field tag of each command in a TaskCommand, by name. Building that message would copy the request twice.
 _TAGS: Final = {one.name: varint(one.number << 3 | 2) for one in pb.TaskCommand.DESCRIPTOR.fields}
 _ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
@@ -85,7 +85,7 @@ class TaskService:
         self._server = server
         self._workers = Workers(server)
         self._writes = writes
-        self._waiting: dict[str, list[Waiter]] = {}  # for the end of a task, by its id
+        self._waiting: dict[str, list[Waiter]] = {}  # by task id: the calls that wait for the task to finish
         self._cursors = Cursors()
         self._background = Background()
         server.tasks.on_events.append(self._on_events)
@@ -181,7 +181,7 @@ class TaskService:
             raw = field(_TAGS[name], request.SerializeToString())
             tag = idempotency_tag_of(call, name.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, tag)]
-        # Several commands cannot share an idempotency tag, and their fencing tokens make these safe to repeat.
+        # The commands cannot share one idempotency tag, but their fencing tokens make them safe to repeat.
         arm, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
         return [
             Proposal(
@@ -193,7 +193,7 @@ class TaskService:
     def identify(self, call: Call) -> Identity:
         return self._server.auth.identify(call) if self._server.store.auth.enabled else NOBODY
 
-    # -- questions -----------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------------
 
     def read(
         self, parse: Callable[[bytes], Any], answer: Callable[[Call, Any], Coroutine[Any, Any, None]], calls: list[Call]
@@ -237,7 +237,7 @@ class TaskService:
             self._waiting.setdefault(request.id, []).append(Waiter(call, login, asyncio.get_running_loop().time()))
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
-        """Tasks that the caller may not see are left out."""
+        """List a page of tasks. Tasks that the caller may not see are left out."""
         await self._server.linearizable()
         store = self._server.store
         if request.queue:
@@ -247,7 +247,7 @@ class TaskService:
         wanted = min(request.limit or 100, LISTED_MAX)
         found: list[pb.TaskStatus] = []
         seen, after = self._cursors.read(request.after)
-        # If another member made the cursor, the page passes all hidden tasks: else the client might never get on.
+        # With another member's cursor, a page must pass all hidden tasks, or the client might never advance.
         may_end_hidden = after is not None
         after, looked, size = after or seen, 0, 0
         budget, is_full, auth = store.budget(), False, store.auth
@@ -266,12 +266,12 @@ class TaskService:
                 is_full = len(found) == wanted or size >= PAGE_BYTES or has_looked
                 if is_full:
                     break
-            # The next page is read before the pause, so that a short list is of one moment.
+            # The next page is read before the pause, so that a short list shows one consistent state.
             page = following(after, 1 if is_full else PAGE_TASKS)
             if page and not is_full:
                 await budget.pause_if_spent()
             if store.auth is not auth:
-                raise AUTH_OLD_REVISION.fresh()  # what was found so far may be forbidden by now; clients ask again
+                raise AUTH_OLD_REVISION.fresh()  # the tasks found so far may be forbidden by now; clients retry
         cursor = self._cursors.make(seen, after) if page else seen
         self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=cursor))
 
@@ -310,7 +310,7 @@ class TaskService:
         names = [name for name in sorted(wanted) if refuse_queue(table, who, name) is None]
         self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in names]))
 
-    # -- news ---------------------------------------------------------------------------------------
+    # -- notifying calls that wait -------------------------------------------------------------------
 
     def _on_events(self, events: TaskEvents) -> None:
         if self._waiting:
@@ -319,7 +319,7 @@ class TaskService:
                     self._tell(self._waiting.pop(id_), read_status(self._server.store, id_))
 
     def _tell(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
-        """Answer calls that have waited. Meanwhile permissions may have changed, and even which task has the id."""
+        """Respond to waiting calls. Permissions are checked again, since they or the id's task may have changed."""
         if status is None:
             _refuse([one.call for one in waiters], NO_TASK)
             return
@@ -334,7 +334,9 @@ class TaskService:
                 call.reply(response)
 
     def _swapped(self) -> None:
-        """Another state has taken the place of ours, with ends that nobody was told of."""
+        """Respond to the calls whose tasks have finished in a snapshot that replaced the state, which sends
+        no events.
+        """
         for id_ in list(self._waiting):
             status = read_status(self._server.store, id_)
             if status is None or status.state in _ENDED:
@@ -371,7 +373,7 @@ def _no_validation(_: object) -> None:
 
 
 def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
-    """What there is to say of one."""
+    """Return the settings and counts of a queue."""
     queue = ledger.queues[name]
     return pb.TaskQueue(
         name=name,

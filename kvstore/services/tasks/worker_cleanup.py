@@ -19,7 +19,7 @@ from kvstore.state.command import Op
 from kvstore.state.tasks.ledger.queue_state import Worker
 from kvstore.state.tasks.permissions import refuse_work_guarded
 
-GONE_SECONDS: Final = 2.0  # from the end of a worker's stream until its tasks go to others; it may connect elsewhere
+GONE_SECONDS: Final = 2.0  # the time that a worker has to reconnect before its tasks are reassigned
 RETRY_SECONDS: Final = 1.0
 
 
@@ -31,21 +31,23 @@ def propose_as_member(server: KvServer, command: pb.TaskCommand, done: Callable[
 class WorkerCleanup:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._checked: AuthTable | None = None  # by which the leader has last checked all workers
+        self._checked: AuthTable | None = None  # the users and roles against which the leader last checked all workers
 
     def closed(self, worker: int, stream: int) -> None:
-        """Assign nothing more to the worker. Unless it soon comes back, its attempts are lost."""
+        """Assign nothing more to the worker. Unless it reconnects soon, its attempts are lost."""
         later = partial(asyncio.get_running_loop().call_later, GONE_SECONDS, self._gone, worker, stream)
         self._insist(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), later)
 
     def denied(self, worker: int, stream: int) -> None:
-        """Assign nothing more to the worker, and give its tasks back. That is not their fault, so they lose nothing."""
+        """Assign nothing more to the worker, and release its tasks without counting their attempts."""
         self._insist(
             pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), partial(self._release, worker, stream)
         )
 
     def check_all(self) -> None:
-        """At the leader, deny workers that have lost access. Their own member does it sooner, unless it is down."""
+        """On the leader, deny workers that have lost access. A worker's own member does so sooner, unless it
+        is down.
+        """
         table, ledger = self._server.store.auth, self._server.tasks.ledger
         before, self._checked = self._checked, table if self._server.leads else None
         if self._checked is None or table is before or not table.enabled:
@@ -57,7 +59,7 @@ class WorkerCleanup:
                     self.denied(holder.id, holder.row.stream)
 
     def holder(self, worker: int, stream: int) -> Worker | None:
-        """None if the worker is gone, or has another stream by now."""
+        """Return the worker's state in the ledger, or None if the worker is gone or has another stream by now."""
         holder = self._server.tasks.ledger.workers.get(worker)
         return holder if holder is not None and holder.row.stream == stream else None
 
@@ -82,7 +84,7 @@ class WorkerCleanup:
         )
 
     def _repeat(self, command: pb.TaskCommand, is_needed: Callable[[], bool], then: Callable[[], object]) -> None:
-        """Propose it until it is applied: a worker that keeps its lease alive would else keep its tasks for ever."""
+        """Propose a command until it is applied, or a worker that renews its lease would keep its tasks for ever."""
 
         def done(result: Result) -> None:
             if not isinstance(result, KvError):

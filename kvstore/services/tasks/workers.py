@@ -36,9 +36,9 @@ from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
 
 PROGRESS_LENGTH_MAX: Final = 128
-MESSAGE_BYTES: Final = 1 << 20  # a message ends with the task that fills it; none is made while as much is unread
-QUEUED_BYTES_MAX: Final = 16 << 20  # of a worker that does not read
-PROGRESS_SECONDS: Final = 1.0  # how often what a worker tells of its progress goes into the log
+MESSAGE_BYTES: Final = 1 << 20  # a response is full at this size, and no more are sent while this much is unread
+QUEUED_BYTES_MAX: Final = 16 << 20  # a stream with more unread bytes is closed
+PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are written to the log
 
 
 @final
@@ -83,7 +83,7 @@ class Workers:
                 self._streams[worker].cancel([token])
 
     def _swapped(self) -> None:
-        """Another state has taken the place of ours, with hand-outs that nobody was told of: streams begin anew."""
+        """Close all streams after a snapshot has replaced the state, so that workers reconnect and get their tasks."""
         for stream in list(self._streams.values()):
             stream.stream.close()
 
@@ -99,7 +99,7 @@ class Workers:
 
 @final
 class WorkerStream:
-    """One stream of a worker: from what it says to the log, and from the log to it."""
+    """One stream of a worker. It proposes the worker's requests, and sends the worker its assignments."""
 
     def __init__(self, workers: Workers, server: KvServer, stream: Stream) -> None:
         self.stream = stream
@@ -108,19 +108,19 @@ class WorkerStream:
         self._number = secrets.randbits(64)
         self._login = Login(server.auth, stream)
         self._worker = 0
-        self._is_proposed = False  # the log may know the stream
-        self._is_dropped = False  # it is sent nothing more, and its worker is being cleaned up after
+        self._is_proposed = False  # whether the stream's registration may be in the log
+        self._is_dropped = False  # whether sending has stopped and the cleanup has begun
         self._unsent: deque[int] = deque()  # tokens of attempts that wait until the worker has read the earlier ones
         self._is_leaving = False
-        self._is_told = False  # the worker knows what it holds; from then on it hears what is new
-        self._beats: dict[int, float] = {}  # by token: the last sign of life
-        self._progress: dict[int, str] = {}  # by token: what is not in the log yet
+        self._is_told = False  # whether the worker has been sent the tasks that it already holds
+        self._beats: dict[int, float] = {}  # by token: the time of the last heartbeat
+        self._progress: dict[int, str] = {}  # by token: progress that is not in the log yet
         self._progress_at = 0.0
         self._proposing: set[int] = set()  # tokens of attempts whose start or stall is being proposed
-        self._groups: set[str] = set()  # the worker's queues that had a subscription at the last look
+        self._groups: set[str] = set()  # the worker's queues that had a subscription at the last check
         self._is_paused: bool | None = None  # what the worker was last told about its ordered subscription
         self._wanted = pb.TaskWorkRequest()  # the worker's last registration
-        self._is_limited = False  # whether one of its queues had a limit when that was proposed
+        self._is_limited = False  # whether one of the worker's queues had a limit at that registration
 
     # From the worker
 
@@ -141,7 +141,7 @@ class WorkerStream:
                 self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
 
     def _start(self, tokens: list[int]) -> None:
-        """Store the start of attempts, and then confirm it. A worker asks again if it gets no response."""
+        """Store the start of attempts, and then confirm it. A worker repeats the request if it gets no response."""
 
         def confirm(_: Result | None = None) -> None:
             self._proposing.difference_update(proposed)
@@ -179,9 +179,10 @@ class WorkerStream:
         self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
 
     def _cancel_ended(self, tokens: list[int]) -> None:
-        """Cancel those of the attempts that have ended, which the worker may have missed while it was disconnected."""
+        """Send cancellations for attempts that have ended, which the worker may have missed while disconnected."""
         holder = self._workers.cleanup.holder(self._worker, self._number)
-        if holder is not None and self._is_told and not self._is_dropped:  # a replaced stream cannot tell
+        # A replaced stream does not know which attempts are held
+        if holder is not None and self._is_told and not self._is_dropped:
             self.cancel([token for token in tokens if token not in holder.held])
 
     def _register(self, request: pb.TaskWorkRequest) -> None:
@@ -204,7 +205,9 @@ class WorkerStream:
         self._server.features.when_enabled(TASKS, lambda: self._tell(request), self._registered)
 
     def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
-        """Limits apply to assignments. Prefetched tasks would start in bursts, and use up a limit on concurrency."""
+        """Whether a queue limits its rate or concurrency. Prefetched tasks would start in bursts or use up
+        the limit.
+        """
         ledger = self._server.tasks.ledger
         names = request.queues or (ledger.workers[self._worker].queues if self._worker in ledger.workers else ())
         rows = [ledger.queues[name].row for name in names if name in ledger.queues]
@@ -239,7 +242,7 @@ class WorkerStream:
             self._report_deleted_groups()
             if self._held():
                 self.hand_out(self._held())
-            else:  # the first message tells the worker that it is known
+            else:  # the first response confirms the registration
                 self.stream.send([self._server.header(self._server.store.current_revision)])
                 self._send_unsent()
 
@@ -270,20 +273,20 @@ class WorkerStream:
     def _may_have(self, who: Identity, delivery: Delivery) -> bool:
         store = self._server.store
         if refuse_work_guarded(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
-            return False  # its subscription has more keys now, so apply would not let the user end this attempt
+            return False  # the subscription covers more keys now, so apply would refuse this user's completion
         return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
 
     # To the worker
 
     def hand_out(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
         self._unsent.extend([delivery.number for delivery in deliveries])
-        if len(self._unsent) > 2 * CAPACITY_MAX:  # most of them are over, since the worker does not read
+        if len(self._unsent) > 2 * CAPACITY_MAX:  # the worker is not reading, and most of these attempts have ended
             self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
         self._report_deleted_groups()  # a group may deliver and be deleted between two ticks
         self._send_unsent(encoder)
 
     def _send_unsent(self, encoder: AttemptEncoder | None = None) -> None:
-        """Send one message. If more attempts remain, it is a full one, so `drained` follows."""
+        """Send at most one response. If attempts remain, that response was full, so `drained` will be called."""
         if self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
             self._send_some(encoder or AttemptEncoder(self._server.store, self._server.tasks))
         if self._is_leaving and not self._unsent:
@@ -292,10 +295,10 @@ class WorkerStream:
     def _send_some(self, encoder: AttemptEncoder) -> None:
         store, holder = self._server.store, self._workers.cleanup.holder(self._worker, self._number)
         held = {} if holder is None else holder.held
-        who = self._login.identity()  # it cannot fail, since `check_again` has dropped such a stream
+        who = self._login.identity()  # this cannot fail, since `check_again` drops a stream without a valid login
         queues, ledger = () if holder is None else holder.queues, self._server.tasks.ledger
         if store.auth.enabled and refuse_work_guarded(store.auth, queues, who, ledger) is not None:
-            self._close(PERMISSION_DENIED, is_denied=True)  # a subscription has got other keys since the last tick
+            self._close(PERMISSION_DENIED, is_denied=True)  # a subscription's keys have changed since the last tick
             return
         parts = [self._server.header(store.current_revision)]
         cancelled: list[int] = []
@@ -321,7 +324,9 @@ class WorkerStream:
         self._send(pb.TaskWorkResponse(cancelled=tokens))
 
     def _report_deleted_groups(self) -> None:
-        """This is not an error of the stream, because older clients would take NOT_FOUND for an expired lease."""
+        """Report deleted subscriptions in a response. Older clients would take a NOT_FOUND error for an
+        expired lease.
+        """
         holder, sources = self._workers.cleanup.holder(self._worker, self._number), self._server.tasks.ledger.sources
         if not (sources or self._groups):
             return
@@ -330,7 +335,7 @@ class WorkerStream:
             self._send(pb.TaskWorkResponse(is_deleted=True))
 
     def _report_pause(self) -> None:
-        """An ordered subscriber reads the history itself, so only it can obey a pause."""
+        """Report a pause to an ordered subscriber. It reads the history itself, so the cluster cannot pause it."""
         ledger = self._server.tasks.ledger
         for name in self._groups:
             if ledger.sources[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:
@@ -346,10 +351,10 @@ class WorkerStream:
     # Time
 
     def tick(self, now: float) -> None:
-        """Give up attempts without a sign of life, and write down how far the others are."""
+        """Fail the attempts whose heartbeats have timed out, and propose the progress of the other attempts."""
         self.check_again()  # a subscription may have other keys by now
         if self._workers.cleanup.holder(self._worker, self._number) is None:
-            self._close(None)  # its lease has ended, or it has connected to another member
+            self._close(None)  # the worker's lease has expired, or the worker has connected to another member
         if self._is_dropped:
             return
         self._report_deleted_groups()
@@ -375,7 +380,7 @@ class WorkerStream:
                 self._propose(pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, beats=beats, is_beat=True)))
 
     def _propose(self, command: pb.TaskCommand) -> None:
-        """What is lost on its way is seen again by a later tick."""
+        """Propose a command without retries. If the proposal is lost, a later tick makes another."""
         propose_as_member(self._server, command, lambda _: None)
 
     # The stream
@@ -385,7 +390,7 @@ class WorkerStream:
             self._send_unsent()
 
     def half_closed(self) -> None:
-        """It says nothing more, so it does not work any more; it may still wait for an answer."""
+        """The worker is leaving: close the stream once its pending responses are sent."""
         self._is_leaving = True
         if self._is_told or not self._worker:
             self._send_unsent()
@@ -394,7 +399,7 @@ class WorkerStream:
         self._drop(is_denied=False)
 
     def _close(self, error: KvError | None, *, is_denied: bool = False) -> None:
-        """Clean up at once, since the client may never read the end of the stream."""
+        """Close the stream and clean up at once, since the client may never read the stream's end."""
         self._drop(is_denied=is_denied)
         self.stream.close(error)
 

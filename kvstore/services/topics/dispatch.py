@@ -37,13 +37,13 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.topics.gaps import row_after
 from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
 
-WINDOW: Final = 1000  # changes in a queue; when half of them are done, the next ones come
-FED_MAX: Final = 500  # in one entry
-DEFERRED_MAX: Final = 64  # keys of one group; their offsets are written whenever its queue changes
-KEY_BYTES_MAX: Final = 1024  # of a key that is shown beside its task, so that a feed is never too large
-PASSED_MAX: Final = 10_000  # revisions without a wanted change, until the offset is moved
+WINDOW: Final = 1000  # messages in a group's queue; it is refilled when half of them have finished
+FED_MAX: Final = 500  # messages in one log entry
+DEFERRED_MAX: Final = 64  # deferred keys per group; their offsets are written whenever the group's queue changes
+KEY_BYTES_MAX: Final = 1024  # a task stores at most this much of its message's key, which bounds a log entry
+PASSED_MAX: Final = 10_000  # the offset is moved after this many revisions without a wanted change
 READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
-CALM_POLLS: Final = 8  # polls that a stalled window waits after no key could be deferred
+CALM_POLLS: Final = 8  # polls that a stalled dispatcher skips after it found no key to defer
 
 Bounds = tuple[bytes, bytes | None]
 
@@ -54,7 +54,7 @@ class Shared:
 
     def __init__(self, server: KvServer) -> None:
         self.server = server
-        self.count = 0  # of the dispatchers
+        self.count = 0  # the number of running dispatchers
         self.full: dict[str, Dispatcher] = {}  # by queue: the dispatchers that wait for room in their windows
         self.tails: dict[str, asyncio.Event] = {}  # by task id: set when this last message of a deferred key finishes
         self.reads = asyncio.Semaphore(READS_MAX)
@@ -77,12 +77,12 @@ class Dispatcher:
         self._shares: dict[bytes, int] = {}  # by deferred key: at least the number of its messages in the queue
         self._wake = asyncio.Event()
         self._polled = 0  # the messages in the full queue at the last poll
-        self._drained = 0  # how many fewer they were than at the poll before
+        self._drained = 0  # how much that number had fallen since the poll before
         self._calm = 0  # polls to skip
         self._overflow = 0  # how many messages may wait behind another one without counting for the window
 
     async def run(self) -> None:
-        """Raises an ExceptionGroup."""
+        """Dispatch until an error occurs, which is raised in an ExceptionGroup."""
         async with self._tasks:
             for key in self._source.deferred:
                 self._tasks.create_task(self._follow_key(key.order))
@@ -102,9 +102,9 @@ class Dispatcher:
                         await self._propose(_end_of(last))
 
     async def _read(self, first: int, last: int) -> None:
-        """Propose what the subscription wants of these revisions."""
+        """Propose the changes of these revisions that the subscription wants."""
         begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)  # 0: whatever is known
-        is_urgent = self._shared.count <= READS_MAX  # without a pause, the proposal is in time for the next entry
+        is_urgent = self._shared.count <= READS_MAX  # an urgent read skips its pause, to be in time for the next entry
         while begin < end:
             found, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
             is_urgent = False
@@ -126,7 +126,7 @@ class Dispatcher:
         """Return the wanted changes among the next events, and where to continue. No value is kept."""
         async with self._shared.reads:
             if not is_urgent:
-                await asyncio.sleep(0)  # or all subscriptions would read in one turn of the loop
+                await asyncio.sleep(0)  # otherwise all subscriptions would read in one turn of the loop
             if after.revision:  # retention may have moved the offset, and pruned the revisions before it
                 begin = max(begin, row_after(after))
             async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
@@ -137,14 +137,14 @@ class Dispatcher:
     def _wanted(self, events: list[StoredEvent]) -> list[Fed]:
         pattern, kind = pattern_of(self._source), self._source.kind
         keyed = [(row, event_key(event)) for row, event in events if is_of_kind(kind, event)]
-        # Messages of a topic have few keys.
+        # The messages of a topic share few keys, so each key is matched and encoded once.
         common = {key: _fed(self._queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
         return [_placed(common[key], row) for row, key in keyed if key in common]
 
     async def _propose(
         self, place: Place, changes: Sequence[Fed] = (), deferred: Sequence[DeferredKey] | None = None
     ) -> None:
-        """Raises KvError. The proposal may still be applied then."""
+        """Propose changes and the group's new offset. Raises KvError, and the proposal may still be applied then."""
         source = self._source
         self._check_unchanged()
         feed = TasksFeed(
@@ -192,7 +192,7 @@ class Dispatcher:
                     if self._room() > 0:
                         return
         finally:
-            if self._shared.full.get(self._queue) is self:  # its successor may be waiting already
+            if self._shared.full.get(self._queue) is self:  # a restarted dispatcher may be waiting already
                 del self._shared.full[self._queue]
 
     def wake_if_room(self) -> None:
@@ -200,7 +200,7 @@ class Dispatcher:
             self._wake.set()
 
     def wake_if_stalled(self) -> None:
-        """The window is stalled if it has been full for a whole poll, and yet consumers have almost nothing to take."""
+        """Wake the dispatcher if its window has been full for a whole poll while consumers have almost no work."""
         queue, before = self._ledger.queues.get(self._queue), self._polled
         self._polled = fed(self._ledger, self._queue)
         self._calm = max(self._calm - 1, 0)
@@ -255,7 +255,8 @@ class Dispatcher:
             if found:
                 bounds = _narrowed(self._bounds, found[0].key)
             async with self._proposing:
-                if len(found) < FED_MAX:  # the group's offset may have moved during the search, but now it cannot
+                # The group's offset may have moved during the search; the lock now holds it still
+                if len(found) < FED_MAX:
                     found += (await self._find_of_key(order, bounds, reached))[0]
                 is_behind, found = len(found) >= FED_MAX, found[:FED_MAX]
                 others = [key for key in source.deferred if key.order != order]
@@ -278,7 +279,7 @@ class Dispatcher:
                     del self._shared.tails[tail]
 
     async def _find_of_key(self, order: bytes, bounds: Bounds, after: Place) -> tuple[list[Fed], Place]:
-        """Return a key's messages from `after` to the group's offset, or FED_MAX and more, and the group's offset."""
+        """Return a key's messages after `after`, and the group's offset. The search stops there or at FED_MAX."""
         head = Place(revision=self._source.place.revision, sub=self._source.place.sub)
         found: list[Fed] = []
         begin, end = row_after(after), row_after(head)

@@ -15,9 +15,9 @@ from kvstore.state.topics.gaps import row_after
 
 log = structlog.get_logger(__name__)
 
-POLL_SECONDS: Final = 0.25  # whether this member leads, and whether a full window is stalled
+POLL_SECONDS: Final = 0.25  # how often to check for a change of leadership, and for stalled windows
 RETRY_SECONDS: Final = 0.2
-RETRY_SECONDS_MAX: Final = 10.0  # as while the cluster has an alarm
+RETRY_SECONDS_MAX: Final = 10.0  # the backoff's limit, for lasting failures such as an alarm
 
 
 @final
@@ -27,7 +27,7 @@ class Dispatchers:
     def __init__(self, server: KvServer) -> None:
         self._server = server
         self._shared = Shared(server)
-        self._leads = False  # when `look` was called last
+        self._leads = False  # whether this member was the leader at the last `look`
         self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
         self._background = Background()
         server.tasks.on_events.append(self._on_events)
@@ -53,7 +53,7 @@ class Dispatchers:
             source = ledger.sources.get(queue) if leads else None
             id_, dispatcher = self._dispatchers.get(queue, (0, None))
             if source is not None and source.is_ordered:
-                source = None  # its subscriber reads the history itself
+                source = None  # an ordered subscriber reads the history itself
             if dispatcher is not None and (source is None or source.id != id_):
                 dispatcher.cancel()
                 del self._dispatchers[queue]

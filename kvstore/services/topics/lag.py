@@ -25,9 +25,9 @@ from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of, subscribers, unregistered
 from kvstore.state.topics.selection import is_of_kind, is_reclaimed, is_wanted, pattern_of
 
-UNREAD_MAX: Final = 10_000  # changes that are counted
+UNREAD_MAX: Final = 10_000  # counting stops at this many unread changes
 MEASURE_SECONDS: Final = 1.0
-STRIDE: Final = 50_000  # revisions that are searched between two looks at the clock
+STRIDE: Final = 50_000  # revisions that are searched between two checks of the deadline
 CONSUMER_LENGTH_MAX: Final = 128
 
 
@@ -36,7 +36,7 @@ class _Count:
     of: tuple[object, ...]  # what must stay the same for the count to be continued
     next_row: bytes
     unread: int = 0
-    time: float = 0.0  # when it was last continued
+    time: float = 0.0  # when the count was last continued
 
 
 @final
@@ -78,7 +78,7 @@ class LagMeter:
             one.active_consumer = text or f"lease {locks[0].lease:x}"
 
     def _may_have_unread(self, one: Subscription) -> bool:
-        """A group whose queue is not full has all its messages in that queue."""
+        """Whether the history must be searched. A group whose queue is not full has all its messages in that queue."""
         if one.is_ordered:
             return bool(one.key)
         queued = dispatch.fed(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + one.name)
@@ -118,7 +118,7 @@ class LagMeter:
 def _unread_among(
     events: list[StoredEvent], records: Records, source: Subscription, head: bytes, deferred: dict[bytes, bytes]
 ) -> int:
-    """Count the wanted events from the row `head` on. A deferred key has its own first row, by its order."""
+    """Count the wanted events from the row `head` on. `deferred` has the first row of each deferred key, by digest."""
     pattern, queue = pattern_of(source), SUBSCRIPTION_QUEUE + source.name
     if pattern is not None:
         events = [one for one in events if not is_reclaimed(records, *one)]

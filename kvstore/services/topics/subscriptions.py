@@ -41,15 +41,16 @@ from kvstore.state.tasks.timer_rows import SECOND
 from kvstore.state.topics.offsets import stored_offset
 from kvstore.state.topics.subscriptions import NO_KEYS
 
-SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # it is part of the name of a queue
-KEY_BYTES_MAX: Final = 4096  # every member has all subscriptions in memory
+SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # the name is part of a queue's name
+KEY_BYTES_MAX: Final = 4096  # bounded, because every member has all subscriptions in memory
 PAGE: Final = 500  # subscriptions in a response, and tasks that are cancelled at a time
 SKEW_SECONDS: Final = 2  # how far a start may lie in the future, because the client's clock may be ahead
 CLEARING_POLL_SECONDS: Final = 0.05
-CLEARING_POLLS: Final = 40  # a response waits this often for the old messages to be removed
+CLEARING_POLLS: Final = 40  # how many polls a response waits for the old messages to be removed
 
 _ORDERED: Final = "ordered subscriptions"
-_GIVEN: Final = frozenset(("name", "key", "range_end", "pattern", "kind", "is_ordered", *OPTIONS))  # by a client
+# The fields that a client may set
+_GIVEN: Final = frozenset(("name", "key", "range_end", "pattern", "kind", "is_ordered", *OPTIONS))
 
 
 @final
@@ -144,7 +145,8 @@ class SubscriptionService:
         if is_new_pattern and (error := foreign_syntax(wanted.pattern)) and not self._has_topic(wanted):
             raise bad_request(error)
         if request.keep and (has_offset if wanted.is_ordered else known is not None):
-            request.ClearField("from_revision")  # it has started already, so its start may be pruned by now
+            # The subscription has started already, and its start may be pruned by now
+            request.ClearField("from_revision")
             request.from_time = 0
         if request.from_time:
             request.from_revision = self._revision_since(request.from_time)
@@ -193,7 +195,8 @@ class SubscriptionService:
         await self._server.features.require(CONSUMER_GROUPS)
         if self._is_unregistered(request.name):
             await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
-        # At the level, apply removes the unfinished messages, and the queue may soon have those of a new subscription.
+        # From LEVEL_DELIVERY on, only dead letters are cancelled here: apply removes the unfinished messages, and a new
+        # subscription may soon add its own.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
         await self._propose(call, TaskCommand(delete_subscription=request))
         store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
@@ -225,7 +228,7 @@ class SubscriptionService:
         await self._server.linearizable()
         self._may_list(call)
         found = await self._lag.measure(request.after, PAGE + 1)
-        who, table = self._may_list(call), self._server.store.auth  # again, since counting takes time
+        who, table = self._may_list(call), self._server.store.auth  # check again, since measuring takes time
         for one in found:
             if table.refuse_read(who, one.key, one.range_end) is not None:
                 one.key, one.range_end, one.pattern, one.unread = b"", b"", "", 0

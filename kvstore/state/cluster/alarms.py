@@ -98,7 +98,7 @@ def apply_alarm(group: WriteGroup, request: AlarmRequest) -> AppliedResult:
 
 
 def refusal(alarms: Raised, request: Request, txn: AnyTxn | None) -> KvError | None:
-    """Why a request is refused, or None. It depends only on the request and the alarms, never on a member's quota."""
+    """Return why the alarms refuse a request, or None. This never depends on a member's own quota."""
     op = request.WhichOneof("op")
     if AlarmType.CORRUPT in alarms and op in _WRITES:
         return errors.CORRUPT

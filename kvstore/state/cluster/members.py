@@ -43,7 +43,7 @@ _REMOVED_END: Final = schema.CLUSTER + b"removed0"
 _VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 bytes; missing if it was never set
 _INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
 _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
-_TIMELINE: Final = schema.CLUSTER + b"timeline"  # its name; missing until a member ships the log
+_TIMELINE: Final = schema.CLUSTER + b"timeline"  # the timeline's name; missing until a member ships the log
 _LINEAGE: Final = schema.CLUSTER + b"lineage"  # kvstore/backup/complete/lineage.py; no log entry reads or changes it
 
 OTHER_INSTANCE: Final = KvError(
@@ -57,7 +57,7 @@ class Member:
     peer_urls: tuple[str, ...]
     name: str = ""  # empty until the member has started
     client_urls: tuple[str, ...] = ()
-    instance: int = 0  # of its data directory; 0 until it has started
+    instance: int = 0  # identifies the member's data directory; 0 until the member has started
     is_learner: bool = False
 
     def message(self) -> rpc_pb2.Member:
