@@ -43,7 +43,7 @@ MODULES: Final = {
     "kvstore/server": "leases lessor",
     "kvstore/server/members": "traffic",
     "kvstore/server/requests": "batcher entry_clock headers idempotency_tags linger proposal reads",
-    "kvstore/services": "kv lease writes",
+    "kvstore/services": "calls kv lease writes",
     "kvstore/services/tasks": "attempt_encoder checks completions service workers",
     "kvstore/rpc/http2": "connection frames headers hpack outbox",
     "kvstore/rpc/wire": "deadlines framing headers metadata session",

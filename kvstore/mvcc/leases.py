@@ -68,17 +68,15 @@ async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]
 
 async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:
     """The keys bound to a lease, in key order. Raises KvError if they do not fit into the budget for responses."""
-    budget, meter = reader.budget(), Meter(reader.responses)
+    budget = reader.budget()
     found: list[bytes] = []
-    try:
+    with Meter(reader.responses) as meter:
         for key in _stored_keys(reader.scan(*schema.leased_rows(lease))):
             kv = reader.get_latest(key)
             if kv is not None and lease_of(kv) == lease:
                 meter.keep([key])
                 found.append(key)
             await budget.pause_if_spent()
-    finally:
-        meter.release()
     return found
 
 

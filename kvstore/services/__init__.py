@@ -8,6 +8,7 @@ from kvstore.errors import NOT_APPLIED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, v3election_pb2_grpc, v3lock_pb2_grpc
 from kvstore.pb.quota_pb2_grpc import add_QuotasServicer_to_server
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services import health
 from kvstore.services.auth import AuthService
@@ -16,6 +17,7 @@ from kvstore.services.election import ElectionService
 from kvstore.services.history.service import HistoryService
 from kvstore.services.keys import KeysService
 from kvstore.services.kv import KvService
+from kvstore.services.leader_streams import LeaderStreams
 from kvstore.services.lease import LeaseService
 from kvstore.services.lock import LockService
 from kvstore.services.lock_queue import Waiters
@@ -27,7 +29,6 @@ from kvstore.services.range_stream import RangeStreamService
 from kvstore.services.tasks.jobs import MemberJobs
 from kvstore.services.tasks.service import TaskService
 from kvstore.services.topics.dispatchers import Dispatchers
-from kvstore.services.topics.gaps import GapService
 from kvstore.services.topics.subscriptions import SubscriptionService
 from kvstore.services.watch import WatchService
 from kvstore.services.writes import Writes
@@ -35,94 +36,64 @@ from kvstore.services.writes import Writes
 
 @final
 class Services:
-    """The services that have background tasks, to start and stop them."""
+    """The services that have state or background tasks."""
 
-    def __init__(
-        self,
-        kv: KvService,
-        keys: KeysService,
-        watch: WatchService,
-        lease: LeaseService,
-        tasks: TaskService,
-        dispatchers: Dispatchers,
-        jobs: MemberJobs,
-        waiters: Waiters,
-        writes: Writes,
-    ) -> None:
-        self._writes = writes
-        self._waiters = waiters
-        self._kv = kv
-        self._keys = keys
-        self._watch = watch
-        self._lease = lease
-        self._tasks = tasks
-        self._dispatchers = dispatchers
-        self._jobs = jobs
+    def __init__(self, server: KvServer) -> None:
+        self._background = background = Background()
+        writes = Writes(server, background)
+        self.kv = KvService(server, writes, background)
+        self.keys = KeysService(server, writes, background)
+        leader_streams = LeaderStreams(server)
+        self.watch = WatchService(server, leader_streams)
+        self.lease = LeaseService(server, writes, leader_streams, background)
+        self.tasks = TaskService(server, writes, background)
+        self.waiters = Waiters()
+        self._dispatchers = Dispatchers(server, background)
+        self._jobs = MemberJobs(server)
 
     def start(self) -> None:
-        self._watch.start()
-        self._lease.start()
-        self._tasks.start()
-        self._dispatchers.start()
-        self._jobs.start()
+        self._background.start(self.watch.catch_up())
+        for service in (self.watch, self.tasks, self._dispatchers, self._jobs):
+            self._background.start(service.run())
 
     async def stop(self) -> None:
-        """Call it after the front has stopped."""
-        await self._waiters.stop()
-        await self._jobs.stop()
-        await self._watch.stop()
-        await self._lease.stop()
-        await self._dispatchers.stop()
-        await self._tasks.stop()
-        await self._keys.stop()
-        await self._kv.stop()
-        await self._writes.stop()
+        """Call this after the RPC server has closed its connections. Calls in flight get no response."""
+        await self.waiters.stop()
+        await self._background.stop()
 
 
 def register(rpc: RpcServer, server: KvServer) -> Services:
-    """Add all services to a front that has not started yet."""
+    """Add all services to an RPC server that has not started yet."""
     rpc.refusal = partial(_refusal, server)
     rpc.is_leaderless = lambda: not server.has_leader
     rpc.declares = METHODS.__contains__
     rpc.guard = server.auth
     server.user_quotas.guard(rpc)
-    writes = Writes(server)
-    kv = KvService(server, writes)
-    kv.register(rpc)
-    keys = KeysService(server, writes)
-    keys.register(rpc)
+    services = Services(server)
+    subscriptions = SubscriptionService(server, services.tasks)
+    for service in (services.kv, services.keys, services.watch, services.lease, services.tasks, subscriptions):
+        service.register(rpc)
     RangeStreamService(server).register(rpc)
-    watch = WatchService(server)
-    watch.register(rpc)
-    lease = LeaseService(server)
-    lease.register(rpc)
-    tasks = TaskService(server, writes)
-    tasks.register(rpc)
-    subscriptions = SubscriptionService(server, tasks)
-    subscriptions.register(rpc)
-    GapService(server, tasks).register(rpc)
+    for_locks = (rpc.local, server.auth, services.waiters)
     rpc.add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, _make(ClusterService, server))
     rpc.add_servicer(rpc_pb2_grpc.add_MaintenanceServicer_to_server, _make(MaintenanceService, server))
     rpc.add_servicer(peer_pb2_grpc.add_PeersServicer_to_server, _make(PeersService, server))
     rpc.add_servicer(history_pb2_grpc.add_HistoryServicer_to_server, _make(HistoryService, server))
     rpc.add_servicer(rpc_pb2_grpc.add_AuthServicer_to_server, _make(AuthService, server))
     rpc.add_servicer(add_QuotasServicer_to_server, _make(QuotaService, server))
-    waiters = Waiters()
-    rpc.add_servicer(v3lock_pb2_grpc.add_LockServicer_to_server, _make(LockService, rpc.local, server.auth, waiters))
-    rpc.add_servicer(
-        v3election_pb2_grpc.add_ElectionServicer_to_server, _make(ElectionService, rpc.local, server.auth, waiters)
-    )
+    rpc.add_servicer(v3lock_pb2_grpc.add_LockServicer_to_server, _make(LockService, *for_locks))
+    rpc.add_servicer(v3election_pb2_grpc.add_ElectionServicer_to_server, _make(ElectionService, *for_locks))
     health.register(rpc)
     if server.config.enable_grpc_reflection:
         from kvstore.services import reflection
 
         reflection.register(rpc)
-    return Services(kv, keys, watch, lease, tasks, subscriptions.dispatchers, MemberJobs(server), waiters, writes)
+    return services
 
 
-# What every member answers: questions about itself.
+# Every member serves these requests about itself, even before it has caught up.
 STATUS_METHODS = frozenset(("/etcdserverpb.Maintenance/Status", "/kvstore.v1.Peers/Features", "/kvstore.v1.Peers/List"))
-# A learner also answers reads that may be stale. Range checks the request for that.
+# A learner also serves reads that may be stale. Range itself refuses linearizable reads.
 LEARNER_METHODS = STATUS_METHODS | {
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -138,5 +109,5 @@ def _refusal(server: KvServer, method: str) -> KvError | None:
 
 
 def _make(servicer: Any, *arguments: object) -> Any:
-    """Create a servicer. For type checkers its generated base is abstract; a missing method answers UNIMPLEMENTED."""
+    """Create a servicer. Type checkers take its generated base for abstract; a missing method is UNIMPLEMENTED."""
     return servicer(*arguments)

@@ -9,17 +9,7 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
-from kvstore.pb.v3election_pb2 import (
-    CampaignRequest,
-    CampaignResponse,
-    LeaderKey,
-    LeaderRequest,
-    LeaderResponse,
-    ProclaimRequest,
-    ProclaimResponse,
-    ResignRequest,
-    ResignResponse,
-)
+from kvstore.pb import v3election_pb2 as pb
 from kvstore.pb.v3election_pb2_grpc import ElectionServicer
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalMethods
@@ -40,7 +30,7 @@ class ElectionService(ElectionServicer):
         self._auth = auth
         self._waiters = waiters
 
-    async def Campaign(self, request: CampaignRequest, context: Any) -> CampaignResponse:
+    async def Campaign(self, request: pb.CampaignRequest, context: Any) -> pb.CampaignResponse:
         """Wait without a time limit until the caller leads. As in etcd, the header dates from when the caller
         joined.
         """
@@ -56,41 +46,41 @@ class ElectionService(ElectionServicer):
             # The lease may have expired while the caller waited. etcd does not check that, and reports a victory.
             if not (await queue.wait_first(contender)).kvs:
                 raise NOT_LEADER.fresh()
-        leader = LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)
-        return CampaignResponse(header=joined.header, leader=leader)
+        leader = pb.LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)
+        return pb.CampaignResponse(header=joined.header, leader=leader)
 
-    async def Proclaim(self, request: ProclaimRequest, context: Any) -> ProclaimResponse:
+    async def Proclaim(self, request: pb.ProclaimRequest, context: Any) -> pb.ProclaimResponse:
         contender = _contender(self._inner(context), request)
         if not contender.lease:
             contender.lease = await new_lease(self._inner(context))
         return await self._proclaim(contender, request.value)
 
-    async def _proclaim(self, contender: Contender, value: bytes) -> ProclaimResponse:
+    async def _proclaim(self, contender: Contender, value: bytes) -> pb.ProclaimResponse:
         put = await contender.put(value)
         if not put.succeeded:
             raise NOT_LEADER.fresh()
-        return ProclaimResponse(header=put.header)
+        return pb.ProclaimResponse(header=put.header)
 
-    async def Leader(self, request: LeaderRequest, context: Any) -> LeaderResponse:
+    async def Leader(self, request: pb.LeaderRequest, context: Any) -> pb.LeaderResponse:
         found = await Queue(self._waiters, self._inner(context), request.name).first()
         if not found.kvs:
             raise NO_LEADER.fresh()
-        return LeaderResponse(header=found.header, kv=found.kvs[0])
+        return pb.LeaderResponse(header=found.header, kv=found.kvs[0])
 
-    async def Observe(self, request: LeaderRequest, context: Any) -> AsyncIterator[LeaderResponse]:
+    async def Observe(self, request: pb.LeaderRequest, context: Any) -> AsyncIterator[pb.LeaderResponse]:
         """Stream the leader's value whenever the leader changes or proclaims a new value."""
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             async with aclosing(queue.observe()) as values:
                 async for header, kv in values:
-                    yield LeaderResponse(header=header, kv=kv)
+                    yield pb.LeaderResponse(header=header, kv=kv)
 
-    async def Resign(self, request: ResignRequest, context: Any) -> ResignResponse:
+    async def Resign(self, request: pb.ResignRequest, context: Any) -> pb.ResignResponse:
         """Give up leadership. As in etcd, this also succeeds for a contender that no longer leads."""
-        return ResignResponse(header=(await _contender(self._inner(context), request).delete()).header)
+        return pb.ResignResponse(header=(await _contender(self._inner(context), request).delete()).header)
 
 
-def _contender(inner: InnerClient, request: ProclaimRequest | ResignRequest) -> Contender:
+def _contender(inner: InnerClient, request: pb.ProclaimRequest | pb.ResignRequest) -> Contender:
     """Return the contender that the request's `leader` field names. That field comes from Campaign's response."""
     if not request.HasField("leader"):
         raise MISSING_LEADER.fresh()

@@ -12,6 +12,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvstore.errors import MALFORMED, Code, KvError
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.services.calls import parsed
 
 PREFIX: Final = "/grpc.health.v1.Health/"
 SERVING: Final = HealthCheckResponse(status=HealthCheckResponse.SERVING)
@@ -28,13 +29,8 @@ def register(rpc: RpcServer) -> None:
 
 
 def _check(calls: list[Call]) -> None:
-    for call in calls:
-        try:
-            asked = HealthCheckRequest.FromString(call.request)
-        except DecodeError:
-            call.fail(MALFORMED)
-            continue
-        if asked.service:
+    for call, request in parsed(calls, HealthCheckRequest.FromString):
+        if request.service:
             call.fail(NO_SUCH_SERVICE)
         else:
             call.reply(SERVING.SerializeToString())

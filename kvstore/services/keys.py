@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, final
 
-import structlog
-
 from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import Identity
 from kvstore.common.key_ranges import range_bounds
@@ -17,19 +15,18 @@ from kvstore.errors import KEY_NOT_PROVIDED, KvError
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.keys_pb2 import FindTtlRequest, FindTtlResponse, KeysPutRequest, KeysTxnRequest, TimeToLiveRequest
-from kvstore.rpc.server.base import UNEXPECTED, Call
+from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
-from kvstore.services.kv import LONG_READS_MAX, parsed
+from kvstore.services.calls import fail_on_error, parsed
+from kvstore.services.kv import LONG_READS_MAX
 from kvstore.services.permissions import check
 from kvstore.services.writes import Writes
 from kvstore.state.checks import check_put, check_ttl
 from kvstore.state.command import Op
 from kvstore.state.expiry import first_with_ttl, time_to_live
 from kvstore.state.txn import read_txn
-
-log = structlog.get_logger(__name__)
 
 # Tags of KeysOp.request
 _PUT: Final = b"\x12"
@@ -52,10 +49,10 @@ def _check_put(request: KeysPutRequest) -> None:
 
 @final
 class KeysService:
-    def __init__(self, server: KvServer, writes: Writes) -> None:
+    def __init__(self, server: KvServer, writes: Writes, background: Background) -> None:
         self._server = server
         self._writes = writes
-        self._background = Background()
+        self._background = background
         self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
 
     def register(self, rpc: RpcServer) -> None:
@@ -66,16 +63,13 @@ class KeysService:
         rpc.add_calls("/kvstore.v1.Keys/FindTtl", self._find_ttl)
         rpc.add_calls("/kvstore.v1.Keys/Txn", partial(self._write, _TXN))
 
-    async def stop(self) -> None:
-        await self._background.stop()
-
     # Writes
 
     def _put(self, calls: list[Call]) -> None:
         self._write(_PUT, [call for call, _ in parsed(calls, KeysPutRequest.FromString, _check_put)])
 
-    def _write(self, tag: bytes, calls: list[Call]) -> None:
-        for call, txn in self._writes.write(Op.KEYS, calls, tag):
+    def _write(self, arm: bytes, calls: list[Call]) -> None:
+        for call, txn in self._writes.write(Op.KEYS, calls, arm):
             self._background.start(self._read(call, partial(_read_txn, txn)))
 
     # Reads
@@ -103,24 +97,14 @@ class KeysService:
     async def _read(self, call: Call, read: LongRead) -> None:
         """Serve a linearizable read that may take long."""
         server = self._server
-        meter = Meter(server.store.responses)
-        try:
+        with fail_on_error(call, "could not read TTLs"):
             await server.linearizable()
             async with self._long_reads:
                 await asyncio.sleep(0)  # otherwise any number of short reads would run in one turn of the loop
-                with server.store.view() as view:
+                with server.store.view() as view, Meter(server.store.responses) as meter:
                     body = await read(view, server.auth.identify(call), meter)
                     response = server.header(view.current_revision) + body
-        except KvError as error:
-            call.fail(error.fresh())
-        except Exception:  # nothing above would answer the caller
-            log.exception("could not read TTLs")
-            call.fail(UNEXPECTED)
-        else:
-            meter.release()  # the RPC server counts the response from now on
-            call.reply(response)
-        finally:
-            meter.release()
+            call.reply(response)  # the RPC server counts the response's memory from here on
 
 
 async def _read_txn(request: KeysTxnRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:

@@ -14,18 +14,16 @@ that may need it waits for threads first (mvcc/engine/cold_reads.py), and is the
 """
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.histogram import RANGES, REQUESTS, Histogram
 from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS
-from kvstore.errors import MALFORMED, NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
+from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, RESPONSE_MEMORY_FULL, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import point_response, range_response
 from kvstore.mvcc.reads.meter import Meter
@@ -37,9 +35,10 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
+from kvstore.services.calls import fail_on_error, parsed
 from kvstore.services.permissions import check, is_only_learner
 from kvstore.services.writes import Writes, request_id_of
-from kvstore.state.checks import check_compaction, check_range
+from kvstore.state.checks import check_range
 from kvstore.state.command import Op
 from kvstore.state.plain_puts import is_guarded_put, is_plain_put
 from kvstore.state.txn import read_txn
@@ -63,7 +62,6 @@ TOO_STALE: Final = KvError(
     Code.UNAVAILABLE, f"kvstore: this member does not reach the leader, and may lack more than {MAX_STALENESS} allows"
 )
 
-Message = TypeVar("Message")
 Query = RangeRequest | TxnRequest
 Read = Query | bytes  # bytes: just a key, which is the most common read
 
@@ -87,13 +85,13 @@ def refuse_read(table: AuthTable, who: Identity, request: Read) -> KvError | Non
 
 
 class KvService:
-    def __init__(self, server: KvServer, writes: Writes) -> None:
+    def __init__(self, server: KvServer, writes: Writes, background: Background) -> None:
         self._server = server
         self._writes = writes
         self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
         self._paced_reads = asyncio.Lock()
         self._waiting_reads = asyncio.Lock()
-        self._background = Background()
+        self._background = background
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_calls("/etcdserverpb.KV/Range", self.range)
@@ -115,7 +113,7 @@ class KvService:
 
     def compact(self, calls: list[Call]) -> None:
         logical: list[Call] = []
-        for call, request in parsed(calls, CompactionRequest.FromString, check_compaction):
+        for call, request in parsed(calls, CompactionRequest.FromString):
             if request.physical:
                 self._background.start(self._compact_physically(call))
             else:
@@ -305,11 +303,8 @@ class KvService:
         """Serve one read per turn of the loop, since thousands of large values would block the loop for seconds."""
         for read in reads:
             async with self._paced_reads:
-                try:
+                with fail_on_error(read[0], "read failed"):
                     self._read_now([read], began, False)
-                except Exception:  # nothing above would answer the caller
-                    log.exception("read failed")
-                    read[0].fail(UNEXPECTED)
                 await asyncio.sleep(0)
 
     def _check_read(self, call: Call, request: Read, table: AuthTable) -> None:
@@ -318,15 +313,10 @@ class KvService:
 
     async def _read_long(self, call: Call, request: Query, began: float) -> None:
         since, good = Histogram.now(), False
-        try:
+        with fail_on_error(call, "read failed"):
             if not await self._read_view(call, request):
                 await self._read_when_there_is_room(call, request)
             good = True
-        except KvError as error:
-            call.fail(error.with_traceback(None))
-        except Exception:  # nothing above would answer the caller
-            log.exception("read failed")
-            call.fail(UNEXPECTED)
         _measure(request, began, since, good)
 
     async def _read_when_there_is_room(self, call: Call, request: Query) -> None:
@@ -370,10 +360,6 @@ class KvService:
             result = await read_txn(view, request, meter)
             return [self._server.header(result.revision) + result.body]
 
-    async def stop(self) -> None:
-        """End calls under way. They get no answer, since their connections are closed too."""
-        await self._background.stop()
-
 
 def _single_key(request: Read) -> bytes:
     """Return the key if the request reads only that key's newest value, and otherwise b""."""
@@ -406,21 +392,3 @@ def _measure_together(answered: int, reads: int, began: float, since: float) -> 
         now = Histogram.now()
         RANGES[True].observe((now - since) / reads, answered)
         REQUESTS["RANGE", True].observe(now - began, answered)
-
-
-def parsed(
-    calls: list[Call], parse: Callable[[bytes], Message], check: Callable[[Message], None]
-) -> list[tuple[Call, Message]]:
-    """Return the valid calls with their parsed requests, and fail the other calls."""
-    good = []
-    for call in calls:
-        try:
-            request = parse(call.request)
-            check(request)
-        except DecodeError:
-            call.fail(MALFORMED)
-        except KvError as error:
-            call.fail(error)
-        else:
-            good.append((call, request))
-    return good

@@ -10,7 +10,6 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any, Final, final
 
-import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import NOBODY, Identity
@@ -28,23 +27,20 @@ from kvstore.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from kvstore.rpc.server.base import UNEXPECTED, Call, Stream
+from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.kv import parsed
+from kvstore.services.calls import fail_on_error, parsed
 from kvstore.services.leader_streams import LeaderStreams
 from kvstore.services.permissions import check, check_leases
 from kvstore.services.watch import MALFORMED_MESSAGE
-from kvstore.services.writes import REQUEST_ID
-from kvstore.state.applier import Result
+from kvstore.services.writes import REQUEST_ID, Writes
 from kvstore.state.command import Op
 from kvstore.state.quota import LEASE_BYTES
 from raft.varint import varint
-
-log = structlog.get_logger(__name__)
 
 LEASES_MAX: Final = 1_000_000  # so many leases take about 190 MB of memory; further grants are refused
 QUEUED_BYTES_MAX: Final = 4 << 20  # the limit on a stream's unread responses
@@ -56,11 +52,12 @@ UNSIGNED: Final = 1 << 64  # added to a negative id, which is how protobuf encod
 
 @final
 class LeaseService:
-    def __init__(self, server: KvServer) -> None:
+    def __init__(self, server: KvServer, writes: Writes, leader_streams: LeaderStreams, background: Background) -> None:
         self._server = server
+        self._writes = writes
         self._leases = server.leases
-        self._leader_streams = LeaderStreams(server)
-        self._background = Background()
+        self._leader_streams = leader_streams
+        self._background = background
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_calls("/etcdserverpb.Lease/LeaseGrant", self.grant)
@@ -68,17 +65,6 @@ class LeaseService:
         rpc.add_calls("/etcdserverpb.Lease/LeaseTimeToLive", self.time_to_live)
         rpc.add_calls("/etcdserverpb.Lease/LeaseLeases", self.list_)
         rpc.add_stream("/etcdserverpb.Lease/LeaseKeepAlive", self.open)
-
-    def start(self) -> None:
-        self._background.start(self._tick())
-
-    async def stop(self) -> None:
-        await self._background.stop()
-
-    async def _tick(self) -> None:
-        while True:
-            self._leader_streams.tick(asyncio.get_running_loop().time())
-            await asyncio.sleep(self._leader_streams.seconds_max / 4)
 
     # Requests that go through the log
 
@@ -93,7 +79,7 @@ class LeaseService:
     def _grant(self, calls: list[Call], request_id: str) -> None:
         granted: list[tuple[Call, bytes]] = []
         room = LEASES_MAX - len(self._leases.lessor)
-        good = parsed(calls, LeaseGrantRequest.FromString, lambda _: None)  # apply checks them, after the alarms
+        good = parsed(calls, LeaseGrantRequest.FromString)  # apply checks them, after the alarms
         if self._server.quota.tight and not request_id:
             good = self._server.quota.admit(good, lambda _: LEASE_BYTES)
         for call, request in good:
@@ -114,7 +100,7 @@ class LeaseService:
         """Revoke leases. Each request is re-encoded, so that a client cannot set fields that only the leader
         may use.
         """
-        good = parsed(calls, LeaseRevokeRequest.FromString, lambda _: None)
+        good = parsed(calls, LeaseRevokeRequest.FromString)
         self._propose(
             Op.LEASE_REVOKE, [(call, LeaseRevoke(ids=[request.ID]).SerializeToString()) for call, request in good]
         )
@@ -131,20 +117,14 @@ class LeaseService:
             except KvError as error:
                 call.fail(error)
                 continue
-            done = partial(self._done, call)
+            done = partial(self._writes.respond, call)
             proposals.append(Proposal(op, raw, done, who.user, who.revision, request_id, tag=tag))
         self._server.propose(proposals)
-
-    def _done(self, call: Call, result: Result) -> None:
-        if isinstance(result, KvError):
-            call.fail(result)
-        else:
-            call.reply(self._server.header(result.revision) + result.body)
 
     # Requests that the lessor serves
 
     def time_to_live(self, calls: list[Call]) -> None:
-        for call, request in parsed(calls, LeaseTimeToLiveRequest.FromString, lambda _: None):
+        for call, request in parsed(calls, LeaseTimeToLiveRequest.FromString):
             self._background.start(self._answer(call, self._time_to_live(call, request.keys)))
 
     async def _time_to_live(self, call: Call, keys: bool) -> bytes:
@@ -159,18 +139,12 @@ class LeaseService:
         return body
 
     def list_(self, calls: list[Call]) -> None:
-        for call, _ in parsed(calls, LeaseLeasesRequest.FromString, lambda _: None):
+        for call, _ in parsed(calls, LeaseLeasesRequest.FromString):
             self._background.start(self._answer(call, self._listed(call)))
 
     async def _answer(self, call: Call, work: Coroutine[Any, Any, bytes]) -> None:
-        try:
+        with fail_on_error(call, "lease call failed"):
             body = await work
-        except KvError as error:
-            call.fail(error.with_traceback(None))
-        except Exception:  # nothing above would answer the caller
-            log.exception("lease call failed")
-            call.fail(UNEXPECTED)
-        else:
             call.reply(self._server.header(self._server.store.current_revision) + body)
 
     async def _listed(self, call: Call) -> bytes:
@@ -195,13 +169,7 @@ class LeaseService:
 class KeepAliveHandler:
     """One stream of keep-alives."""
 
-    def __init__(
-        self,
-        stream: Stream,
-        server: KvServer,
-        leader_streams: LeaderStreams,
-        background: Background,
-    ) -> None:
+    def __init__(self, stream: Stream, server: KvServer, leader_streams: LeaderStreams, background: Background) -> None:
         self._stream = stream
         self._server = server
         self._store, self._leases, self._headers = server.store, server.leases, server.headers

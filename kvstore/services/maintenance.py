@@ -9,25 +9,7 @@ from kvstore.common.histogram import HASHES, HASHES_BY_REVISION
 from kvstore.errors import NO_LEADER
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.erasing import comparable_view
-from kvstore.pb.rpc_pb2 import (
-    AlarmRequest,
-    AlarmResponse,
-    DefragmentRequest,
-    DefragmentResponse,
-    DowngradeRequest,
-    DowngradeResponse,
-    HashKVRequest,
-    HashKVResponse,
-    HashRequest,
-    HashResponse,
-    MoveLeaderRequest,
-    MoveLeaderResponse,
-    ResponseHeader,
-    SnapshotRequest,
-    SnapshotResponse,
-    StatusRequest,
-    StatusResponse,
-)
+from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import MaintenanceServicer
 from kvstore.server.maintenance.alarms import text_of
 from kvstore.server.server import KvServer
@@ -40,15 +22,15 @@ class MaintenanceService(MaintenanceServicer):
     def __init__(self, server: KvServer) -> None:
         self._server = server
 
-    def _header(self) -> ResponseHeader:
+    def _header(self) -> pb.ResponseHeader:
         return self._server.header_message(self._server.store.current_revision)
 
-    async def Status(self, request: StatusRequest, context: Any) -> StatusResponse:
+    async def Status(self, request: pb.StatusRequest, context: Any) -> pb.StatusResponse:
         server = self._server
         raft = server.status()
         size = server.store.size_bytes()
         leaderless = [] if server.has_leader else [NO_LEADER.message]
-        return StatusResponse(
+        return pb.StatusResponse(
             header=self._header(),
             version=ETCD_VERSION,
             dbSize=size,
@@ -64,57 +46,57 @@ class MaintenanceService(MaintenanceServicer):
             dbSizeQuota=server.quota.flag,
         )
 
-    async def HashKV(self, request: HashKVRequest, context: Any) -> HashKVResponse:
+    async def HashKV(self, request: pb.HashKVRequest, context: Any) -> pb.HashKVResponse:
         with await comparable_view(self._server.store) as view:
             with HASHES_BY_REVISION.time():
                 value, compact_revision, revision = await hash_kv(view, request.revision)
             header = self._server.header_message(view.current_revision)
-        return HashKVResponse(
+        return pb.HashKVResponse(
             header=header,
             hash=value,
             compact_revision=compact_revision or -1,  # as in etcd before the first compaction
             hash_revision=revision,
         )
 
-    async def Hash(self, request: HashRequest, context: Any) -> HashResponse:
+    async def Hash(self, request: pb.HashRequest, context: Any) -> pb.HashResponse:
         """Hash the keys. etcd hashes its file instead, but here files differ between members."""
         with await comparable_view(self._server.store) as view:
             with HASHES.time():
                 value, _, _ = await hash_kv(view, 0)
             header = self._server.header_message(view.current_revision)
-        return HashResponse(header=header, hash=value)
+        return pb.HashResponse(header=header, hash=value)
 
-    async def Alarm(self, request: AlarmRequest, context: Any) -> AlarmResponse:
-        if request.action != AlarmRequest.GET:
+    async def Alarm(self, request: pb.AlarmRequest, context: Any) -> pb.AlarmResponse:
+        if request.action != pb.AlarmRequest.GET:
             await check_root(self._server, context)
         response = await self._server.alarms.answer(request)
         response.header.CopyFrom(self._header())
         return response
 
-    async def Defragment(self, request: DefragmentRequest, context: Any) -> DefragmentResponse:
+    async def Defragment(self, request: pb.DefragmentRequest, context: Any) -> pb.DefragmentResponse:
         """Reclaim disk space. As in etcd, the response has no header."""
         await self._server.defragmenter.run()
-        return DefragmentResponse()
+        return pb.DefragmentResponse()
 
-    async def Downgrade(self, request: DowngradeRequest, context: Any) -> DowngradeResponse:
+    async def Downgrade(self, request: pb.DowngradeRequest, context: Any) -> pb.DowngradeResponse:
         await check_root(self._server, context)
         response = await self._server.versions.downgrade(request)
         response.header.CopyFrom(self._header())
         return response
 
-    async def MoveLeader(self, request: MoveLeaderRequest, context: Any) -> MoveLeaderResponse:
+    async def MoveLeader(self, request: pb.MoveLeaderRequest, context: Any) -> pb.MoveLeaderResponse:
         await self._server.move_leader(request.targetID)
-        return MoveLeaderResponse()
+        return pb.MoveLeaderResponse()
 
     @while_allowed(lambda table, who, _: table.refuse_root(who))
-    async def Snapshot(self, request: SnapshotRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
+    async def Snapshot(self, request: pb.SnapshotRequest, context: Any) -> AsyncIterator[pb.SnapshotResponse]:
         async with aclosing(until_stalled(self._server, self._snapshot())) as responses:
             async for response in responses:
                 yield response
 
-    async def _snapshot(self) -> AsyncGenerator[SnapshotResponse, None]:
+    async def _snapshot(self) -> AsyncGenerator[pb.SnapshotResponse, None]:
         async with self._server.snapshot_files.file() as file:
             async for blob, remaining in blobs(file):
-                yield SnapshotResponse(
+                yield pb.SnapshotResponse(
                     remaining_bytes=remaining, blob=blob, version=file.storage_version
                 )  # as in etcd, without a header

@@ -7,28 +7,7 @@ from typing import Any
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import MEMBER_NOT_FOUND
 from kvstore.mvcc import schema
-from kvstore.pb.peer_pb2 import (
-    BackupRequest,
-    CheckedMember,
-    CheckRequest,
-    CheckResponse,
-    CorrectTimeRequest,
-    CorrectTimeResponse,
-    FeaturesRequest,
-    FeaturesResponse,
-    InviteRequest,
-    InviteResponse,
-    ListPeersRequest,
-    ListPeersResponse,
-    MemberClock,
-    RaiseFeatureLevelRequest,
-    RepairRequest,
-    RepairResponse,
-    SetVotersRequest,
-    SetVotersResponse,
-    TimeRequest,
-    TimeResponse,
-)
+from kvstore.pb import peer_pb2 as pb
 from kvstore.pb.peer_pb2_grpc import PeersServicer
 from kvstore.pb.rpc_pb2 import SnapshotResponse
 from kvstore.server.maintenance.comparison import NOBODY
@@ -42,44 +21,44 @@ class PeersService(PeersServicer):
     def __init__(self, server: KvServer) -> None:
         self._server = server
 
-    async def List(self, request: ListPeersRequest, context: Any) -> ListPeersResponse:
-        return ListPeersResponse(
+    async def List(self, request: pb.ListPeersRequest, context: Any) -> pb.ListPeersResponse:
+        return pb.ListPeersResponse(
             header=self._server.header_message(0),
             peers=await self._server.overview.look(),
             voters_wanted=self._server.cluster.voters_wanted(),
         )
 
-    async def SetVoters(self, request: SetVotersRequest, context: Any) -> SetVotersResponse:
+    async def SetVoters(self, request: pb.SetVotersRequest, context: Any) -> pb.SetVotersResponse:
         await check_root(self._server, context)
         await self._server.features.require(VOTER_TARGET)
         await self._server.membership.want_voters(request.voters)
-        return SetVotersResponse(header=self._server.header_message(0))
+        return pb.SetVotersResponse(header=self._server.header_message(0))
 
-    async def Invite(self, request: InviteRequest, context: Any) -> InviteResponse:
+    async def Invite(self, request: pb.InviteRequest, context: Any) -> pb.InviteResponse:
         await check_root(self._server, context)
         token = await self._server.admission.invite(request.seconds)
-        return InviteResponse(header=self._server.header_message(0), token=token)
+        return pb.InviteResponse(header=self._server.header_message(0), token=token)
 
-    async def Time(self, request: TimeRequest, context: Any) -> TimeResponse:
+    async def Time(self, request: pb.TimeRequest, context: Any) -> pb.TimeResponse:
         clocks = self._server.clocks
         await clocks.measure()
         time, skews = clocks.cluster_time(), clocks.skews()
-        return TimeResponse(
+        return pb.TimeResponse(
             header=self._server.header_message(0),
             time=time,
             ahead=time - clocks.agreed_time(),
             is_agreed=clocks.is_agreed,
-            clocks=[MemberClock(member=one.message(), skew=skews.get(one.id)) for one in self._server.peers.table()],
+            clocks=[pb.MemberClock(member=one.message(), skew=skews.get(one.id)) for one in self._server.peers.table()],
         )
 
-    async def Features(self, request: FeaturesRequest, context: Any) -> FeaturesResponse:
+    async def Features(self, request: pb.FeaturesRequest, context: Any) -> pb.FeaturesResponse:
         server = self._server
         await server.features.catch_up()
         if server.store.feature_level < request.needed_level <= schema.LEVEL_NEWEST:
             check(server.store.auth.refuse_user(identify(server, context)))
             await server.features.require_level(f"feature level {request.needed_level}", request.needed_level)
         level = server.store.feature_level
-        return FeaturesResponse(
+        return pb.FeaturesResponse(
             header=server.header_message(0),
             level=level,
             log_time_ms=server.log_time() // 1_000_000,
@@ -88,42 +67,42 @@ class PeersService(PeersServicer):
             max_request_bytes=server.config.max_request_bytes,
         )
 
-    async def RaiseFeatureLevel(self, request: RaiseFeatureLevelRequest, context: Any) -> FeaturesResponse:
+    async def RaiseFeatureLevel(self, request: pb.RaiseFeatureLevelRequest, context: Any) -> pb.FeaturesResponse:
         await check_root(self._server, context)
         await self._server.features.require_level(f"feature level {schema.LEVEL_NEWEST}")
         await self._server.versions.advance()
-        return await self.Features(FeaturesRequest(), context)
+        return await self.Features(pb.FeaturesRequest(), context)
 
-    async def CorrectTime(self, request: CorrectTimeRequest, context: Any) -> CorrectTimeResponse:
+    async def CorrectTime(self, request: pb.CorrectTimeRequest, context: Any) -> pb.CorrectTimeResponse:
         await check_root(self._server, context)
         who = identify(self._server, context)
         corrected = await self._server.clocks.correct(who.user, who.revision)
-        return CorrectTimeResponse(header=self._server.header_message(0), corrected=corrected)
+        return pb.CorrectTimeResponse(header=self._server.header_message(0), corrected=corrected)
 
     @while_allowed(lambda table, who, _: table.refuse_root(who))
-    async def Backup(self, request: BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
+    async def Backup(self, request: pb.BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
         await self._server.shipper.name_timeline()
         async with aclosing(until_stalled(self._server, self._server.backups.stream())) as parts:
             async for blob, remaining in parts:
                 yield SnapshotResponse(blob=blob, remaining_bytes=remaining)
 
-    async def Repair(self, request: RepairRequest, context: Any) -> RepairResponse:
+    async def Repair(self, request: pb.RepairRequest, context: Any) -> pb.RepairResponse:
         await check_root(self._server, context)
         if self._server.peers.row(request.member) is None:
             raise MEMBER_NOT_FOUND.fresh()
         await self._server.corruption.repair(request.member, request.reason or "requested by an operator")
-        return RepairResponse()
+        return pb.RepairResponse()
 
-    async def Check(self, request: CheckRequest, context: Any) -> CheckResponse:
+    async def Check(self, request: pb.CheckRequest, context: Any) -> pb.CheckResponse:
         await self._server.linearizable()
         found = await self._server.corruption.comparison.part(request.key, request.revision)
-        return CheckResponse(
+        return pb.CheckResponse(
             header=self._server.header_message(self._server.store.current_revision),
             revision=found.revision,
             compact_revision=found.compact_revision,
             next_key=found.next_key,
             members=[
-                CheckedMember(
+                pb.CheckedMember(
                     member=member.message(),
                     hash=found.hashes.get(member.id, 0),
                     wrong=found.wrong.get(member.id, []),

@@ -5,15 +5,7 @@ from typing import Any
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.topics import topic_key
 from kvstore.mvcc import schema
-from kvstore.pb.quota_pb2 import (
-    ListQuotasRequest,
-    ListQuotasResponse,
-    QuotaCommand,
-    RemoveQuotaRequest,
-    RemoveQuotaResponse,
-    SetQuotaRequest,
-    SetQuotaResponse,
-)
+from kvstore.pb import quota_pb2 as pb
 from kvstore.pb.quota_pb2_grpc import QuotasServicer
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
@@ -27,7 +19,7 @@ class QuotaService(QuotasServicer):
     def __init__(self, server: KvServer) -> None:
         self._server = server
 
-    async def List(self, request: ListQuotasRequest, context: Any) -> ListQuotasResponse:
+    async def List(self, request: pb.ListQuotasRequest, context: Any) -> pb.ListQuotasResponse:
         server = self._server
         await server.linearizable()
         table, who = server.auth.table, identify(server, context)
@@ -37,24 +29,24 @@ class QuotaService(QuotasServicer):
             own = server.user_quotas.quota_of(who.user)
             users = [quota for quota in users if own is not None and quota.user == own.user]
         prefixes = sorted(server.store.quotas.prefixes.items())
-        return ListQuotasResponse(
+        return pb.ListQuotasResponse(
             header=server.header_message(server.store.current_revision),
             prefixes=[quota for prefix, quota in prefixes if _may_see(table, who, prefix)],
             users=users,
             topics=[one for one in server.store.history.topics if _may_see(table, who, topic_key(one.topic))],
         )
 
-    async def Set(self, request: SetQuotaRequest, context: Any) -> SetQuotaResponse:
+    async def Set(self, request: pb.SetQuotaRequest, context: Any) -> pb.SetQuotaResponse:
         if request.HasField("topic"):
             await self._server.features.require_level("topic limits", schema.LEVEL_TRANSACTIONS)
         await self._server.features.require_level("quotas", schema.LEVEL_WRITES)
-        return SetQuotaResponse.FromString(await self._propose(QuotaCommand(set=request), context))
+        return pb.SetQuotaResponse.FromString(await self._propose(pb.QuotaCommand(set=request), context))
 
-    async def Remove(self, request: RemoveQuotaRequest, context: Any) -> RemoveQuotaResponse:
+    async def Remove(self, request: pb.RemoveQuotaRequest, context: Any) -> pb.RemoveQuotaResponse:
         await self._server.features.require_level("quotas", schema.LEVEL_WRITES)
-        return RemoveQuotaResponse.FromString(await self._propose(QuotaCommand(remove=request), context))
+        return pb.RemoveQuotaResponse.FromString(await self._propose(pb.QuotaCommand(remove=request), context))
 
-    async def _propose(self, command: QuotaCommand, context: Any) -> bytes:
+    async def _propose(self, command: pb.QuotaCommand, context: Any) -> bytes:
         """Return the encoded response. Raises KvError."""
         who = identify(self._server, context)
         raw = command.SerializeToString()

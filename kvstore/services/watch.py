@@ -1,8 +1,8 @@
 """etcdserverpb.Watch: connects clients' streams to the watch hub, and runs its two background tasks.
 
 One task sends past events to watchers that are behind, a slice for each, as long as their streams accept more. The hub
-or a drained stream wakes it. The other task tells the hub the time for its progress notifications, and ends streams
-that require a leader when there is none (leader_streams.py).
+or a drained stream wakes it. The other task tells the hub the time for its progress notifications, and closes the watch
+and keep-alive streams that require a leader when there is none (leader_streams.py).
 """
 
 import asyncio
@@ -31,26 +31,17 @@ TICK_SECONDS_MAX: Final = 1.0
 
 @final
 class WatchService:
-    def __init__(self, server: KvServer) -> None:
+    def __init__(self, server: KvServer, leader_streams: LeaderStreams) -> None:
         self._server = server
         self._hub = server.hub
         self._wakeup = asyncio.Event()
         self._hub.wake = self._wakeup.set
-        self._tasks: list[asyncio.Task[None]] = []
-        self._leader_streams = LeaderStreams(server)
+        self._leader_streams = leader_streams
         self._handlers: dict[WatchHandler, None] = {}
         server.auth.on_change.append(self._check_again)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_stream("/etcdserverpb.Watch/Watch", self.open)
-
-    def start(self) -> None:
-        self._tasks = [asyncio.create_task(self._catch_up()), asyncio.create_task(self._tick())]
-
-    async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def open(self, stream: Stream) -> "WatchHandler":
         handler = WatchHandler(stream, self._hub.open_stream(stream), self._closed, self._server)
@@ -66,7 +57,7 @@ class WatchService:
         for handler in list(self._handlers):
             handler.check_again()
 
-    async def _catch_up(self) -> None:
+    async def catch_up(self) -> None:
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()
@@ -79,7 +70,7 @@ class WatchService:
                 await asyncio.sleep(TICK_SECONDS_MAX)
                 self._wakeup.set()
 
-    async def _tick(self) -> None:
+    async def run(self) -> None:
         loop = asyncio.get_running_loop()
         seconds = min(TICK_SECONDS_MAX, self._hub.limits.progress_seconds / 4, self._leader_streams.seconds_max / 4)
         while True:

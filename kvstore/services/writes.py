@@ -1,4 +1,4 @@
-"""The way of every transaction into the log, whichever service has received it (common/transactions.py).
+"""Admits every transaction to the log, whichever service has received it (common/transactions.py).
 
     validate --> storage quota --> --max-delete-keys --> measure, if it may read much --> feature level --> propose
 
@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, final
 
-import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore import errors
@@ -26,19 +25,18 @@ from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
-from kvstore.rpc.server.base import UNEXPECTED, Call
+from kvstore.rpc.server.base import Call
 from kvstore.server.background import Background
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
+from kvstore.services.calls import fail_on_error
 from kvstore.state.applier import Result
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.draining import only_progress
 from kvstore.state.quota import txn_cost
 from kvstore.state.txn import is_read_only, measure_txn
-
-log = structlog.get_logger(__name__)
 
 MEASURED_MAX: Final = 16  # concurrent measurements; each holds a view, and takes a slice in every turn of the loop
 CHUNK: Final = 1024  # keys counted in one step
@@ -63,14 +61,11 @@ _FEATURES: Final = {
 
 @final
 class Writes:
-    def __init__(self, server: KvServer) -> None:
+    def __init__(self, server: KvServer, background: Background) -> None:
         self._server = server
         self._headers = server.headers
-        self._background = Background()
+        self._background = background
         self._slots = asyncio.Semaphore(MEASURED_MAX)
-
-    async def stop(self) -> None:
-        await self._background.stop()
 
     def write(self, op: Op, calls: list[Call], arm: bytes = b"") -> list[tuple[Call, Any]]:
         """Handle calls of the KV and Keys services. Returns the valid txns that only read, which need no log entry."""
@@ -183,7 +178,7 @@ class Writes:
                 )
 
     async def _admit_slowly(self, call: Call, costly: Sequence[AnyTxn], level: int, later: Callable[[], None]) -> None:
-        try:
+        with fail_on_error(call, "could not measure a transaction"):
             async with self._slots:
                 cost = await self._measure(
                     [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
@@ -196,26 +191,18 @@ class Writes:
                 await self._server.features.prefer_level()
             if not call.cancelled:
                 later()
-        except KvError as error:
-            call.fail(error.fresh())
-        except Exception:  # nothing above would answer the caller
-            log.exception("could not measure a transaction")
-            call.fail(UNEXPECTED)
 
     async def _measure(self, txns: Sequence[AnyTxn]) -> EntryCost:
         """Return what the txns would cost in apply on the current state. Raises KvError if that is too much."""
         store, cost = self._server.store, EntryCost()
-        meter = Meter(store.responses, cost.ranges)
         try:
-            with store.view() as view:
+            with store.view() as view, Meter(store.responses, cost.ranges) as meter:
                 for txn in txns:
                     await measure_txn(view, txn, cost, meter)
         except KvError as error:
             if error == errors.RESPONSE_MEMORY_FULL or error.message.startswith(errors.NOT_APPLIED):
                 raise
             raise errors.not_applied(error.message.removeprefix("kvstore: ")) from None
-        finally:
-            meter.release()
         return cost
 
 

@@ -18,7 +18,6 @@ from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest
 from kvstore.pb.rpc_pb2 import (
-    CompactionRequest,
     DeleteRangeRequest,
     RangeRequest,
 )
@@ -67,11 +66,6 @@ def check_put(request: AnyPut) -> None:
 def check_delete_range(request: DeleteRangeRequest) -> None:
     if not request.key:
         raise errors.KEY_NOT_PROVIDED.fresh()
-
-
-def check_compaction(request: CompactionRequest) -> None:
-    """Nothing can be checked here: whether a revision can be compacted depends on the state alone."""
-    del request
 
 
 def check_txn(request: AnyTxn, max_ops: int | None) -> bool:

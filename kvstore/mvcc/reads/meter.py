@@ -47,7 +47,7 @@ class Allowance:
 
 @final
 class Meter:
-    """Meters one response. `examine` and `keep` raise KvError. Call `release` before the response is sent."""
+    """Meters one response. `examine` and `keep` raise KvError. Release the meter before the response is sent."""
 
     __slots__ = ("_allowance", "_is_cancelled", "_memory")
 
@@ -76,6 +76,12 @@ class Meter:
 
     def release(self) -> None:
         self._memory.release()
+
+    def __enter__(self) -> "Meter":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
 
 
 def _footprint(kvs: list[bytes]) -> int:

@@ -23,7 +23,6 @@ from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
-from kvstore.server.background import Background
 from kvstore.server.requests.proposal import Answer
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.backup_job import BackupJob
@@ -44,23 +43,16 @@ class MemberJobs:
         self._server = server
         self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}", *([BACKUP_QUEUE] if server.config.backup_dir else [])]
         self._lease = 0
-        self._handed: asyncio.Queue[pb.Delivery] = asyncio.Queue()
-        self._background = Background()
+        self._assigned: asyncio.Queue[pb.Delivery] = asyncio.Queue()
         server.tasks.on_events.append(self._on_events)
-
-    def start(self) -> None:
-        self._background.start(self._run())
-
-    async def stop(self) -> None:
-        await self._background.stop()
 
     def _on_events(self, events: TaskEvents) -> None:
         if self._lease:
             for delivery in events.assigned:
                 if delivery.holder == self._lease:
-                    self._handed.put_nowait(delivery)
+                    self._assigned.put_nowait(delivery)
 
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             queues = self._server.tasks.ledger.queues  # read each time, since a snapshot replaces this dict
@@ -82,14 +74,14 @@ class MemberJobs:
 
     async def _work(self) -> None:
         lease = self._lease = secrets.randbits(62) + 1
-        self._handed = asyncio.Queue()
+        self._assigned = asyncio.Queue()
         await self._propose(Op.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS).SerializeToString())
         keeping = asyncio.create_task(self._keep(lease))
         try:
             await self._task(work=pb.TaskWorkRequest(worker=lease, queues=self._queues, capacity=1))
             with suppress(TimeoutError):
                 while not keeping.done():
-                    await self._do(await asyncio.wait_for(self._handed.get(), IDLE_SECONDS))
+                    await self._do(await asyncio.wait_for(self._assigned.get(), IDLE_SECONDS))
         finally:
             self._lease = 0
             keeping.cancel()

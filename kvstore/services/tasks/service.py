@@ -5,7 +5,6 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, NamedTuple, final
 
-import structlog
 from google.protobuf.message import Message
 
 from kvstore.auth.table import NOBODY, Identity
@@ -17,7 +16,7 @@ from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskState
-from kvstore.rpc.server.base import UNEXPECTED, Call
+from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import Login
 from kvstore.server.background import Background
@@ -26,7 +25,7 @@ from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.server.tasks.cron import first_time
-from kvstore.services.kv import parsed
+from kvstore.services.calls import fail_on_error, parsed
 from kvstore.services.permissions import check
 from kvstore.services.tasks.checks import (
     QUEUES_MAX,
@@ -59,8 +58,6 @@ from kvstore.state.tasks.submission import NO_TASK
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from raft.varint import varint
 
-log = structlog.get_logger(__name__)
-
 WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
 LISTED_MAX: Final = 1000  # tasks on a page
 PAGE_TASKS: Final = 100  # tasks that are read in one step
@@ -81,13 +78,13 @@ class Waiter(NamedTuple):
 
 @final
 class TaskService:
-    def __init__(self, server: KvServer, writes: Writes) -> None:
+    def __init__(self, server: KvServer, writes: Writes, background: Background) -> None:
         self._server = server
         self._workers = Workers(server)
         self._writes = writes
         self._waiting: dict[str, list[Waiter]] = {}  # by task id: the calls that wait for the task to finish
         self._cursors = Cursors()
-        self._background = Background()
+        self._background = background
         server.tasks.on_events.append(self._on_events)
         server.store.on_swap.append(self._swapped)
 
@@ -107,18 +104,11 @@ class TaskService:
             method = "".join([part.title() for part in name.split("_")])
             handler = partial(self._change, name, message.FromString, check_)
             rpc.add_calls(f"/kvstore.v1.Tasks/{method}", handler)
-        rpc.add_calls("/kvstore.v1.Tasks/Get", partial(self.read, pb.TaskGetRequest.FromString, self._get))
-        rpc.add_calls("/kvstore.v1.Tasks/List", partial(self.read, pb.TaskListRequest.FromString, self._list))
-        rpc.add_calls("/kvstore.v1.Tasks/Queues", partial(self.read, pb.TaskQueuesRequest.FromString, self._queues))
-        listed = partial(self.read, pb.TaskSchedulesRequest.FromString, self._schedules)
-        rpc.add_calls("/kvstore.v1.Tasks/Schedules", listed)
+        self.add_method(rpc, "Get", pb.TaskGetRequest, self._get)
+        self.add_method(rpc, "List", pb.TaskListRequest, self._list)
+        self.add_method(rpc, "Queues", pb.TaskQueuesRequest, self._queues)
+        self.add_method(rpc, "Schedules", pb.TaskSchedulesRequest, self._schedules)
         rpc.add_stream("/kvstore.v1.Tasks/Work", self._workers.open)
-
-    def start(self) -> None:
-        self._background.start(self._tick())
-
-    async def stop(self) -> None:
-        await self._background.stop()
 
     # -- changes -------------------------------------------------------------------------------------
 
@@ -195,20 +185,20 @@ class TaskService:
 
     # -- queries -------------------------------------------------------------------------------------
 
-    def read(
-        self, parse: Callable[[bytes], Any], answer: Callable[[Call, Any], Coroutine[Any, Any, None]], calls: list[Call]
+    def add_method(
+        self, rpc: RpcServer, method: str, message: Any, handler: Callable[[Call, Any], Coroutine[Any, Any, None]]
     ) -> None:
-        for call, request in parsed(calls, parse, _no_validation):
-            self._background.start(self._answer(call, answer(call, request)))
+        """Register a method whose handler runs in a task for each call. The handler responds, or raises KvError."""
 
-    async def _answer(self, call: Call, answer: Coroutine[Any, Any, None]) -> None:
-        try:
-            await answer
-        except KvError as error:
-            call.fail(error.with_traceback(None))
-        except Exception:  # top of a task: the caller must not be left waiting
-            log.exception("task query failed")
-            call.fail(UNEXPECTED)
+        async def handle(call: Call, request: Any) -> None:
+            with fail_on_error(call, "task query failed"):
+                await handler(call, request)
+
+        def received(calls: list[Call]) -> None:
+            for call, request in parsed(calls, message.FromString):
+                self._background.start(handle(call, request))
+
+        rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
     def _may_list_all(self, call: Call) -> Identity:
         """Check that the caller may see all queues but those of subscriptions and jobs. Raises KvError."""
@@ -316,9 +306,9 @@ class TaskService:
         if self._waiting:
             for id_ in events.ended:
                 if id_ in self._waiting:
-                    self._tell(self._waiting.pop(id_), read_status(self._server.store, id_))
+                    self._respond_to(self._waiting.pop(id_), read_status(self._server.store, id_))
 
-    def _tell(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
+    def _respond_to(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
         """Respond to waiting calls. Permissions are checked again, since they or the id's task may have changed."""
         if status is None:
             _refuse([one.call for one in waiters], NO_TASK)
@@ -340,9 +330,9 @@ class TaskService:
         for id_ in list(self._waiting):
             status = read_status(self._server.store, id_)
             if status is None or status.state in _ENDED:
-                self._tell(self._waiting.pop(id_), status)
+                self._respond_to(self._waiting.pop(id_), status)
 
-    async def _tick(self) -> None:
+    async def run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(TICK_SECONDS)
@@ -350,7 +340,7 @@ class TaskService:
             late = loop.time() - WAIT_SECONDS
             for id_, waiting in list(self._waiting.items()):
                 if waiting[0].since < late:
-                    self._tell([one for one in waiting if one.since < late], read_status(self._server.store, id_))
+                    self._respond_to([one for one in waiting if one.since < late], read_status(self._server.store, id_))
                 waiting[:] = [one for one in waiting if one.since >= late and not one.call.cancelled]
                 if not waiting:
                     del self._waiting[id_]
@@ -366,10 +356,6 @@ def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
 def _refuse(calls: list[Call], error: KvError) -> None:
     for call in calls:
         call.fail(error)
-
-
-def _no_validation(_: object) -> None:
-    """Apply judges."""
 
 
 def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:

@@ -36,11 +36,11 @@ class WorkerCleanup:
     def closed(self, worker: int, stream: int) -> None:
         """Assign nothing more to the worker. Unless it reconnects soon, its attempts are lost."""
         later = partial(asyncio.get_running_loop().call_later, GONE_SECONDS, self._gone, worker, stream)
-        self._insist(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), later)
+        self._propose_for_stream(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), later)
 
     def denied(self, worker: int, stream: int) -> None:
         """Assign nothing more to the worker, and release its tasks without counting their attempts."""
-        self._insist(
+        self._propose_for_stream(
             pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), partial(self._release, worker, stream)
         )
 
@@ -66,19 +66,21 @@ class WorkerCleanup:
     def _gone(self, worker: int, stream: int) -> None:
         holder = self.holder(worker, stream)
         if holder is not None and holder.held:
-            self._insist(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True, is_gone=True), lambda: None)
+            self._propose_for_stream(
+                pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True, is_gone=True), lambda: None
+            )
 
     def _release(self, worker: int, stream: int) -> None:
         holder = self.holder(worker, stream)
         for token, delivery in list(holder.held.items()) if holder is not None else ():
-            self._give_back(pb.TaskFailRequest(id=delivery.item, token=token, is_released=True))
+            self._release_attempt(pb.TaskFailRequest(id=delivery.item, token=token, is_released=True))
 
-    def _give_back(self, request: pb.TaskFailRequest) -> None:
+    def _release_attempt(self, request: pb.TaskFailRequest) -> None:
         self._repeat(
             pb.TaskCommand(fail=request), lambda: request.token in self._server.tasks.ledger.held, lambda: None
         )
 
-    def _insist(self, request: pb.TaskWorkRequest, then: Callable[[], object]) -> None:
+    def _propose_for_stream(self, request: pb.TaskWorkRequest, then: Callable[[], object]) -> None:
         self._repeat(
             pb.TaskCommand(work=request), lambda: self.holder(request.worker, request.stream) is not None, then
         )

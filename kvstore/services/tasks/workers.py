@@ -69,13 +69,13 @@ class Workers:
         if not self._streams:
             return
         encoder = AttemptEncoder(self._server.store, self._server.tasks)
-        handed: dict[int, list[Delivery]] = {}
+        by_worker: dict[int, list[Delivery]] = {}
         for delivery in assigned:
             if delivery.holder in self._streams:
-                handed.setdefault(delivery.holder, []).append(delivery)
-        for worker, deliveries in handed.items():
+                by_worker.setdefault(delivery.holder, []).append(delivery)
+        for worker, deliveries in by_worker.items():
             if worker in self._streams:
-                self._streams[worker].hand_out(deliveries, encoder)
+                self._streams[worker].send_attempts(deliveries, encoder)
 
     def _on_events(self, events: TaskEvents) -> None:
         for worker, token in events.cancelled:
@@ -202,7 +202,7 @@ class WorkerStream:
         request.ClearField("stalled")
         request.stream, request.is_closed, request.is_gone = self._number, False, False
         self._wanted = request
-        self._server.features.when_enabled(TASKS, lambda: self._tell(request), self._registered)
+        self._server.features.when_enabled(TASKS, lambda: self._propose_registration(request), self._registered)
 
     def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
         """Whether a queue limits its rate or concurrency. Prefetched tasks would start in bursts or use up
@@ -213,8 +213,7 @@ class WorkerStream:
         rows = [ledger.queues[name].row for name in names if name in ledger.queues]
         return any(row.rate or row.concurrency for row in rows)
 
-    def _tell(self, request: pb.TaskWorkRequest) -> None:
-        """Propose the worker's registration."""
+    def _propose_registration(self, request: pb.TaskWorkRequest) -> None:
         if self._is_dropped:
             return
         command = pb.TaskCommand(work=request)
@@ -241,7 +240,7 @@ class WorkerStream:
             self._workers.connected(self._worker, self)
             self._report_deleted_groups()
             if self._held():
-                self.hand_out(self._held())
+                self.send_attempts(self._held())
             else:  # the first response confirms the registration
                 self.stream.send([self._server.header(self._server.store.current_revision)])
                 self._send_unsent()
@@ -278,7 +277,7 @@ class WorkerStream:
 
     # To the worker
 
-    def hand_out(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
+    def send_attempts(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
         self._unsent.extend([delivery.number for delivery in deliveries])
         if len(self._unsent) > 2 * CAPACITY_MAX:  # the worker is not reading, and most of these attempts have ended
             self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
@@ -360,7 +359,7 @@ class WorkerStream:
         self._report_deleted_groups()
         self._report_pause()
         if self._wanted.prefetch and self._is_limited != self._has_limited_queue(self._wanted):
-            self._tell(self._wanted)
+            self._propose_registration(self._wanted)
         held = dict(self._held_by_token())
         self._beats = {token: at for token, at in self._beats.items() if token in held}
         for token, delivery in held.items():

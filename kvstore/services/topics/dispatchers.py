@@ -24,25 +24,22 @@ RETRY_SECONDS_MAX: Final = 10.0  # the backoff's limit, for lasting failures suc
 class Dispatchers:
     """Runs a dispatcher for each consumer group while this member leads, and wakes those that wait."""
 
-    def __init__(self, server: KvServer) -> None:
+    def __init__(self, server: KvServer, background: Background) -> None:
         self._server = server
         self._shared = Shared(server)
-        self._leads = False  # whether this member was the leader at the last `look`
+        self._leads = False  # whether this member was the leader at the last `_update`
         self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
-        self._background = Background()
+        self._background = background
         server.tasks.on_events.append(self._on_events)
 
-    def start(self) -> None:
-        self._background.start(self._run())
-
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
-            self.look()
+            self._update()
             for dispatcher in self._shared.full.values():
                 dispatcher.wake_if_stalled()
             await asyncio.sleep(POLL_SECONDS)
 
-    def look(self) -> None:
+    def _update(self) -> None:
         """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""
         ledger, leads = self._server.tasks.ledger, self._server.leads
         changed, ledger.changed_sources = ledger.changed_sources, set()
@@ -58,19 +55,12 @@ class Dispatchers:
                 dispatcher.cancel()
                 del self._dispatchers[queue]
             if source is not None and queue not in self._dispatchers:
-                self._dispatchers[queue] = (source.id, asyncio.create_task(self._feed(queue, source.id)))
+                self._dispatchers[queue] = (source.id, self._background.start(self._dispatch(queue, source.id)))
         self._shared.count = len(self._dispatchers)
-
-    async def stop(self) -> None:
-        await self._background.stop()
-        dispatchers = [dispatcher for _, dispatcher in self._dispatchers.values()]
-        for dispatcher in dispatchers:
-            dispatcher.cancel()
-        await asyncio.gather(*dispatchers, return_exceptions=True)
 
     def _on_events(self, events: TaskEvents) -> None:
         if self._dispatchers or self._server.tasks.ledger.sources:
-            self.look()
+            self._update()
         if self._shared.full:
             for queue in events.queues:
                 if queue in self._shared.full:
@@ -79,7 +69,7 @@ class Dispatchers:
             for id_ in self._shared.tails.keys() & events.ended:
                 self._shared.tails[id_].set()
 
-    async def _feed(self, queue: str, id_: int) -> None:
+    async def _dispatch(self, queue: str, id_: int) -> None:
         """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
         wait, retention = RETRY_SECONDS, self._server.history.subscriptions
         while (source := self._server.tasks.ledger.sources.get(queue)) is not None and source.id == id_:

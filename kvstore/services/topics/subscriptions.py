@@ -1,7 +1,6 @@
 """Creates, changes, deletes and lists subscriptions. The consumers of a group are workers (workers.py)."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, final
 
@@ -28,17 +27,17 @@ from kvstore.services.permissions import check
 from kvstore.services.tasks.checks import NAME_BYTES_MAX, bad_request, check_early, check_name, check_size
 from kvstore.services.tasks.service import TaskService
 from kvstore.services.topics import dispatch
-from kvstore.services.topics.dispatchers import Dispatchers
 from kvstore.services.topics.lag import LagMeter
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
 from kvstore.state.tasks.attempts import ERROR_LENGTH_MAX
-from kvstore.state.tasks.consumer_groups import OPTIONS, updated
-from kvstore.state.tasks.permissions import refuse
+from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
+from kvstore.state.tasks.permissions import refuse, refuse_work_guarded
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import SECOND
-from kvstore.state.topics.offsets import stored_offset
+from kvstore.state.topics.gaps import has_open_gap, resume_revision, row_after
+from kvstore.state.topics.offsets import offset_of, stored_offset
 from kvstore.state.topics.subscriptions import NO_KEYS
 
 SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # the name is part of a queue's name
@@ -59,17 +58,15 @@ class SubscriptionService:
         self._server = server
         self._tasks = tasks
         self._lag = LagMeter(server)
-        self.dispatchers = Dispatchers(server)
 
     def register(self, rpc: RpcServer) -> None:
-        def add(method: str, message: Any, answer: Callable[[Call, Any], Coroutine[Any, Any, None]]) -> None:
-            rpc.add_calls(f"/kvstore.v1.Tasks/{method}", partial(self._tasks.read, message.FromString, answer))
-
+        add = partial(self._tasks.add_method, rpc)
         add("Subscriptions", pb.TaskSubscriptionsRequest, self._list)
         add("SetSubscription", pb.TaskSetSubscriptionRequest, self._set)
         add("SetOrderedSubscription", pb.TaskSetSubscriptionRequest, self._set_ordered)
         add("AddDeadLetter", pb.TaskAddDeadLetterRequest, self._add_dead_letter)
         add("DeleteSubscription", pb.TaskDeleteSubscriptionRequest, self._delete)
+        add("SkipPruned", pb.TaskSkipPrunedRequest, self._skip_pruned)
 
     async def _propose(self, call: Call, *commands: TaskCommand) -> list[AppliedResult]:
         """Propose the commands together. Raises the KvError of the first one that is refused."""
@@ -223,6 +220,24 @@ class SubscriptionService:
         await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
         await self._propose(call, TaskCommand(add_dead_letter=request))
         self._tasks.reply(call, pb.TaskAddDeadLetterResponse())
+
+    async def _skip_pruned(self, call: Call, request: pb.TaskSkipPrunedRequest) -> None:
+        """Tell an ordered subscriber where to continue in a pruned history, and whether it has missed changes."""
+        if not 0 <= request.after.revision < schema.REVISION_MAX:
+            raise bad_request(f"there is no revision {request.after.revision}")
+        await self._server.linearizable()
+        store, ledger, queue = self._server.store, self._server.tasks.ledger, SUBSCRIPTION_QUEUE + request.name
+        if store.auth.enabled:
+            check(refuse_work_guarded(store.auth, [queue], self._tasks.identify(call), ledger))
+        source = ledger.sources.get(queue)
+        if source is None or not source.is_ordered:
+            raise NO_SUBSCRIPTION.fresh()
+        retention = self._server.history.subscriptions
+        if retention.is_behind(source):
+            await retention.catch_up(queue)
+        offset = max(offset_of(store, source), request.after, key=row_after)
+        gap = source.gap if has_open_gap(source, offset) else None
+        self._tasks.reply(call, pb.TaskSkipPrunedResponse(from_revision=resume_revision(source, offset), gap=gap))
 
     async def _list(self, call: Call, request: pb.TaskSubscriptionsRequest) -> None:
         await self._server.linearizable()

@@ -222,12 +222,12 @@ async def revoke(peer: Peer) -> None:
 
 async def test_queued_read_is_authorized_when_it_runs(peer: Peer) -> None:
     ann = (("token", await peer.log_in("ann")),)
-    semaphore = peer.member._services._kv._long_reads
+    semaphore = peer.member._services.kv._long_reads
     for _ in range(LONG_READS_MAX):
         await semaphore.acquire()
     get = pb.TxnRequest(success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))])
     reading = asyncio.ensure_future(peer.kv.Txn(get, metadata=ann))
-    while not peer.member._services._kv._background._running:  # until the call has arrived
+    while not semaphore._waiters:  # until the call has arrived
         await asyncio.sleep(0.001)
     await revoke(peer)
     semaphore.release()
