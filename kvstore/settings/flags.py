@@ -4,27 +4,24 @@ The command line, its help, the environment and the YAML file are all read throu
 also includes the etcd flags that kvstore does not implement (see compatible.py).
 """
 
+from dataclasses import replace
 from typing import Final
 
 from kvstore.settings.compatible import COMPATIBLE
 from kvstore.settings.values import Setting
 
 REQUEST_BYTES_MAX: Final = 1536 * 1024
-
-MEMBER, CLUSTERING, SECURITY, LIMITS, LOGGING = "Member", "Clustering", "Security", "Limits", "Logging"
-CHECKS, DEBUGGING = "Checks", "Debugging"
 LOCAL_CLIENT: Final = "http://localhost:2379"
 LOCAL_PEER: Final = "http://localhost:2380"
 
-_SERVED: Final = [
-    Setting("name", "text", "default", "Name of this member, unique in the cluster.", MEMBER),
-    Setting("data-dir", "path", "", "Directory for the Raft log and the data. Default: <name>.kvstore", MEMBER),
+_MEMBER: Final = [
+    Setting("name", "text", "default", "Name of this member, unique in the cluster."),
+    Setting("data-dir", "path", "", "Directory for the Raft log and the data. Default: <name>.kvstore"),
     Setting(
         "backup-dir",
         "path",
         "",
         "Directory for the backups of `kvctl job run backup` and, without --backup-url, for the shipped log.",
-        MEMBER,
     ),
     Setting(
         "backup-url",
@@ -32,7 +29,6 @@ _SERVED: Final = [
         "",
         "URL for the shipped log and for copies of the backups: file:///FOLDER, or s3://BUCKET/FOLDER, which requires "
         "kvstore-raft[s3].",
-        MEMBER,
     ),
     Setting(
         "backup-key-file",
@@ -40,14 +36,12 @@ _SERVED: Final = [
         "",
         "File with the key that encrypts what is written to --backup-dir and --backup-url: 64 hexadecimal digits. "
         "Further lines hold earlier keys.",
-        MEMBER,
     ),
     Setting(
         "backup-log-retention",
         "duration",
         "72h",
         "How far back the log that is shipped to --backup-url or --backup-dir can restore. 0 turns shipping off.",
-        MEMBER,
     ),
     Setting(
         "backup-on-bootstrap",
@@ -55,29 +49,26 @@ _SERVED: Final = [
         "warn",
         "What a member does if it is about to bootstrap an empty cluster, and finds backups in --backup-url or "
         "--backup-dir: log an error and go on, exit, or restore the latest state.",
-        MEMBER,
     ),
     Setting(
         "force-new-cluster",
         "bool",
         "false",
         "Remove all other members and keep the data, after a majority is lost. Give it for one start only.",
-        MEMBER,
     ),
-    Setting("config-file", "path", "", "YAML file with settings. Its keys are the names of these flags.", MEMBER),
-    Setting("listen-client-urls", "urls", LOCAL_CLIENT, "URLs to listen on for client traffic.", MEMBER),
-    Setting("listen-peer-urls", "urls", LOCAL_PEER, "URLs to listen on for peer traffic.", MEMBER),
-    Setting("listen-client-http-urls", "urls", "", "Serve HTTP/1.1 on these URLs instead of on the gRPC port.", MEMBER),
-    Setting("listen-metrics-urls", "urls", "", "Additional URLs that serve /metrics and /health.", MEMBER),
-    Setting("enable-grpc-gateway", "bool", "true", "Serve the API as JSON over HTTP, under /v3/.", MEMBER),
-    Setting("enable-ui", "bool", "true", "Serve the web UI at /ui. It requires the JSON API under /v3/.", MEMBER),
-    Setting("enable-grpc-reflection", "bool", "false", "Let tools such as grpcurl list the services.", MEMBER),
+    Setting("config-file", "path", "", "YAML file with settings. Its keys are the names of these flags."),
+    Setting("listen-client-urls", "urls", LOCAL_CLIENT, "URLs to listen on for client traffic."),
+    Setting("listen-peer-urls", "urls", LOCAL_PEER, "URLs to listen on for peer traffic."),
+    Setting("listen-client-http-urls", "urls", "", "Serve HTTP/1.1 on these URLs instead of on the gRPC port."),
+    Setting("listen-metrics-urls", "urls", "", "Additional URLs that serve /metrics and /health."),
+    Setting("enable-grpc-gateway", "bool", "true", "Serve the API as JSON over HTTP, under /v3/."),
+    Setting("enable-ui", "bool", "true", "Serve the web UI at /ui. It requires the JSON API under /v3/."),
+    Setting("enable-grpc-reflection", "bool", "false", "Let tools such as grpcurl list the services."),
     Setting(
         "rpc",
         "choice:native|grpcio",
         "",
         "The gRPC implementation. Default: native, or grpcio if native cannot be loaded.",
-        MEMBER,
         former_choices=("nghttp2",),
     ),
     Setting(
@@ -85,81 +76,63 @@ _SERVED: Final = [
         "int",
         "0",
         "Number of relay processes that handle client sockets and TLS. Each needs a free core.",
-        MEMBER,
     ),
-    Setting("heartbeat-interval", "int", "100", "Interval between the leader's heartbeats, in milliseconds.", MEMBER),
+    Setting("heartbeat-interval", "int", "100", "Interval between the leader's heartbeats, in milliseconds."),
     Setting(
         "election-timeout",
         "int",
         "1000",
         "Milliseconds without a heartbeat after which a member starts an election.",
-        MEMBER,
     ),
     Setting(
         "initial-election-tick-advance",
         "bool",
         "true",
         "On startup, wait one heartbeat interval instead of a full election timeout before campaigning.",
-        MEMBER,
     ),
-    Setting("pre-vote", "bool", "true", "Use Raft's pre-vote phase to avoid disruptive elections.", MEMBER),
-    Setting("snapshot-count", "int", "10000", "Number of log entries between flushes of the state to disk.", MEMBER),
-    Setting("snapshot-catchup-entries", "int", "5000", "Maximum log entries to retain for lagging members.", MEMBER),
-    Setting(
-        "snapshot-catchup-bytes",
-        "int",
-        str(64 << 20),
-        "Maximum bytes of log to retain for lagging members.",
-        MEMBER,
-    ),
+    Setting("pre-vote", "bool", "true", "Use Raft's pre-vote phase to avoid disruptive elections."),
+    Setting("snapshot-count", "int", "10000", "Number of log entries between flushes of the state to disk."),
+    Setting("snapshot-catchup-entries", "int", "5000", "Maximum log entries to retain for lagging members."),
+    Setting("snapshot-catchup-bytes", "int", str(64 << 20), "Maximum bytes of log to retain for lagging members."),
     Setting(
         "snapshot-bytes-per-second",
         "int",
         "0",
         "Rate limit for sending or receiving a snapshot; 0 means 32 MiB per second.",
-        MEMBER,
     ),
     Setting(
         "log-segment-bytes",
         "int",
         str(8 << 20),
         "Size of one Raft log segment. Old entries are removed one segment at a time.",
-        MEMBER,
     ),
     Setting(
         "sync",
         "choice:inline|thread",
         "inline",
         "Whether the Raft log's fsync of up to 64 KiB runs on the event loop or in a thread.",
-        MEMBER,
     ),
-    Setting(
-        "advertise-client-urls",
-        "urls",
-        LOCAL_CLIENT,
-        "This member's client URLs, as advertised to clients.",
-        CLUSTERING,
-    ),
+]
+
+_CLUSTERING: Final = [
+    Setting("advertise-client-urls", "urls", LOCAL_CLIENT, "This member's client URLs, as advertised to clients."),
     Setting(
         "initial-advertise-peer-urls",
         "urls",
         LOCAL_PEER,
         "This member's peer URLs, as advertised to the other members.",
-        CLUSTERING,
     ),
     Setting(
         "initial-cluster",
         "cluster",
         "",
         "All members of the new cluster: name=url,name=url. Default: this member alone.",
-        CLUSTERING,
     ),
     Setting(
         "initial-cluster-state",
         "choice:new|existing",
         "new",
         "Whether to start a new cluster or to join an existing one.",
-        CLUSTERING,
     ),
     Setting(
         "join",
@@ -168,7 +141,6 @@ _SERVED: Final = [
         "Join a running cluster through the peer addresses (HOST:PORT, comma-separated) of any of its members. A "
         "member that already has data restarts from that data. Without --bootstrap-expect, it never bootstraps a new "
         "cluster.",
-        CLUSTERING,
     ),
     Setting(
         "join-token",
@@ -177,14 +149,12 @@ _SERVED: Final = [
         "A token from `kvctl member invite`. --join requires it if clients must authenticate with a password or "
         "certificate, unless this member presents a peer certificate. Other users of the machine can read flags, so "
         "prefer KVSTORE_JOIN_TOKEN.",
-        CLUSTERING,
     ),
     Setting(
         "zone",
         "text",
         "",
         "This member's failure domain, such as a rack or data centre. The autopilot spreads voters across zones.",
-        CLUSTERING,
     ),
     Setting(
         "bootstrap-expect",
@@ -192,7 +162,6 @@ _SERVED: Final = [
         "0",
         "Bootstrap a new cluster with this many members. Give each the same --join, listing the peer addresses of "
         "all of them. If they already form a cluster, the member joins it. With 0, it only joins.",
-        CLUSTERING,
     ),
     Setting(
         "discovery-srv",
@@ -200,44 +169,33 @@ _SERVED: Final = [
         "",
         "Discover the members from this domain's SRV records (_etcd-server-ssl._tcp or _etcd-server._tcp), then "
         "bootstrap a cluster or join the existing one. Requires the dnspython package.",
-        CLUSTERING,
     ),
     Setting(
         "discovery-srv-name",
         "text",
         "",
         "Suffix that selects one of several clusters in the domain: _etcd-server-NAME._tcp.",
-        CLUSTERING,
     ),
     Setting(
         "discovery-dns",
         "text",
         "",
         "DNS server to query for SRV records, such as 127.0.0.1:8600. Default: the system's resolvers.",
-        CLUSTERING,
     ),
     Setting(
         "initial-cluster-token",
         "text",
         "etcd-cluster",
         "A token that distinguishes this cluster from others with the same URLs.",
-        CLUSTERING,
     ),
-    Setting(
-        "strict-reconfig-check",
-        "bool",
-        "true",
-        "Reject membership changes that would lose the quorum.",
-        CLUSTERING,
-    ),
-    Setting("experimental-max-learners", "int", "1", "Maximum number of manually added learners.", CLUSTERING),
+    Setting("strict-reconfig-check", "bool", "true", "Reject membership changes that would lose the quorum."),
+    Setting("experimental-max-learners", "int", "1", "Maximum number of manually added learners."),
     Setting(
         "vote-after",
         "duration",
         "10s",
         "How long this member must keep up as a learner before it is promoted to voter; 0 means never. Without "
         "--join, the member requests promotion only if this flag is set.",
-        CLUSTERING,
     ),
     Setting(
         "learner-forwards",
@@ -246,7 +204,6 @@ _SERVED: Final = [
         "While this member is a learner, forward writes and other requests that it cannot serve to the leader. "
         "A learner that was started without --join and has never been a voter does so only if the flag is set; "
         "otherwise it rejects them, as in etcd.",
-        CLUSTERING,
     ),
     Setting(
         "autopilot",
@@ -254,7 +211,6 @@ _SERVED: Final = [
         "true",
         "While this member is the leader, promote learners that request it. If false, `kvctl peers` only shows what "
         "the autopilot would do.",
-        CLUSTERING,
     ),
     Setting(
         "replace-after",
@@ -262,7 +218,6 @@ _SERVED: Final = [
         "5m",
         "How long a voter must be unreachable before this member's autopilot replaces it with a standby learner; 0 "
         "means never. The replaced voter becomes a learner.",
-        CLUSTERING,
     ),
     Setting(
         "voters-max",
@@ -270,137 +225,109 @@ _SERVED: Final = [
         "7",
         "Maximum number of voters; this member's autopilot keeps additional members as standby learners. `kvctl "
         "member voters` sets the number for the whole cluster.",
-        CLUSTERING,
     ),
-    Setting("cert-file", "path", "", "Certificate of this member for https:// client URLs (PEM).", SECURITY),
-    Setting("key-file", "path", "", "Private key of --cert-file (PEM).", SECURITY),
-    Setting("client-cert-auth", "bool", "false", "Require a client certificate (mTLS).", SECURITY),
+]
+
+_SECURITY: Final = [
+    Setting("cert-file", "path", "", "Certificate of this member for https:// client URLs (PEM)."),
+    Setting("key-file", "path", "", "Private key of --cert-file (PEM)."),
+    Setting("client-cert-auth", "bool", "false", "Require a client certificate (mTLS)."),
     Setting(
         "trusted-ca-file",
         "path",
         "",
         "CA certificates for verifying clients (PEM). As in etcd, setting this requires client certificates.",
-        SECURITY,
     ),
     Setting(
         "peer-cert-file",
         "path",
         "",
         "Certificate of this member for https:// peer URLs, also presented when it dials a peer (PEM).",
-        SECURITY,
     ),
-    Setting("peer-key-file", "path", "", "Private key of --peer-cert-file (PEM).", SECURITY),
-    Setting("peer-client-cert-auth", "bool", "false", "Require a certificate from peers (mTLS).", SECURITY),
+    Setting("peer-key-file", "path", "", "Private key of --peer-cert-file (PEM)."),
+    Setting("peer-client-cert-auth", "bool", "false", "Require a certificate from peers (mTLS)."),
     Setting(
         "peer-trusted-ca-file",
         "path",
         "",
         "CA certificates for verifying peers (PEM). Default: the system's CAs.",
-        SECURITY,
     ),
-    Setting("client-crl-file", "path", "", "Revocation list (CRL) for client certificates.", SECURITY),
+    Setting("client-crl-file", "path", "", "Revocation list (CRL) for client certificates."),
     Setting(
         "client-cert-allowed-cn",
         "text",
         "",
         "Common names that a client's certificate may have, comma-separated.",
-        SECURITY,
     ),
     Setting(
         "client-cert-allowed-hostname",
         "text",
         "",
         "Host names that a client's certificate may have, comma-separated.",
-        SECURITY,
     ),
-    Setting("auto-tls", "bool", "false", "Generate a self-signed certificate for https:// client URLs.", SECURITY),
+    Setting("auto-tls", "bool", "false", "Generate a self-signed certificate for https:// client URLs."),
     Setting(
         "peer-client-cert-file",
         "path",
         "",
         "Certificate to present when dialing a peer, instead of --peer-cert-file (PEM).",
-        SECURITY,
     ),
-    Setting("peer-client-key-file", "path", "", "Private key of --peer-client-cert-file (PEM).", SECURITY),
-    Setting("peer-crl-file", "path", "", "Revocation list (CRL) for peer certificates.", SECURITY),
-    Setting(
-        "peer-cert-allowed-cn",
-        "text",
-        "",
-        "Common names that a peer's certificate may have, comma-separated.",
-        SECURITY,
-    ),
+    Setting("peer-client-key-file", "path", "", "Private key of --peer-client-cert-file (PEM)."),
+    Setting("peer-crl-file", "path", "", "Revocation list (CRL) for peer certificates."),
+    Setting("peer-cert-allowed-cn", "text", "", "Common names that a peer's certificate may have, comma-separated."),
     Setting(
         "peer-cert-allowed-hostname",
         "text",
         "",
         "Host names that a peer's certificate may have, comma-separated.",
-        SECURITY,
     ),
     Setting(
         "peer-skip-client-san-verification",
         "bool",
         "false",
         "Do not check that a peer's certificate names the address the peer connects from.",
-        SECURITY,
     ),
     Setting(
         "peer-auto-tls",
         "bool",
         "false",
         "Generate a self-signed peer certificate, and trust any certificate that a peer presents.",
-        SECURITY,
     ),
     Setting(
         "self-signed-cert-validity",
         "int",
         "1",
         "Validity in years of the certificates from --auto-tls and --peer-auto-tls.",
-        SECURITY,
     ),
-    Setting("tls-min-version", "text", "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3.", SECURITY),
-    Setting("tls-max-version", "text", "", "Maximum TLS version. Default: the latest available.", SECURITY),
-    Setting(
-        "cipher-suites",
-        "text",
-        "",
-        "Allowed TLS 1.2 cipher suites, by their Go names, comma-separated.",
-        SECURITY,
-    ),
-    Setting(
-        "cors", "text", "", "Origins whose web pages may use the HTTP API, comma-separated; * allows all.", SECURITY
-    ),
+    Setting("tls-min-version", "text", "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3."),
+    Setting("tls-max-version", "text", "", "Maximum TLS version. Default: the latest available."),
+    Setting("cipher-suites", "text", "", "Allowed TLS 1.2 cipher suites, by their Go names, comma-separated."),
+    Setting("cors", "text", "", "Origins whose web pages may use the HTTP API, comma-separated; * allows all."),
     Setting(
         "host-whitelist",
         "text",
         "*",
         "Host headers to accept over HTTP without TLS, comma-separated; * accepts all.",
-        SECURITY,
     ),
     Setting(
         "auth-token",
         "text",
         "simple",
         "Type of auth token: simple, or jwt,pub-key=F,priv-key=F,sign-method=M,ttl=5m.",
-        SECURITY,
     ),
-    Setting("auth-token-ttl", "int", "300", "Seconds after which an unused simple token expires.", SECURITY),
-    Setting("bcrypt-cost", "int", "10", "Cost of hashing a password, 4 to 31. Each step doubles the time.", SECURITY),
-    Setting(
-        "max-concurrent-streams",
-        "int",
-        str(2**32 - 1),
-        "Maximum concurrent streams per client connection.",
-        LIMITS,
-    ),
-    Setting("max-txn-ops", "int", "128", "Maximum number of operations in a transaction.", LIMITS),
+    Setting("auth-token-ttl", "int", "300", "Seconds after which an unused simple token expires."),
+    Setting("bcrypt-cost", "int", "10", "Cost of hashing a password, 4 to 31. Each step doubles the time."),
+]
+
+_LIMITS: Final = [
+    Setting("max-concurrent-streams", "int", str(2**32 - 1), "Maximum concurrent streams per client connection."),
+    Setting("max-txn-ops", "int", "128", "Maximum number of operations in a transaction."),
     Setting(
         "max-response-memory-bytes",
         "int",
         "0",
         "Memory budget for responses that are being built or not yet read; at least 16 MiB. 0 means a quarter of the "
         "memory available to the process.",
-        LIMITS,
     ),
     Setting(
         "store-cache-bytes",
@@ -408,7 +335,6 @@ _SERVED: Final = [
         "0",
         "Size of the store's block cache; at least 1 MiB. 0 means 1/256 of the quota, from 32 MiB up to 1 GiB or a "
         "sixteenth of the memory available to the process.",
-        LIMITS,
     ),
     Setting(
         "store-open-files",
@@ -416,7 +342,6 @@ _SERVED: Final = [
         "0",
         "Number of files that the store keeps open; at least 20. 0 means a sixteenth of the file descriptor limit, "
         "from 512 to 8192. The store never takes so many that clients are left with less than half of the limit.",
-        LIMITS,
     ),
     Setting(
         "max-delete-keys",
@@ -424,29 +349,25 @@ _SERVED: Final = [
         "0",
         "Reject a delete of more than this many keys, which would stall other writes. At most 100000; 0 means no "
         "limit.",
-        LIMITS,
     ),
     Setting(
         "quota-backend-bytes",
         "int",
         "0",
         "Size of all keys and revisions above which writes are rejected. 0 means 2 GiB; negative means no limit.",
-        LIMITS,
     ),
-    Setting("max-request-bytes", "int", str(REQUEST_BYTES_MAX), "Largest request to accept, in bytes.", LIMITS),
+    Setting("max-request-bytes", "int", str(REQUEST_BYTES_MAX), "Largest request to accept, in bytes."),
     Setting(
         "experimental-enable-lease-checkpoint",
         "bool",
         "false",
         "Checkpoint the remaining TTL of long leases, so that a new leader does not reset them to their full TTL.",
-        LIMITS,
     ),
     Setting(
         "auto-compaction-mode",
         "choice:periodic|revision",
         "periodic",
         "Whether --auto-compaction-retention is a time or a number of revisions.",
-        LIMITS,
     ),
     Setting(
         "auto-compaction-retention",
@@ -454,7 +375,6 @@ _SERVED: Final = [
         "0",
         "How much to keep uncompacted: hours, a duration such as 30m, or a count in revision mode. 0 disables "
         "auto-compaction.",
-        LIMITS,
     ),
     Setting(
         "auto-compaction-at-quota",
@@ -463,111 +383,110 @@ _SERVED: Final = [
         "When the store reaches 80 % of its quota, compact it, and if necessary delete successful tasks early "
         "and the topic keys with the oldest messages. Disarm NOSPACE when there is room again. "
         "Off by default in `kvstore-etcd`.",
-        LIMITS,
     ),
     Setting(
         "watch-progress-notify-interval",
         "duration",
         "10m",
         "Interval between progress notifications to an idle watch.",
-        LIMITS,
     ),
+]
+
+_CHECKS: Final = [
     Setting(
         "repair-from-peers",
         "bool",
         "false",
         "Repair a corrupt member automatically from a healthy one. Otherwise the CORRUPT alarm stops all writes.",
-        CHECKS,
     ),
     Setting(
         "experimental-initial-corrupt-check",
         "bool",
         "false",
         "Compare this member's data with its peers' before serving clients.",
-        CHECKS,
     ),
     Setting(
         "experimental-corrupt-check-time",
         "duration",
         "0s",
         "How often the leader compares the data of all members; 0 means never.",
-        CHECKS,
     ),
     Setting(
         "experimental-compact-hash-check-enabled",
         "bool",
         "false",
         "Let the leader compare the data of all members after each compaction.",
-        CHECKS,
     ),
     Setting(
         "experimental-compact-hash-check-time",
         "duration",
         "1m",
         "How often the leader checks for a new compaction to compare.",
-        CHECKS,
     ),
+]
+
+_LOGGING: Final = [
     Setting(
         "metrics",
         "choice:basic|extensive",
         "basic",
         "Level of detail in /metrics; extensive adds RPC latency histograms.",
-        LOGGING,
     ),
     Setting(
         "enable-distributed-tracing",
         "bool",
         "false",
         "Send request traces to an OpenTelemetry collector. Requires kvstore-raft[tracing].",
-        LOGGING,
     ),
-    Setting(
-        "distributed-tracing-address",
-        "text",
-        "localhost:4317",
-        "HOST:PORT of the OTLP/gRPC collector.",
-        LOGGING,
-    ),
+    Setting("distributed-tracing-address", "text", "localhost:4317", "HOST:PORT of the OTLP/gRPC collector."),
     Setting(
         "distributed-tracing-sampling-rate",
         "int",
         "0",
         "Number of requests to trace per million. For callers that send a traceparent, their sampling decision "
         "applies.",
-        LOGGING,
     ),
-    Setting("distributed-tracing-service-name", "text", "etcd", "Name of the service in traces.", LOGGING),
+    Setting("distributed-tracing-service-name", "text", "etcd", "Name of the service in traces."),
     Setting(
         "distributed-tracing-instance-id",
         "text",
         "",
         "Name of this member in traces. Default: the value of --name.",
-        LOGGING,
     ),
-    Setting("log-level", "choice:debug|info|warn|error|panic|fatal", "info", "Minimum level to log.", LOGGING),
+    Setting("log-level", "choice:debug|info|warn|error|panic|fatal", "info", "Minimum level to log."),
     Setting(
         "log-format",
         "choice:auto|json|console",
         "auto",
         "Format of the log; auto is console on a terminal and json elsewhere.",
-        LOGGING,
     ),
+]
+
+_DEBUGGING: Final = [
     Setting(
         "admin-socket",
         "path",
         "",
         "Unix socket for setting failpoints and inspecting the process. Default: none.",
-        DEBUGGING,
     ),
     Setting(
         "failpoints",
         "text",
         "",
         "Inject failures at named points: name=action;... (see docs/internals/failpoints.md).",
-        DEBUGGING,
     ),
-    Setting("raft-trace", "path", "", "Write every change of the Raft state to this file, as JSON lines.", DEBUGGING),
+    Setting("raft-trace", "path", "", "Write every change of the Raft state to this file, as JSON lines."),
 ]
 
-
+# The sections of the help text, by title.
+_SECTIONS: Final = {
+    "Member": _MEMBER,
+    "Clustering": _CLUSTERING,
+    "Security": _SECURITY,
+    "Limits": _LIMITS,
+    "Checks": _CHECKS,
+    "Logging": _LOGGING,
+    "Debugging": _DEBUGGING,
+}
+_SERVED: Final = [replace(setting, panel=title) for title, section in _SECTIONS.items() for setting in section]
 SETTINGS: Final[dict[str, Setting]] = {setting.flag: setting for setting in [*_SERVED, *COMPATIBLE]}

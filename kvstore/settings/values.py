@@ -29,7 +29,7 @@ class Setting:
     kind: str  # text, path, urls, cluster, int, bool, duration, choice:a|b
     default: str
     help: str
-    panel: str  # the section of the help text that lists it
+    panel: str = ""  # the section of the help text that lists it
     accepts: tuple[str, ...] | None = None  # None: the setting is supported; else only these values are accepted
     instead: str = ""  # what to use in place of an unsupported setting
     ignored: bool = False  # any value is accepted, and has no effect
