@@ -17,13 +17,17 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
+
+import structlog
 
 from kvstore.common import descriptors, hangups
 from kvstore.common.event_loop import loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
+from kvstore.common.memory_budget import ResponseBudget
+from kvstore.gateway.ports import HttpPorts
 from kvstore.member import logs, memory, umask
 from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
@@ -35,26 +39,38 @@ from kvstore.member.tls import (
     server_tls,
     tls_problem,
 )
+from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.engine.cache_size import default_cache_bytes
+from kvstore.mvcc.store import StoreCorrupt, StoreError, StoreOptions
+from kvstore.rpc import ServerOptions, choose_front, default_front, make_peer_channel, make_peer_server, make_server
+from kvstore.rpc.address import host_port
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.sockets import can_listen
+from kvstore.server.auth import jwt_tokens
+from kvstore.server.data.directory import BootstrapError, Identity, OpenMember, open_member
+from kvstore.server.data.repair import mark
+from kvstore.server.lag import LoopLag, wants_lag
+from kvstore.server.recovery.bootstrap import check_backups
+from kvstore.server.server import KvServer
+from kvstore.services import register
 from kvstore.settings.config import ServerConfig
+from kvstore.state.cluster.members import Member
 from kvstore.version import is_compiled
+from raft.core.ports import Tracer
+from raft.errors import Stopped
+from raft.transport.grpc import GrpcTransport, PeerIdentity
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from kvstore.gateway.ports import HttpPorts
     from kvstore.member.tracing import Tracing
-    from kvstore.mvcc.store import StoreOptions
-    from kvstore.rpc.server.interface import RpcServer
     from kvstore.server.admin import AdminSocket
-    from kvstore.server.data.directory import Identity, OpenMember
-    from kvstore.server.lag import LoopLag
-    from kvstore.server.server import KvServer
-    from kvstore.state.cluster.members import Member
-    from raft.core.ports import Tracer
+
+log = structlog.get_logger("kvstore")
 
 STOP_GRACE_SECONDS: Final = 2.0  # for calls under way; watches are ended at once
 NEW_MEMBER_SECONDS: Final = 3.0  # clients are spared a short catch-up, and an operator gets to see a long one
 STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
+
+Die: TypeAlias = Callable[[BaseException], NoReturn]  # stops the member at once after a fatal error
 
 
 def run(config: ServerConfig) -> int:
@@ -66,11 +82,7 @@ def run(config: ServerConfig) -> int:
     descriptors.raise_limit()
     descriptors.set_store_files(config.store_open_files)
     logs.set_up(config.log_level, config.log_format)
-    import structlog
 
-    from kvstore.server.data.directory import BootstrapError
-
-    log = structlog.get_logger("kvstore")
     for note in config.notes:
         log.warning(note)
     try:
@@ -101,12 +113,7 @@ async def _serve(config: ServerConfig) -> None:
     await serve(config, _on_signals(config), memory.settle, die)
 
 
-async def serve(
-    config: ServerConfig,
-    stopping: asyncio.Event,
-    ready: Callable[[], None],
-    die: Callable[[BaseException], NoReturn],
-) -> None:
+async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[], None], die: Die) -> None:
     """Run a member until `stopping` is set.
 
     ready: called when it serves clients. die: called when it cannot go on; nothing may be answered after that.
@@ -116,30 +123,15 @@ async def serve(
 
         await force_new_cluster(config)
     while await _run(config, stopping, ready, die):
-        ready = _already
+        ready = _ready_again
 
 
-def _already() -> None:
-    """It has served before."""
+def _ready_again() -> None:
+    """Do nothing, because only the first start is reported, and not a restart for a repair."""
 
 
-async def _run(
-    config: ServerConfig,
-    stopping: asyncio.Event,
-    ready: Callable[[], None],
-    die: Callable[[BaseException], NoReturn],
-) -> bool:
+async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[], None], die: Die) -> bool:
     """Returns when the member has stopped: whether it is to start again, since its state must be replaced."""
-    import structlog
-
-    from kvstore.mvcc.store import StoreError
-    from kvstore.rpc import make_peer_channel, make_peer_server
-    from kvstore.server.lag import LoopLag, wants_lag
-    from kvstore.server.server import KvServer
-    from kvstore.services import register
-    from raft.transport.grpc import GrpcTransport, PeerIdentity
-
-    log = structlog.get_logger("kvstore")
     lag = LoopLag() if wants_lag() or config.admin_socket is not None else None
     front = await _check_front(config)
 
@@ -149,13 +141,14 @@ async def _run(
         "channel_factory": partial(make_peer_channel, front=front, tls=channel_tls(config.peer_tls)),
         "server_factory": partial(make_peer_server, front=front, tls=peer_port_tls(config)),
     }
-    member = await _unless_stopped(_open(config, store_options, peers), stopping)
+    opening = open_member(config, store_options=store_options, before_bootstrap=check_backups, **peers)
+    member = await _unless_stopped(opening, stopping)
     if member is None:
         return False
     members += member.cluster.members()
     identity = member.identity
     build = "compiled" if is_compiled() else "plain"
-    log.info("starting", **_who(identity), applied=member.store.applied_index, rpc=front, build=build)
+    log.info("starting", **_log_fields(identity), applied=member.store.applied_index, rpc=front, build=build)
     own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     transport = GrpcTransport(own, list(config.listen_peer_urls), **peers)
     server = KvServer(config, member, transport, tracer=_raft_tracer(config))
@@ -188,14 +181,7 @@ async def _run(
     return server.corruption.damaged.is_set() and not stopping.is_set()
 
 
-async def _open(config: ServerConfig, store_options: "StoreOptions", peers: dict[str, Any]) -> "OpenMember":
-    from kvstore.server.data.directory import open_member
-    from kvstore.server.recovery.bootstrap import check_backups
-
-    return await open_member(config, store_options=store_options, before_bootstrap=check_backups, **peers)
-
-
-def _track_members(server: "KvServer", members: "list[Member]") -> None:
+def _track_members(server: KvServer, members: list[Member]) -> None:
     """Keep the list up to date. The store's threads read it, so they need not touch the server."""
 
     def update(_: object) -> None:
@@ -204,15 +190,7 @@ def _track_members(server: "KvServer", members: "list[Member]") -> None:
     server.node.on_configuration.append(update)
 
 
-def _store_options(
-    config: ServerConfig, members: "list[Member]", die: Callable[[BaseException], NoReturn]
-) -> "StoreOptions":
-    from kvstore.common.memory_budget import ResponseBudget
-    from kvstore.mvcc.engine import Engine
-    from kvstore.mvcc.engine.cache_size import default_cache_bytes
-    from kvstore.mvcc.store import StoreCorrupt, StoreError, StoreOptions
-    from kvstore.server.data.repair import mark
-
+def _store_options(config: ServerConfig, members: list[Member], die: Die) -> StoreOptions:
     def unreadable(error: StoreError) -> None:
         if not isinstance(error, StoreCorrupt):
             die(error)
@@ -230,7 +208,7 @@ def _store_options(
     return StoreOptions(engine=partial(Engine, on_unreadable=unreadable, cache_bytes=cache_bytes), responses=responses)
 
 
-async def _unless_stopped(opening: "Coroutine[Any, Any, OpenMember]", stopping: asyncio.Event) -> "OpenMember | None":
+async def _unless_stopped(opening: Coroutine[Any, Any, OpenMember], stopping: asyncio.Event) -> OpenMember | None:
     """A new member may wait for others for long. None if a signal has ended that."""
     opened, stopped = asyncio.create_task(opening), asyncio.create_task(stopping.wait())
     await asyncio.wait([opened, stopped], return_when=asyncio.FIRST_COMPLETED)
@@ -242,7 +220,7 @@ async def _unless_stopped(opening: "Coroutine[Any, Any, OpenMember]", stopping: 
     return None
 
 
-def _who(identity: "Identity") -> dict[str, Any]:
+def _log_fields(identity: Identity) -> dict[str, Any]:
     return {
         "name": identity.name,
         "member": f"{identity.member_id:x}",
@@ -251,12 +229,7 @@ def _who(identity: "Identity") -> dict[str, Any]:
     }
 
 
-async def _until_stopped(
-    server: "KvServer",
-    starting: "asyncio.Task[None]",
-    stopping: asyncio.Event,
-    die: Callable[[BaseException], NoReturn],
-) -> None:
+async def _until_stopped(server: KvServer, starting: asyncio.Task[None], stopping: asyncio.Event, die: Die) -> None:
     """Wait until it is to stop or to be repaired. If the member fails or cannot start, this does not return."""
     failed = asyncio.create_task(server.wait_failed())
     ends = [failed, *[asyncio.create_task(event.wait()) for event in (stopping, server.corruption.damaged)]]
@@ -272,11 +245,8 @@ async def _until_stopped(
         end.cancel()
 
 
-def _make_ports(config: ServerConfig, server: "KvServer", front: str) -> "tuple[RpcServer, HttpPorts]":
+def _make_ports(config: ServerConfig, server: KvServer, front: str) -> tuple[RpcServer, HttpPorts]:
     """Create the ports for clients. They do not listen yet."""
-    from kvstore.gateway.ports import HttpPorts
-    from kvstore.rpc import ServerOptions, make_server
-
     tls = server_tls(config.client_tls)
     options = ServerOptions(
         max_request_bytes=config.max_request_bytes,
@@ -296,12 +266,9 @@ def _make_ports(config: ServerConfig, server: "KvServer", front: str) -> "tuple[
 
 
 async def _start(
-    config: ServerConfig, server: "KvServer", rpc: "RpcServer", http: "HttpPorts", ready: Callable[[], None]
+    config: ServerConfig, server: KvServer, rpc: RpcServer, http: HttpPorts, ready: Callable[[], None]
 ) -> None:
     """Start the member, open its ports, and log the line that scripts wait for."""
-    import structlog
-
-    log = structlog.get_logger("kvstore")
     metrics_urls = await http.start_metrics()
     await server.start()
     own = server.peers.own
@@ -328,20 +295,13 @@ async def _check_front(config: ServerConfig) -> str:
 
     This happens before the data directory is created, so that a wrong setting does not leave one behind.
     """
-    import structlog
-
-    from kvstore.rpc import choose_front, default_front
-    from kvstore.rpc.address import host_port
-    from kvstore.rpc.server.sockets import can_listen
-    from kvstore.server.data.directory import BootstrapError
-
     if config.rpc:
         choose_front(config.rpc)
     front = default_front()
     if front == "grpcio" and config.relays:
         raise BootstrapError("--rpc=grpcio does not support relays; remove --relays, or use --rpc=native")
     if front == "grpcio" and not config.listen_client_http_urls:
-        structlog.get_logger("kvstore").info(
+        log.info(
             "--rpc=grpcio does not serve HTTP/1.1 (/health, /version, /metrics) on the client port; "
             "set --listen-client-http-urls to serve it on another port"
         )
@@ -362,8 +322,6 @@ async def _check_front(config: ServerConfig) -> str:
 
 def _auth_problem(config: ServerConfig) -> str:
     """Why the keys of --auth-token cannot be used, or "" if they can."""
-    from kvstore.server.auth import jwt_tokens
-
     try:
         jwt_tokens(config.auth.jwt)
     except OSError as error:
@@ -373,7 +331,7 @@ def _auth_problem(config: ServerConfig) -> str:
     return ""
 
 
-async def _open_admin(config: ServerConfig, server: "KvServer", lag: "LoopLag | None") -> "AdminSocket | None":
+async def _open_admin(config: ServerConfig, server: KvServer, lag: LoopLag | None) -> "AdminSocket | None":
     if config.admin_socket is None or lag is None:
         return None
     from kvstore.server.admin import AdminSocket
@@ -383,19 +341,15 @@ async def _open_admin(config: ServerConfig, server: "KvServer", lag: "LoopLag | 
     return admin
 
 
-def _open_tracing(config: ServerConfig, server: "KvServer", rpc: "RpcServer") -> "Tracing | None":
+def _open_tracing(config: ServerConfig, server: KvServer, rpc: RpcServer) -> "Tracing | None":
     if config.tracing is None:
         return None
-    import structlog
-
-    from raft.errors import Stopped
-
     try:
         from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
 
         from kvstore.member.tracing import Tracing
     except ModuleNotFoundError as error:
-        structlog.get_logger("kvstore").warning(
+        log.warning(
             "tracing is disabled because a package is missing",
             package=error.name,
             what_to_do="install kvstore-raft[tracing]",
@@ -414,7 +368,7 @@ def _open_tracing(config: ServerConfig, server: "KvServer", rpc: "RpcServer") ->
     return tracing
 
 
-def _raft_tracer(config: ServerConfig) -> "Tracer | None":
+def _raft_tracer(config: ServerConfig) -> Tracer | None:
     """Writes the trace for `kvctl debug trace`. Each line goes to the kernel at once, so that a crash loses none."""
     if config.raft_trace is None:
         return None

@@ -10,8 +10,11 @@ import sys
 from contextlib import suppress
 from typing import Final, NoReturn
 
+import structlog
+
 from kvstore.common import descriptors, hangups
 from kvstore.member import logs, umask
+from kvstore.server.data.directory import is_log_failure
 
 FAILED: Final = 1
 DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
@@ -23,8 +26,6 @@ class NeedsRepair(Exception):
 
 def die(error: BaseException) -> NoReturn:
     """Log the reason and end the process before it can send anything else. For a repair, run the program again."""
-    import structlog
-
     log = structlog.get_logger("kvstore")
     if isinstance(error, NeedsRepair):
         log.error("member is restarting to repair its store", reason=explain(error))
@@ -40,8 +41,6 @@ def die(error: BaseException) -> NoReturn:
 
 def explain(error: BaseException) -> str:
     """Return one line for the operator that says what to do next. Errors about corruption already say it."""
-    from kvstore.server.data.directory import is_log_failure
-
     text = "; ".join([" ".join(str(error).split()) or repr(error), *getattr(error, "__notes__", ())])
     if os.strerror(errno.EMFILE) in text:  # RocksDB and the log report the cause as text only
         return (

@@ -4,6 +4,8 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
+import structlog
+
 from kvstore.common.urls import unix_path
 
 _inherited: int | None = None  # None in an embedded member, which leaves the umask alone
@@ -25,8 +27,6 @@ def admit_clients(urls: Iterable[str]) -> None:
 
     This is not for peer URLs, because whoever can connect to a peer socket bypasses authentication.
     """
-    import structlog
-
     if _inherited is None:
         return
     for path in filter(None, map(unix_path, urls)):

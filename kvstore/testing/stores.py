@@ -12,10 +12,7 @@ import tempfile
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self, final
-
-from kvstore.embedded import Member
 
 PRESTARTED: Final = 4  # for tests that finish faster than a store starts
 MEMORY: Final = Path("/dev/shm")  # test data need not be durable, so tests do not wait for a disk
@@ -69,36 +66,35 @@ class Stores:
             raise RuntimeError("the process that runs the test stores exited; see its stderr")
         return Address(address)
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._process.communicate()
 
 
 def main() -> None:
     """Print the address of a new store for each line of stdin, until it is closed."""
+    from kvstore.embedded import Member  # the test process imports this module too, but needs no server
+
+    def start() -> Member:
+        member = Member(heartbeat_interval="20", election_timeout="100")  # elects itself after one heartbeat
+        member.start()
+        return member
+
     if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free >= MEMORY_BYTES:
         tempfile.tempdir = str(MEMORY)
     gc.set_threshold(*GC_THRESHOLDS)
     with ThreadPoolExecutor(PRESTARTED + 1) as threads:
         used: Member | None = None
-        ready = deque(threads.submit(_start) for _ in range(PRESTARTED))
+        ready = deque(threads.submit(start) for _ in range(PRESTARTED))
         for _ in sys.stdin:
             if used is not None:
                 threads.submit(used.stop)
             used = ready.popleft().result()
             print(used.address, flush=True)
-            ready.append(threads.submit(_start))
+            ready.append(threads.submit(start))
         for unused in ready:
             unused.result().stop()
         if used is not None:
             used.stop()
-
-
-def _start() -> Member:
-    member = Member(heartbeat_interval="20", election_timeout="100")  # elects itself after one heartbeat
-    member.start()
-    return member
 
 
 if __name__ == "__main__":
