@@ -8,7 +8,7 @@ from typing import Any, Final
 from typer.core import TyperCommand, TyperGroup
 
 # Placeholders that keep the formatter from breaking a line at a hyphen or counting markup as text.
-STAND_INS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
+PLACEHOLDERS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
 SHOWN: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\033[0m"})
 NAMES_WIDTH_MAX: Final = 30  # of the left column; longer names have a line of their own
 
@@ -56,6 +56,6 @@ def _write_text(formatter: Any, text: str | None) -> None:
 
 
 def _guarded(text: str) -> str:
-    for shown, stand_in in STAND_INS.items():
-        text = text.replace(shown, stand_in)
+    for shown, placeholder in PLACEHOLDERS.items():
+        text = text.replace(shown, placeholder)
     return text

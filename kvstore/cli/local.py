@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 import grpc
-from rich.console import Console, Group
+from rich.console import Console
 from rich.filesize import decimal
 from rich.live import Live
 from rich.table import Table
@@ -42,9 +42,8 @@ STOP_SECONDS: Final = 10.0
 LAST_LINES: Final = 5
 LAYOUT_FILE: Final = "local.json"
 PR_SET_PDEATHSIG: Final = 1
-LIBC: Final = (
-    ctypes.CDLL(None) if sys.platform == "linux" else None
-)  # loaded here, because a forked child must not do it
+# The C library is loaded here, because a forked child must not load libraries.
+LIBC: Final = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
 class LocalError(Exception):
@@ -153,8 +152,8 @@ class LocalCluster:
 
     def leader(self) -> LocalMember | None:
         """Return the leader with the highest term, if there is one."""
-        leaders = [member for member in self.members if member.status is not None and member.leads]
-        return max(leaders, key=_term, default=None)
+        terms = {member: member.status.raftTerm for member in self.members if member.status and member.leads}
+        return max(terms, key=terms.__getitem__, default=None)
 
     async def wait_leader(self, other_than: LocalMember | None = None) -> LocalMember:
         """Wait for a leader. Raises LocalError after START_SECONDS, or if a member exits in the meantime."""
@@ -205,10 +204,6 @@ class LocalCluster:
         for member in self.members:
             table.add_row(*_row(member))
         return table
-
-
-def _term(member: LocalMember) -> int:
-    return member.status.raftTerm if member.status is not None else 0
 
 
 def _row(member: LocalMember) -> list[str]:
@@ -370,7 +365,7 @@ async def _show(cluster: LocalCluster, console: Console) -> int:
             for member in cluster.members:
                 _print_state(member, console, every_state=live is None)
             if live is not None:
-                live.update(Group(cluster.table()), refresh=True)
+                live.update(cluster.table(), refresh=True)
             if all(member.exit_code is not None for member in cluster.members):
                 console.print("all members have exited")
                 return 1

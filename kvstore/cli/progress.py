@@ -2,7 +2,6 @@
 
 import sys
 import time
-from types import TracebackType
 from typing import Any, Final, Self
 
 PLAIN_SECONDS: Final = 5.0  # interval between progress lines when stderr is not a terminal
@@ -22,26 +21,17 @@ class Progress:
 
     def __enter__(self) -> Self:
         if sys.stderr.isatty():
+            from rich import progress
             from rich.console import Console
-            from rich.progress import (
-                BarColumn,
-                DownloadColumn,
-                MofNCompleteColumn,
-                Progress,
-                TextColumn,
-                TimeRemainingColumn,
-            )
 
-            count = DownloadColumn() if self._in_bytes else MofNCompleteColumn()
-            columns = (TextColumn(self._label), BarColumn(), count, TimeRemainingColumn())
-            self._bar = Progress(*columns, console=Console(stderr=True))
+            count = progress.DownloadColumn() if self._in_bytes else progress.MofNCompleteColumn()
+            columns = (progress.TextColumn(self._label), progress.BarColumn(), count, progress.TimeRemainingColumn())
+            self._bar = progress.Progress(*columns, console=Console(stderr=True))
             self._task = self._bar.add_task(self._label, total=self._total)
             self._bar.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._bar is not None:
             self._bar.stop()
 

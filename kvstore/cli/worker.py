@@ -3,6 +3,7 @@
 import importlib
 import os
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -77,8 +78,6 @@ def worker(
     After the signal the worker accepts no new tasks, and exits when the running tasks have finished. A second signal
     makes it exit immediately, and other workers take over its tasks.
     """
-    from functools import partial
-
     from kvstore.cli import worker_log, worker_process, worker_tasks
     from kvstore.cli.reload import Sources
     from kvstore.tasks import Worker
@@ -96,7 +95,7 @@ def worker(
         found.endpoints = endpoints
     made = Worker(
         found,
-        [name.strip() for name in queues.split(",") if name.strip()],
+        queues,
         concurrency=concurrency,
         grace=grace,
         prefetch=prefetch,

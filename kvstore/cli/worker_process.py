@@ -5,21 +5,45 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Final, NoReturn, TypeVar
+from functools import partial
+from typing import Any, Final, NoReturn, ParamSpec, TypeVar, final
 
 from kvstore.cli.process import end
 from kvstore.cli.reload import Sources, restart
-from kvstore.cli.worker_threads import Threads
 from kvstore.client.errors import ClientError
 from kvstore.common.event_loop import loop_factory
 from kvstore.tasks import App, Worker
 from kvstore.tasks.attempt.signals import on_stop_signals
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 EXIT_SECONDS: Final = 5.0  # for what tasks have left on the loop or in its threads to finish
+CALLS_MAX: Final = min(32, (os.cpu_count() or 1) + 4)  # as in asyncio's own executor
+THREADS_MAX: Final = 1000
+
+
+@final
+class Threads(ThreadPoolExecutor):
+    """A default executor whose limit counts only the calls that are still awaited.
+
+    In asyncio's own, a few calls that hang after their attempts have timed out keep all later calls from starting.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(THREADS_MAX, "asyncio")
+        self._loop = loop
+        self._slots = asyncio.Semaphore(CALLS_MAX)
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        return asyncio.run_coroutine_threadsafe(self._call(partial(function, *args, **kwargs)), self._loop)
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        async with self._slots:
+            return await asyncio.wrap_future(super().submit(function))
 
 
 def run(app: App, worker: Worker, sources: Sources | None) -> int:

@@ -28,7 +28,7 @@ def read_trace(paths: Iterable[Path]) -> tuple[list[Event], int]:
     """All events in the order of time, and the number of lines that are no events. Raises OSError."""
     members: list[Event] = []
     simulated: list[Event] = []
-    strange = 0
+    unparsed = 0
     for path in paths:
         with path.open(encoding="utf-8", errors="replace") as file:
             for line in file:
@@ -36,10 +36,10 @@ def read_trace(paths: Iterable[Path]) -> tuple[list[Event], int]:
                 if event is not None:
                     (members if line.startswith("{") else simulated).append(event)
                 elif line.strip():
-                    strange += 1
+                    unparsed += 1
     start = min([event.ms for event in members], default=0.0)
     events = simulated + [replace(event, ms=event.ms - start) for event in members]
-    return sorted(events, key=lambda event: event.ms), strange
+    return sorted(events, key=lambda event: event.ms), unparsed
 
 
 def chosen(

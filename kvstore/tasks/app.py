@@ -5,7 +5,6 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
-from types import TracebackType
 from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, final, overload
 
 from kvstore import rpc
@@ -105,9 +104,7 @@ class App:
         self._connections.enter()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self._connections.leave()
 
     @property

@@ -39,16 +39,7 @@ class TaskOptions(TypedDict, total=False):
     allow_failures: bool  # the final task of a group also runs if tasks of the group have failed or were cancelled
 
 
-_DURATIONS: Final = (
-    "delay",
-    "backoff",
-    "backoff_max",
-    "run_timeout",
-    "heartbeat_timeout",
-    "start_timeout",
-    "keep",
-    "deadline",
-)
+_DURATIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
 _DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # in a request, 0 selects their default
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
 _RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}

@@ -8,7 +8,6 @@ import shutil
 import signal
 import tempfile
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self, final
 
 from kvstore.cli.local import HOST, START_SECONDS, LocalCluster, LocalError, LocalMember, check_ports
@@ -132,13 +131,11 @@ class Cluster:
         try:
             loop_thread().run(self._cluster.wait_all())
         except BaseException:
-            self.__exit__(None, None, None)
+            self.__exit__()
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         for member in self._cluster.members:
             if member.process is not None:
                 member.process.kill()

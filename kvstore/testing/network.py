@@ -58,6 +58,8 @@ class Network:
 
 @final
 class Relay:
+    """Forwards one member's connections to the peer port of another member."""
+
     def __init__(self, port: int) -> None:
         self._port = port
         self._open = asyncio.Event()

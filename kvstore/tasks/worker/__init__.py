@@ -24,8 +24,7 @@ from kvstore.tasks.attempt.outcome import Outcome
 from kvstore.tasks.hooks import around, around_async
 from kvstore.tasks.processes.child import Children
 from kvstore.tasks.processes.keeper import Keeper
-from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, STOPPED, Job
-from kvstore.tasks.worker.linger import ReportLinger
+from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, STOPPED, Job, ReportLinger
 from kvstore.tasks.worker.reporter import Reporter, put_back
 from kvstore.tasks.worker.runner import CANCEL_SECONDS, Runner
 from kvstore.tasks.worker.task_log import TaskLog

@@ -2,17 +2,40 @@
 
 import asyncio
 import math
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.worker.linger import ReportLinger
 
 STOPPED: Final = Failure("the attempt was stopped")
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
+LINGER_SECONDS: Final = 0.005  # from the assignment, so an attempt that takes longer never waits
+
+
+@final
+class ReportLinger:
+    """Lets short attempts that were assigned together report together, in one request and one log entry."""
+
+    def __init__(self) -> None:
+        self.running = 0  # the attempts that have no outcome yet
+        self._until = time.monotonic() + LINGER_SECONDS
+        self._over: asyncio.Event | None = None
+
+    async def finished(self) -> None:
+        """Note that an attempt has its outcome, and wait briefly for those of the others."""
+        self.running -= 1
+        if not self.running:
+            if self._over is not None:
+                self._over.set()
+        elif (left := self._until - time.monotonic()) > 0:
+            if self._over is None:
+                self._over = asyncio.Event()
+                asyncio.get_running_loop().call_later(left, self._over.set)
+            await self._over.wait()
 
 
 @dataclass(slots=True, eq=False)

@@ -66,7 +66,7 @@ class Reporter:
         id_, tasks = job.task.id, self._app.client.tasks
         call = partial(tasks.complete, id_, job.assigned.token, success.result, success.txn, success.tasks)
         try:
-            response = await self._insist(session, job, call, (Overloaded, DataLoss, ResponseDropped))
+            response = await self._retry(session, job, call, (Overloaded, DataLoss, ResponseDropped))
         except ClientError as refused:
             is_final = isinstance(refused, RequestTooLarge | TooManyOperations | DuplicateKey)
             text = f"the cluster rejected the task's completion: {refused.message}"
@@ -100,7 +100,7 @@ class Reporter:
         delay = failure.delay if failure.is_released else None
         if delay and self._ignores_delays:
             await asyncio.sleep(min(delay, RETRY_SECONDS))  # the task comes straight back, so wait here
-        state = await self._insist(
+        state = await self._retry(
             session,
             job,
             lambda: self._app.client.tasks.fail(
@@ -117,14 +117,14 @@ class Reporter:
         if delay:
             self._ignores_delays = state == "waiting"
 
-    async def _insist(
-        self, session: Session, job: Job, call: Callable[[], Awaitable[T]], passing: tuple[type[ClientError], ...]
+    async def _retry(
+        self, session: Session, job: Job, call: Callable[[], Awaitable[T]], transient: tuple[type[ClientError], ...]
     ) -> T:
-        """Repeat a call while the cluster is unreachable or raises one of the `passing` errors, as during an alarm."""
+        """Repeat a call while the cluster is unreachable or returns a `transient` error, as during an alarm."""
         while True:
             try:
                 return await session.retry(call)
-            except passing as refused:
+            except transient as refused:
                 if isinstance(refused, PreconditionFailed | SessionExpired):
                     raise
                 self._log.not_reported(job, refused.message)

@@ -18,7 +18,7 @@ class Threads:
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], Callable[[], None]] | None] = SimpleQueue()
-        self._idle: deque[None] = deque()  # one item for each thread that no call has claimed; it needs no lock
+        self._idle: deque[None] = deque()  # one item for each thread that no call has reserved; it needs no lock
         self._started = 0
 
     def start(self, call: Callable[[], Callable[[], None]]) -> None:
@@ -26,7 +26,7 @@ class Threads:
 
         The call returns a callback that reports its end, and that runs when the thread is available again.
         """
-        if not self._claim():
+        if not self._reserve():
             threading.Thread(target=self._serve, name=f"task_{self._started}", daemon=False).start()
             self._started += 1
         self._calls.put(call)
@@ -35,7 +35,7 @@ class Threads:
         """Let all threads exit when their calls have returned."""
         self._calls.put(None)
 
-    def _claim(self) -> bool:
+    def _reserve(self) -> bool:
         try:
             self._idle.pop()
         except IndexError:
@@ -48,7 +48,7 @@ class Threads:
                 call = self._calls.get(timeout=POLL_SECONDS)
             except Empty:
                 # Python waits for this thread at exit, even if the program never closed the pool.
-                if not threading.main_thread().is_alive() and self._claim():
+                if not threading.main_thread().is_alive() and self._reserve():
                     return
                 continue
             if call is None:

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client.calls.idempotency import KeySource
 from kvstore.tasks import App
-from kvstore.tasks.worker.linger import ReportLinger
+from kvstore.tasks.worker.job import ReportLinger
 from kvstore.tasks.worker.threads import Threads
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
@@ -22,7 +22,7 @@ from tests.support.waiting import until
 async def test_tasks_assigned_together_complete_in_one_log_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.tasks.worker.linger.LINGER_SECONDS", 60)
+    monkeypatch.setattr("kvstore.tasks.worker.job.LINGER_SECONDS", 60)
     async with RunningMember(tmp_path) as member, App(member.url) as app:
         ended: list[list[str]] = []
         member.server.tasks.on_events.append(lambda events: ended.append(events.ended))
