@@ -15,7 +15,7 @@ from typing import Final, final
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_events, leases_of
 from kvstore.mvcc.engine.table_file import TableFile
-from kvstore.mvcc.latest import latest_scan
+from kvstore.mvcc.latest import StoredScan
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.scans import CHUNK_BYTES, LARGE, large_kv
 from kvstore.mvcc.slices import Budget
@@ -152,7 +152,7 @@ class _KeyScan:
         if keys:
             self._at = schema.LATEST + keys[-1] + b"\0"
         else:  # the rows have ended or a read has failed, and an ordinary scan of the rest tells which
-            self._scan = latest_scan(self._engine.scan(self._at, self._high), {})
+            self._scan = StoredScan(self._engine.scan(self._at, self._high), {})
             self._unchecked, self._may_skip_checks = None, False
         return keys, kvs
 

@@ -18,9 +18,7 @@ _LEASE_FIELD_BYTES_MAX: Final = 11
 KVS_TAG: Final = b"\x12"  # RangeResponse.kvs, PutResponse.prev_kv
 PREV_KVS_TAG: Final = b"\x1a"  # DeleteRangeResponse.prev_kvs
 RESPONSES_TAG: Final = b"\x1a"  # TxnResponse.responses
-DELETE_HEAD: Final = b"\x08\x01\x12"  # Event{type: DELETE, kv: ...
 ERASED_TAIL: Final = b"\xc0\x3e\x01"  # KeyValue.erased, which is its last field
-PUT_HEAD: Final = b"\x12"  # Event{kv: ...; type PUT is the default
 
 
 def field(tag: bytes, content: bytes) -> bytes:
@@ -106,6 +104,19 @@ def erased_event(event: bytes) -> bytes | None:
         return None
     message.value, message.erased = b"", True
     return put_event(message.SerializeToString())
+
+
+def split_by_size(items: list[bytes], bytes_max: int) -> list[list[bytes]]:
+    """Split items into at least one list of at most `bytes_max`. A larger item gets a list of its own."""
+    lists: list[list[bytes]] = [[]]
+    size = 0
+    for item in items:
+        size += len(item)
+        if size > bytes_max and lists[-1]:
+            lists.append([])
+            size = len(item)
+        lists[-1].append(item)
+    return lists
 
 
 def range_response(header: bytes, kvs: list[bytes], count: int, more: bool) -> bytes:

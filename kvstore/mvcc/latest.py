@@ -64,43 +64,22 @@ class LatestScan(ABC):
         """Skip keys, at most `count`. Returns how many; it may be 0 before the end."""
 
 
-def latest_scan(scan: Scan, ended: Ended) -> LatestScan:
-    """The live keys among these rows of `latest`."""
-    return _HidingScan(scan, ended) if ended else _PlainScan(scan)
-
-
 @final
-class _HidingScan(LatestScan):
-    """Leaves out the rows that large revokes have left behind."""
+class StoredScan(LatestScan):
+    """The live keys among stored rows of `latest`. It leaves out the rows that large revokes have left behind."""
 
     def __init__(self, scan: Scan, ended: Ended) -> None:
         self._scan = scan
         self._ended = ended
+        self.is_unfiltered = not ended
 
     @property
     def done(self) -> bool:
         return self._scan.done
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        return [row for row in self._scan.rows(count) if not hides(self._ended, row[1])]
+        rows = self._scan.rows(count)
+        return rows if self.is_unfiltered else [row for row in rows if not hides(self._ended, row[1])]
 
     def count(self, count: int) -> int:
-        return len(self.rows(count))
-
-
-@final
-class _PlainScan(LatestScan):
-    is_unfiltered = True
-
-    def __init__(self, scan: Scan) -> None:
-        self._scan = scan
-
-    @property
-    def done(self) -> bool:
-        return self._scan.done
-
-    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        return self._scan.rows(count)
-
-    def count(self, count: int) -> int:
-        return len(self._scan.keys(count))
+        return len(self._scan.keys(count)) if self.is_unfiltered else len(self.rows(count))

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from struct import Struct
 from struct import error as StructError
-from types import TracebackType
 from typing import Final, NamedTuple, final
 
 from google.protobuf.message import DecodeError
@@ -28,7 +27,7 @@ from kvstore.mvcc import quotas, schema
 from kvstore.mvcc.encoding import ERASED_TAIL
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.latest import ANYWHERE, NOWHERE, Ended, Hidden, LatestScan, hides, latest_scan, load_ended
+from kvstore.mvcc.latest import ANYWHERE, NOWHERE, Ended, Hidden, LatestScan, StoredScan, hides, load_ended
 from kvstore.mvcc.live import load_live
 from kvstore.mvcc.reads.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.reads.page_counts import PageCounts
@@ -97,25 +96,14 @@ class StateRow(NamedTuple):
 _STATE: Final = Struct(">QQQQq")
 
 
-def _decode_state(row: bytes) -> StateRow:
-    return StateRow(*_STATE.unpack(row))
-
-
-@final
+@dataclass(slots=True)
 class Totals:
     """What this process has applied since it started, for /metrics. Each commit adds to it once."""
 
-    __slots__ = ("deletes", "puts", "rows_bytes", "txns")
-
-    def __init__(self) -> None:
-        self.puts = 0
-        self.deletes = 0  # delete requests and operations, whatever their number of keys; for a revoked lease, its keys
-        self.txns = 0
-        self.rows_bytes = 0  # the size of the written rows of `versions` and `events`
-
-
-def _no_estimate() -> int:
-    return 0
+    puts: int = 0
+    deletes: int = 0  # delete requests and operations, whatever their number of keys; for a revoked lease, its keys
+    txns: int = 0
+    rows_bytes: int = 0  # the size of the written rows of `versions` and `events`
 
 
 def history_state(row: bytes | None) -> HistoryState:
@@ -222,7 +210,7 @@ class EngineReader(Reader):
         return None if self.ended and kv is not None and hides(self.ended, kv) else kv
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
-        return latest_scan(self.scan(*schema.latest_rows(low, high)), self.ended if self.may_hide(low, high) else {})
+        return StoredScan(self.scan(*schema.latest_rows(low, high)), self.ended if self.may_hide(low, high) else {})
 
     def may_hide(self, low: bytes, high: bytes | None) -> bool:
         """Whether a large revoke may have left rows behind among those of the keys [low, high)."""
@@ -334,9 +322,8 @@ class ReadView(EngineReader):
 
     def get(self, row: bytes) -> bytes | None:
         found = super().get(row)
-        is_stale = self._iterator is not None and self._store.writes != self._writes
-        if is_stale and (found is None or found.endswith(ERASED_TAIL)):
-            assert self._iterator is not None
+        is_stale = self._store.writes != self._writes
+        if is_stale and self._iterator is not None and (found is None or found.endswith(ERASED_TAIL)):
             return value_in(self._iterator, row)  # the row may have been pruned or erased after the view was made
         return found
 
@@ -362,9 +349,7 @@ class ReadView(EngineReader):
     def __enter__(self) -> "ReadView":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 
@@ -383,7 +368,7 @@ class MvccStore(EngineReader):
         self.totals = Totals()
         self.read_queue = asyncio.Lock()  # where the readers of views wait for their next slice
         self.quotas = quotas.QuotaTable()
-        self.estimate_time: Callable[[], int] = _no_estimate  # estimates the log time; the member sets it
+        self.estimate_time: Callable[[], int] = lambda: 0  # estimates the log time; the member sets it
         self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/tasks/)
         self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
         self.page_counts = PageCounts()
@@ -420,7 +405,7 @@ class MvccStore(EngineReader):
         self.feature_level = int.from_bytes(engine.get(schema.FEATURE_LEVEL) or b"", "big")
         row = engine.get(schema.META_STATE)
         try:
-            self._show(StateRow() if row is None else _decode_state(row))
+            self._show(StateRow() if row is None else StateRow(*_STATE.unpack(row)))
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
             self.hidden = ANYWHERE if any(self.ended.values()) else NOWHERE

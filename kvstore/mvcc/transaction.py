@@ -25,7 +25,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, put_event
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
-from kvstore.mvcc.latest import NOWHERE, Hidden, LatestScan, hides, latest_scan
+from kvstore.mvcc.latest import NOWHERE, Hidden, LatestScan, StoredScan, hides
 from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
@@ -138,7 +138,7 @@ class WriteGroup(Reader):
 
     def _scan_stored(self, low_row: bytes, high_row: bytes) -> LatestScan:
         """The live keys as they are in the database, whatever this group has changed."""
-        return latest_scan(self.store.scan(low_row, high_row), self.ended)
+        return StoredScan(self.store.scan(low_row, high_row), self.ended)
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
         is_first, self._has_scanned = not self._has_scanned, True

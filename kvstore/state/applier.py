@@ -281,12 +281,12 @@ class Applier:
             seen = identity
             group.user = request.user
             revision = group.current_revision
-            has_key = bool(request.idempotency_tag) and group.feature_level >= schema.LEVEL_WRITES
-            result = self._try_fast(group, request, ours, has_key) if fast_path_ok else None
+            has_tag = bool(request.idempotency_tag) and group.feature_level >= schema.LEVEL_WRITES
+            result = self._try_fast(group, request, ours, has_tag) if fast_path_ok else None
             if result is None:
                 result = await (
                     self._apply_once(group, request, entry.term, position, ours, origins)
-                    if has_key
+                    if has_tag
                     else self._apply_request(group, request, entry.term, position, ours, origins)
                 )
                 fast_path_ok = not (self._alarms or group.auth.table.enabled)
@@ -309,9 +309,9 @@ class Applier:
         if len(requests) > 1:
             _read_ahead(group, requests)
 
-    def _try_fast(self, group: WriteGroup, request: Request, ours: bool, has_key: bool) -> Result | None:
+    def _try_fast(self, group: WriteGroup, request: Request, ours: bool, has_tag: bool) -> Result | None:
         """Like `try_fast_path`, also for plain puts with an idempotency key. None means that nothing was changed."""
-        if not has_key:
+        if not has_tag:
             return try_fast_path(group, self.tasks, request, ours)
         if not request.HasField("put"):
             return None

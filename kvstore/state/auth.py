@@ -7,7 +7,7 @@ but on an older state: only here is it certain that no user, role or permission 
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from kvstore import errors
 from kvstore.auth import manage, requests
@@ -39,12 +39,8 @@ def _members(_: AuthTable, __: Identity, ___: Request) -> None:
 
 
 def _history(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    is_operators = request.history.WhichOneof("op") in (
-        "budget",
-        "unread_bytes",
-        "erase",
-    )  # the leader prunes by itself
-    return table.refuse_root(who) if is_operators else None
+    is_operators = request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase")
+    return table.refuse_root(who) if is_operators else None  # the leader prunes by itself
 
 
 def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
@@ -63,6 +59,20 @@ def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
     """Allow the request here. `refuse` checks its txn, and state/tasks/permissions.py checks its queues."""
 
 
+# The requests that change users and roles. Each function takes the request's field of that name.
+_MANAGE: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {
+    "auth_enable": lambda changes, _: manage.enable(changes),
+    "auth_disable": lambda changes, _: manage.disable(changes),
+    "auth_user_add": manage.user_add,
+    "auth_user_delete": manage.user_delete,
+    "auth_user_change_password": manage.user_change_password,
+    "auth_user_grant_role": manage.user_grant_role,
+    "auth_user_revoke_role": manage.user_revoke_role,
+    "auth_role_add": manage.role_add,
+    "auth_role_delete": manage.role_delete,
+    "auth_role_grant_permission": manage.role_grant_permission,
+    "auth_role_revoke_permission": manage.role_revoke_permission,
+}
 _RULES: Final[dict[str, Rule]] = {
     **dict.fromkeys(("put", "delete_range", "txn", "keys", "task"), _txn),
     "keys_expiry": _members,
@@ -76,17 +86,7 @@ _RULES: Final[dict[str, Rule]] = {
     "downgrade": _members,
     "cluster_version": _members,
     "feature_level": _members,
-    "auth_enable": _root,
-    "auth_disable": _root,
-    "auth_user_add": _root,
-    "auth_user_delete": _root,
-    "auth_user_change_password": _root,
-    "auth_user_grant_role": _root,
-    "auth_user_revoke_role": _root,
-    "auth_role_add": _root,
-    "auth_role_delete": _root,
-    "auth_role_grant_permission": _root,
-    "auth_role_revoke_permission": _root,
+    **dict.fromkeys(_MANAGE, _root),
     "ack": _user,  # state/tasks/attempts.py checks the queues
     "history": _history,
     "time": _time,
@@ -145,29 +145,12 @@ async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, leas
 
 # -- the requests of the Auth service ----------------------------------------------------------------
 
-_MANAGE: Final[dict[str, Callable[[AuthChanges, Request], KvError | None]]] = {
-    "auth_enable": lambda changes, _: manage.enable(changes),
-    "auth_disable": lambda changes, _: manage.disable(changes),
-    "auth_user_add": lambda changes, r: manage.user_add(changes, r.auth_user_add),
-    "auth_user_delete": lambda changes, r: manage.user_delete(changes, r.auth_user_delete),
-    "auth_user_change_password": lambda changes, r: manage.user_change_password(changes, r.auth_user_change_password),
-    "auth_user_grant_role": lambda changes, r: manage.user_grant_role(changes, r.auth_user_grant_role),
-    "auth_user_revoke_role": lambda changes, r: manage.user_revoke_role(changes, r.auth_user_revoke_role),
-    "auth_role_add": lambda changes, r: manage.role_add(changes, r.auth_role_add),
-    "auth_role_delete": lambda changes, r: manage.role_delete(changes, r.auth_role_delete),
-    "auth_role_grant_permission": lambda changes, r: manage.role_grant_permission(
-        changes, r.auth_role_grant_permission
-    ),
-    "auth_role_revoke_permission": lambda changes, r: manage.role_revoke_permission(
-        changes, r.auth_role_revoke_permission
-    ),
-}
 AUTH_OPS: Final = frozenset((*_MANAGE, "authenticate"))
 
 
 def apply_auth(group: WriteGroup, request: Request) -> AppliedResult | KvError:
     op = request.WhichOneof("op") or ""
-    refused = _authenticate(group, request) if op == "authenticate" else _MANAGE[op](group.auth, request)
+    refused = _authenticate(group, request) if op == "authenticate" else _MANAGE[op](group.auth, getattr(request, op))
     return AppliedResult(group.current_revision, b"") if refused is None else refused
 
 

@@ -7,7 +7,6 @@ Apply does not limit the number of operations: --max-txn-ops is a setting of the
 and apply must not depend on settings.
 """
 
-from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -16,6 +15,7 @@ from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -189,27 +189,8 @@ def _check_increment(request: IncrementRequest) -> None:
         raise BAD_BOUNDS.fresh()
 
 
-class _Intervals:
-    """The ranges [low, high) of deleted keys, disjoint and sorted."""
-
-    def __init__(self, intervals: list[tuple[bytes, bytes]]) -> None:
-        merged: list[tuple[bytes, bytes]] = []
-        for low, high in sorted(interval for interval in intervals if interval[0] < interval[1]):
-            if merged and low <= merged[-1][1]:
-                last_low, last_high = merged[-1]
-                merged[-1] = (last_low, max(last_high, high))
-            else:
-                merged.append((low, high))
-        self.merged = merged
-        self._lows = [low for low, _ in merged]
-
-    def __contains__(self, key: bytes) -> bool:
-        at = bisect_right(self._lows, key) - 1
-        return at >= 0 and key < self.merged[at][1]
-
-
-def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], _Intervals]:
-    """Check that no key is put twice, or both put and deleted. Returns the keys that the branch puts and deletes.
+def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], list[bytes]]:
+    """Check that no key is put twice, or both put and deleted. Returns the put keys and the deleted intervals.
 
     The order is that of etcd's checkIntervals: first the deletes of this level, then the nested txns one by one, then
     the puts of this level. So a nested put may be followed by a nested delete of the same key. The range end "\\0" is
@@ -217,7 +198,9 @@ def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], _Intervals]:
     key on, and put some of them again.
     """
     deleted = [op.request_delete_range for op in ops if op.HasField("request_delete_range")]
-    deletes = _Intervals([(delete.key, delete.range_end or delete.key + b"\0") for delete in deleted])
+    deletes: list[bytes] = []
+    for low, high in sorted([(delete.key, delete.range_end or delete.key + b"\0") for delete in deleted]):
+        add_interval(deletes, low, high)
     puts: set[bytes] = set()
     for op in ops:
         if not op.HasField("request_txn"):
@@ -226,16 +209,17 @@ def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], _Intervals]:
         else_puts, else_deletes = _check_branch(list(op.request_txn.failure))
         # Only one of the two branches runs, so both may use the same keys.
         for key in then_puts | else_puts:
-            if key in puts or key in deletes:
+            if key in puts or covers(deletes, key):
                 raise errors.DUPLICATE_KEY.fresh()
         puts |= then_puts | else_puts
-        if then_deletes.merged or else_deletes.merged:
-            deletes = _Intervals(deletes.merged + then_deletes.merged + else_deletes.merged)
+        nested = then_deletes + else_deletes
+        for at in range(0, len(nested), 2):
+            add_interval(deletes, nested[at], nested[at + 1])
     for op in ops:
         key = written_key(op)
         if not key:
             continue
-        if key in puts or key in deletes:
+        if key in puts or covers(deletes, key):
             raise errors.DUPLICATE_KEY.fresh()
         puts.add(key)
     return puts, deletes

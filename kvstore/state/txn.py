@@ -23,7 +23,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import delete_keys
 from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, key_of, range_response
 from kvstore.mvcc.entry_cost import SHARE_BYTES, EntryCost
-from kvstore.mvcc.latest import latest_scan
+from kvstore.mvcc.latest import StoredScan
 from kvstore.mvcc.overlay import add_interval
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.reads.range import range_, range_point
@@ -275,7 +275,7 @@ async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: M
             meter.keep([reader.get_latest(op.request_put.key) or b""])
         await budget.pause_if_spent()
     for at in range(0, len(deleted), 2):
-        scan = latest_scan(reader.scan(deleted[at], deleted[at + 1]), reader.ended)
+        scan = StoredScan(reader.scan(deleted[at], deleted[at + 1]), reader.ended)
         while not scan.done:
             meter.keep([kv for _, kv in scan.rows(_CHUNK)])
             await budget.pause_if_spent()

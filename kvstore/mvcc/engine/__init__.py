@@ -71,6 +71,7 @@ _GARBAGE_MAX: Final = 0.5  # if those files have a larger share of garbage, a co
 # Compactions move no values while the blob files have a smaller share of garbage. While much of the history is being
 # pruned, many files are partly garbage, and moving their other values would be wasted work.
 _GARBAGE_KEPT: Final = 1 / 3
+_MERGE_EAGERLY: Final = {"level0_file_num_compaction_trigger": "1", "blob_garbage_collection_age_cutoff": "1.0"}
 _MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
 _CLEAN_ALL: Final = {"blob_garbage_collection_age_cutoff": "1", "blob_garbage_collection_force_threshold": "1e-15"}
 _MERGE_NORMALLY: Final = {
@@ -405,7 +406,7 @@ class Engine:
         self._must_clean_blobs = True
         try:
             await self._clean_blobs()
-            await in_thread(lambda: self._set_merging(1, 1.0))
+            await in_thread(lambda: self._set(_MERGE_EAGERLY))
             # RocksDB looks for something to merge only when there is a new file.
             batch = self.batch()
             batch.put(schema.META_FORMAT, self.get(schema.META_FORMAT) or schema.pack_u64(schema.FORMAT_INITIAL))
@@ -414,14 +415,7 @@ class Engine:
             yield
         finally:
             self._must_clean_blobs = False
-            await in_thread(lambda: self._set_merging(_FILES_MERGED, _BLOBS_CHECKED))
-
-    def _set_merging(self, files: int, blobs_checked: float) -> None:
-        options = {
-            "level0_file_num_compaction_trigger": str(files),
-            "blob_garbage_collection_age_cutoff": str(blobs_checked),
-        }
-        self._set(options)
+            await in_thread(lambda: self._set({name: _MERGE_NORMALLY[name] for name in _MERGE_EAGERLY}))
 
     async def merge_all(self, *, blobs: bool) -> None:
         """Have RocksDB's threads move every file that is a second old to the last level, until `merge_normally`.

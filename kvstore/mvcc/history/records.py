@@ -9,6 +9,7 @@ and times of these revisions are unknown, and only the changes that the file had
 All times here are cluster times (time_corrections.py). A query about pruned history is refused.
 """
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final, final
@@ -106,13 +107,7 @@ def newest_at(store: MvccStore, time: int) -> int:
     low, high = first_known(store), store.current_revision
     if time >= last_time(store):
         return high
-    while low < high:
-        middle = (low + high + 1) // 2
-        if time_of(store, middle) <= time:
-            low = middle
-        else:
-            high = middle - 1
-    return low
+    return low + bisect_right(range(low + 1, high + 1), time, key=lambda revision: time_of(store, revision))
 
 
 def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None] | None = None) -> None:

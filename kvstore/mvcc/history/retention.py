@@ -5,7 +5,8 @@ later. The marks of live.py say how much had been written at a revision. So spac
 never counts, and no events have to be read. If some keys are pruned further than others, size.py measures instead.
 """
 
-from functools import cache
+from bisect import bisect_left
+from functools import cache, partial
 from typing import Final
 
 from kvstore.mvcc import schema
@@ -49,13 +50,7 @@ def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
 def first_with(store: MvccStore, written: int, last: int) -> int:
     """Return the first retained revision by which this much had been written, or `last` if that is earlier."""
     first = store.first_revision
-    while first < last:
-        middle = (first + last) // 2
-        if written_at(store, middle) >= written:
-            last = middle
-        else:
-            first = middle + 1
-    return first
+    return first + bisect_left(range(first, last), written, key=partial(written_at, store))
 
 
 def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:

@@ -146,7 +146,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
             unpruned_bytes = 0
         await budget.pause_if_spent()
     if known is None:
-        known = count + await _count_rest(source, meter, budget)
+        known = count + await count_rest(source, meter, budget)
     else:
         meter.examine(max(0, known - count), 0)  # charge as apply does, which has no cached counts and walks these keys
     if sorts:
@@ -197,7 +197,8 @@ async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> 
     return parts
 
 
-async def _count_rest(source: "Source", meter: Meter, budget: Budget) -> int:
+async def count_rest(source: "Source", meter: Meter, budget: Budget) -> int:
+    """Count the keys that the source has not returned yet."""
     count = 0
     while not source.ended:
         passed = source.count(_CHUNK)

@@ -7,20 +7,21 @@ ten keys and double until they reach the largest size of a message. Together the
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Final, final
+from dataclasses import dataclass
+from typing import Final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog
 from kvstore.errors import STREAM_DROPPED, Code, KvError
-from kvstore.mvcc.encoding import key_of, without_value
-from kvstore.mvcc.reads.meter import Meter
-from kvstore.mvcc.reads.range import Source, Unexpired, check_revision, has_filters, range_, source_of
+from kvstore.mvcc.encoding import key_of, split_by_size, without_value
+from kvstore.mvcc.reads.meter import Meter, unmetered
+from kvstore.mvcc.reads.range import Source, Unexpired, check_revision, count_rest, has_filters, range_, source_of
 from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.pb.rpc_pb2 import RangeRequest
 
 FIRST_KEYS: Final = 10
 STEP_KEYS: Final = 16  # keys per step; few, since keys that do not fit into a chunk are read again
-COUNT_KEYS: Final = 256  # counted at once
+
 
 SORT_UNSUPPORTED: Final = KvError(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
 FILTERS_UNSUPPORTED: Final = KvError(Code.UNIMPLEMENTED, "RangeStream does not support revision filters")
@@ -35,18 +36,15 @@ def check_range_stream(request: RangeRequest) -> None:
         raise FILTERS_UNSUPPORTED.fresh()
 
 
-@final
+@dataclass(slots=True)
 class RangeChunk:
     """One chunk of a streamed range. Only the last chunk has `count` and `more`."""
 
-    __slots__ = ("count", "kvs", "last", "more", "revision")
-
-    def __init__(self, kvs: list[bytes], revision: int, last: bool, count: int = 0, more: bool = False) -> None:
-        self.kvs = kvs  # encoded KeyValues
-        self.revision = revision  # the store's revision when the first chunk was read
-        self.last = last
-        self.count = count
-        self.more = more
+    kvs: list[bytes]  # encoded KeyValues
+    revision: int  # the store's revision when the first chunk was read
+    last: bool
+    count: int = 0
+    more: bool = False
 
 
 async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
@@ -74,7 +72,7 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
                 source = Unexpired(source, view)
             wanted = min(keys, request.limit - sent) if request.limit > 0 else keys
             kvs, fitted = await _read(view, source, wanted, bytes_max, request.keys_only)
-            behind = await _count(view, source) if sent + len(kvs) == request.limit else 0
+            behind = await count_rest(source, unmetered(), view.budget()) if sent + len(kvs) == request.limit else 0
             return kvs, behind, source.ended and fitted
 
     while True:
@@ -94,15 +92,11 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
 
 async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
     """Read the whole range at once. What the client has not taken yet is a backlog, which the budget may drop."""
-    meter = Meter(store.responses)
-    try:
-        with store.view() as view:
-            whole, newest = await range_(view, request, meter), view.current_revision
-        del view  # the view would keep a database open after a snapshot has replaced it
+    with store.view() as view, Meter(store.responses) as meter:
+        whole, newest = await range_(view, request, meter), view.current_revision
         size = meter.size
-    finally:
-        meter.release()
-    chunks = _cut(whole.kvs, bytes_max)[::-1]
+    del view  # the view would keep a database open after a snapshot has replaced it
+    chunks = split_by_size(whole.kvs, bytes_max)[::-1]
     whole.kvs.clear()
     backlog = Backlog(store.responses, chunks.clear)
     backlog.add(size)
@@ -114,19 +108,6 @@ async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int)
     if not chunks:
         raise STREAM_DROPPED.fresh()
     yield RangeChunk(chunks.pop(), newest, True, whole.count, whole.more)
-
-
-def _cut(kvs: list[bytes], bytes_max: int) -> list[list[bytes]]:
-    """KeyValues in lists of at most `bytes_max`. There is at least one list."""
-    chunks: list[list[bytes]] = [[]]
-    size = 0
-    for kv in kvs:
-        size += len(kv)
-        if size > bytes_max and chunks[-1]:
-            chunks.append([])
-            size = len(kv)
-        chunks[-1].append(kv)
-    return chunks
 
 
 async def _read(view: Reader, source: Source, wanted: int, bytes_max: int, keys_only: bool) -> tuple[list[bytes], bool]:
@@ -143,12 +124,3 @@ async def _read(view: Reader, source: Source, wanted: int, bytes_max: int, keys_
             kvs.append(kv)
         await budget.pause_if_spent()
     return kvs, True
-
-
-async def _count(view: Reader, source: Source) -> int:
-    budget = view.budget()
-    passed = 0
-    while not source.ended:
-        passed += source.count(COUNT_KEYS)
-        await budget.pause_if_spent()
-    return passed

@@ -9,10 +9,11 @@ cancel_reason 6, fragment 7, events 11; Event.prev_kv is 3.
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.mvcc.encoding import field
+from kvstore.mvcc.encoding import field, split_by_size
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.history.ttl_records import event_fields, record_of
 from kvstore.mvcc.store import MvccStore
+from kvstore.pb.rpc_pb2 import WatchCreateRequest
 from raft.varint import varint
 
 # Bits of a variant: options by which the responses to two watchers of the same range differ.
@@ -31,6 +32,15 @@ _ENVELOPE_BYTES: Final = 96  # an upper bound for the size of the header, the wa
 
 Header = Callable[[int], bytes]  # revision -> the encoded field 1
 Encoded = tuple[int, list[bytes]]  # a revision and its events, each as an encoded field
+
+
+def variant_of(request: WatchCreateRequest) -> int:
+    variant = PREV_KV if request.prev_kv else 0
+    variant |= TTLS if request.ttls else 0
+    variant |= FRAGMENT if request.fragment else 0
+    variant |= NO_PUT if WatchCreateRequest.NOPUT in request.filters else 0
+    variant |= NO_DELETE if WatchCreateRequest.NODELETE in request.filters else 0
+    return variant
 
 
 def id_field(watch_id: int) -> bytes:
@@ -105,13 +115,6 @@ def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, head
 
 def _fragments(events: list[bytes], bytes_max: int, header: bytes) -> list[bytes]:
     """One revision in several responses, all but the last marked as fragments. An event is never split."""
-    pieces: list[list[bytes]] = [[]]
-    size = 0
-    for event in events:
-        if pieces[-1] and size + len(event) > bytes_max:
-            pieces.append([])
-            size = 0
-        pieces[-1].append(event)
-        size += len(event)
+    pieces = split_by_size(events, bytes_max)
     last = pieces.pop()
     return [header + b"".join(piece) + _FRAGMENT for piece in pieces] + [header + b"".join(last)]

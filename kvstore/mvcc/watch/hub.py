@@ -36,7 +36,6 @@ from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.catch_up import RecentEvents, StoredEvents
-from kvstore.mvcc.watch.encoding import FRAGMENT, NO_DELETE, NO_PUT, PREV_KV, TTLS
 from kvstore.mvcc.watch.index import Group, WatchIndex
 from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.pb.rpc_pb2 import WatchCreateRequest
@@ -61,10 +60,6 @@ def _footprint(key: bytes, range_end: bytes) -> int:
     return 1024 + 2 * (len(key) + len(range_end))
 
 
-def _ignore_wake() -> None:
-    """The default for `WatchHub.wake`, until something runs `sync_unsynced`."""
-
-
 @final
 class Watcher:
     """One watch of one stream. It is synced and in the index, or it has to catch up."""
@@ -84,27 +79,18 @@ class Watcher:
         "watch_id",
     )
 
-    def __init__(
-        self,
-        stream: "WatchStream",
-        watch_id: int,
-        id_field: bytes,
-        key: bytes,
-        range_end: bytes,
-        next_revision: int,
-        variant: int,
-        progress_notify: bool,
-        compaction_progress: bool,
-    ) -> None:
+    def __init__(self, stream: "WatchStream", watch_id: int, request: WatchCreateRequest) -> None:
         self.stream = stream
         self.watch_id = watch_id
-        self.id_field = id_field  # the encoded id: all that differs between the responses to a group
-        self.key = key
-        self.range_end = range_end
-        self.next_revision = next_revision  # the watcher has all earlier events, or did not request them
-        self.variant = variant
-        self.progress_notify = progress_notify
-        self.compaction_progress = compaction_progress  # such a watcher also passes compactions that hide no event
+        self.id_field = wire.id_field(watch_id)  # the encoded id: all that differs between the responses to a group
+        self.key = request.key or b"\0"
+        self.range_end = request.range_end
+        # The watcher has all earlier events, or did not request them.
+        self.next_revision = request.start_revision or stream.hub.store.current_revision + 1
+        self.variant = wire.variant_of(request)
+        self.progress_notify = request.progress_notify
+        # Such a watcher also passes compactions that hide no event.
+        self.compaction_progress = request.compaction_progress or request.resumed
         self.synced = False
         self.removed = False  # cancelled, or its stream is closed
         self.had_events = False  # whether the watcher has had events since the last periodic progress report
@@ -128,7 +114,7 @@ class WatchHub:
         self.store = store
         self.header = header
         self.revision = store.current_revision  # synced watchers have everything up to here
-        self.wake: Callable[[], None] = _ignore_wake  # called when sync_unsynced has something to do
+        self.wake: Callable[[], None] = lambda: None  # called when sync_unsynced has something to do
         self.streams: set[WatchStream] = set()
         self._index: WatchIndex[Watcher] = WatchIndex()
         self._unsynced: dict[Watcher, None] = {}  # first come, first served
@@ -178,7 +164,7 @@ class WatchHub:
             if item.stored:
                 self._fan_out(live)
                 live = []
-                self._cut_all(item.revision)
+                self._cut_all(item.revision, item.revision)
             else:
                 live.append(item)
             self.revision = item.revision
@@ -254,12 +240,7 @@ class WatchHub:
         """Resynchronise after the store has advanced without a `notify` for each revision."""
         first_missing, self.revision = self.revision + 1, self.store.current_revision
         self._recent.clear(self.revision)
-        for group in self._index.groups():
-            for watcher in list(group.watchers):
-                # A watcher that starts at a future revision does not lack the earlier revisions.
-                missing = max(watcher.next_revision, first_missing)
-                if missing <= self.revision:
-                    self._cut(watcher, missing)
+        self._cut_all(first_missing, self.revision)
 
     # From synced to unsynced and back
 
@@ -302,12 +283,14 @@ class WatchHub:
         watcher.next_revision = next_revision
         self._make_unsynced(watcher)
 
-    def _cut_all(self, revision: int) -> None:
-        """Make the watchers unsynced that need `revision`, whose events are only in the store."""
+    def _cut_all(self, first: int, last: int) -> None:
+        """Make the watchers unsynced that need the revisions `first` to `last`, whose events are only in the store."""
         for group in self._index.groups():
             for watcher in list(group.watchers):
-                if watcher.next_revision <= revision:
-                    self._cut(watcher, revision)
+                # A watcher that starts at a future revision does not lack the earlier revisions.
+                missing = max(watcher.next_revision, first)
+                if missing <= last:
+                    self._cut(watcher, missing)
 
     async def sync_unsynced(self) -> bool:
         """Catch up by one slice for each unsynced watcher whose stream has room. True: call this again soon."""
@@ -454,7 +437,7 @@ class WatchStream:
             refusal = wire.CREATED + wire.CANCELED + wire.cancel_reason_field(reason)
             self._sink.send([header + wire.INVALID_ID + refusal])
             return
-        watcher = self._watcher(request)
+        watcher = Watcher(self, request.watch_id or self._free_id(), request)
         self._sink.send([header + watcher.id_field + wire.CREATED])
         self.watchers[watcher.watch_id] = watcher
         self.hub.admit(watcher)
@@ -477,29 +460,11 @@ class WatchStream:
         )
         return NO_MEMORY if is_full else None
 
-    def _watcher(self, request: WatchCreateRequest) -> Watcher:
-        watch_id = request.watch_id
-        if not watch_id:
-            while self._next_id in self.watchers:
-                self._next_id += 1
-            watch_id = self._next_id
+    def _free_id(self) -> int:
+        while self._next_id in self.watchers:
             self._next_id += 1
-        variant = PREV_KV if request.prev_kv else 0
-        variant |= TTLS if request.ttls else 0
-        variant |= FRAGMENT if request.fragment else 0
-        variant |= NO_PUT if WatchCreateRequest.NOPUT in request.filters else 0
-        variant |= NO_DELETE if WatchCreateRequest.NODELETE in request.filters else 0
-        return Watcher(
-            stream=self,
-            watch_id=watch_id,
-            id_field=wire.id_field(watch_id),
-            key=request.key or b"\0",
-            range_end=request.range_end,
-            next_revision=request.start_revision or self.hub.store.current_revision + 1,
-            variant=variant,
-            progress_notify=request.progress_notify,
-            compaction_progress=request.compaction_progress or request.resumed,
-        )
+        self._next_id += 1
+        return self._next_id - 1
 
     def cancel(self, watch_id: int, reason: str = "") -> None:
         """Cancel a watch and send `canceled`. As in etcd, an unknown id gets no response."""

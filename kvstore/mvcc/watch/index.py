@@ -8,6 +8,7 @@ comparison for each range that is neither (rare: clients make them only when a u
 from typing import Generic, TypeVar, final
 
 from kvstore.common.key_ranges import contains
+from kvstore.mvcc.schema import after
 
 K = TypeVar("K")
 W = TypeVar("W")  # a watcher; the index only keeps it
@@ -30,8 +31,7 @@ def prefix_of(low: bytes, high: bytes | None) -> bytes | None:
     if high is None:
         # No key is empty, so "\0" is before all of them. And after ff ff come only keys that begin with ff ff.
         return b"" if low in (b"", b"\0") else low if low.count(b"\xff") == len(low) else None
-    stem = low.rstrip(b"\xff")
-    return low if stem and high == stem[:-1] + bytes((stem[-1] + 1,)) else None
+    return low if low.rstrip(b"\xff") and high == after(low) else None
 
 
 @final
