@@ -23,7 +23,7 @@ from kvstore.member import app, logs
 from kvstore.settings.config import ServerConfig, resolve
 
 HOST: Final = "127.0.0.1"
-PEER_URL: Final = "http://127.0.0.1:2380"  # never dialed, but the member id is derived from it
+PEER_URL: Final = "http://127.0.0.1:2380"  # never dialed, but the member id is derived from this URL
 PORT_TRIES: Final = 5
 
 

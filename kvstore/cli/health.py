@@ -22,18 +22,18 @@ from kvstore.settings.flags import LOCAL_CLIENT
 from kvstore.settings.tls import TlsFiles
 from kvstore.settings.values import SettingsError
 
-TIMEOUT_SECONDS: Final = 8.0  # longer than the member's own timeout, so that its reason is shown
+TIMEOUT_SECONDS: Final = 8.0  # longer than the member's own timeout, so that the member's error is shown
 LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 def member_config(words: list[str], environment: Mapping[str, str]) -> ServerConfig:
-    """Resolve the settings of a command line, in which an init process or Python may come before the member."""
+    """Resolve a member's settings from a command line, which may begin with an init process or with Python."""
     names = [Path(word).name for word in words]
     if "kvstore-etcd" in names:
         return etcd.settings(words[names.index("kvstore-etcd") + 1 :], environment)
     serves = [at for at in range(len(names)) if names[at : at + 2] == ["kvstore", "serve"]]
     flags = etcd.go_flags(words[serves[0] + 2 :]) if serves else {}
-    return resolve(flags, environment, {"advertise-client-urls": LOCAL_CLIENT})  # it is required, but not used here
+    return resolve(flags, environment, {"advertise-client-urls": LOCAL_CLIENT})  # a required flag, unused here
 
 
 def health_url(config: ServerConfig) -> str | None:
@@ -43,7 +43,10 @@ def health_url(config: ServerConfig) -> str | None:
 
 
 def _context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
-    """The member's certificate is not verified: it need not name this address, and the request holds no secret."""
+    """Return a TLS context that does not verify the member's certificate.
+
+    The certificate need not name this address, and the request contains no secret.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if files.client_auth:

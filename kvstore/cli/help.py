@@ -10,7 +10,7 @@ from typer.core import TyperCommand, TyperGroup
 # Placeholders that keep the formatter from breaking a line at a hyphen or counting markup as text.
 PLACEHOLDERS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
 SHOWN: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\033[0m"})
-NAMES_WIDTH_MAX: Final = 30  # of the left column; longer names have a line of their own
+NAMES_WIDTH_MAX: Final = 30  # the width of the left column; longer names get a line of their own
 
 
 class Command(TyperCommand):
@@ -38,7 +38,7 @@ def _lists(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
     """Return the (name, help text) rows of each section, by section title."""
     found: dict[str, list[tuple[str, str]]] = {}
     for parameter in command.get_params(ctx):
-        record = parameter.get_help_record(ctx)  # None if it is hidden
+        record = parameter.get_help_record(ctx)  # None for a hidden parameter
         if record is not None:
             title = "Arguments" if parameter.param_type_name == "argument" else "Options"
             found.setdefault(parameter.rich_help_panel or title, []).append(record)

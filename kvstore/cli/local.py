@@ -62,7 +62,7 @@ class LocalMember:
         self.process: subprocess.Popen[bytes] | None = None
         self.status: rpc_pb2.StatusResponse | None = None
         self.printed_state = ""  # the state that was last printed
-        self.program = ["-m", "kvstore"]  # arguments of Python
+        self.program = ["-m", "kvstore"]  # the interpreter's arguments that select the program
         self._stub: MaintenanceAsyncStub | None = None
 
     def start(self, initial_cluster: str) -> None:
@@ -78,7 +78,7 @@ class LocalMember:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # so that Ctrl-C reaches only this process, which then stops them
+                start_new_session=True,  # so that Ctrl-C reaches only this process, which stops the members
                 preexec_fn=_prepare_child if LIBC is not None else None,  # noqa: PLW1509  # it only makes system calls
             )
 
@@ -128,7 +128,7 @@ def _readable(line: str) -> str:
 
 
 def _prepare_child() -> None:
-    """Make a member exit even if its parent is killed with SIGKILL, and survive a SIGHUP that comes at once."""
+    """Make a member exit even if its parent is killed with SIGKILL, and survive a SIGHUP during its startup."""
     hangups.hold()
     assert LIBC is not None
     LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
@@ -308,7 +308,10 @@ async def _run(cluster: LocalCluster, tour: Tour | None) -> int:
 
 
 def _hangup_handler(cluster: LocalCluster, console: Console, stopping: asyncio.Event) -> Callable[[], None]:
-    """SIGHUP is passed on to the members, unless it means that the terminal was closed and nohup was not used."""
+    """Return a handler that passes SIGHUP on to the members.
+
+    If the signal means that the terminal was closed, and nohup was not used, the handler stops the cluster instead.
+    """
     needs_terminal = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
 
     def handle() -> None:
@@ -357,7 +360,7 @@ def _print_next(cluster: LocalCluster, console: Console) -> None:
 
 
 async def _show(cluster: LocalCluster, console: Console) -> int:
-    """Show the state until no member runs."""
+    """Show the members' states until all members have exited."""
     live = Live(console=console, auto_refresh=False) if console.is_terminal else None
     with live or contextlib.nullcontext():
         while True:

@@ -22,7 +22,7 @@ def main() -> None:
     arguments = sys.argv[1:]
     if arguments[:1] == ["serve"]:
         hangups.hold()
-        from kvstore.cli.serve import serve  # after that, since it is most of the time that imports take
+        from kvstore.cli.serve import serve  # imported after `hold`, because it takes most of the startup time
 
         arguments[1:] = [as_ours(argument) for argument in arguments[1:]]
         flags = known_flags(arguments[1:])

@@ -26,5 +26,5 @@ def end(code: int) -> NoReturn:
             if stream is not None:  # None if the shell closed the stream
                 stream.flush()
     except (OSError, ValueError):
-        sys.exit(code)  # which reports it
+        sys.exit(code)  # the interpreter's shutdown reports the error
     os._exit(code)

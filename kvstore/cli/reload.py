@@ -19,7 +19,7 @@ log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.5
-IGNORED: Final = ("__pycache__", "node_modules", "site-packages")  # directories, besides hidden ones
+IGNORED: Final = ("__pycache__", "node_modules", "site-packages")  # hidden directories are ignored too
 _DIRECTORY: Final = os.getcwd()  # a task may change the current directory
 
 

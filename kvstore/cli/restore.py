@@ -157,7 +157,7 @@ def _check_target(path: str, kind: _Kind, target: "Target", timeline: str) -> No
 
 
 def _kind_of(path: str) -> _Kind:
-    """Raises BackupError."""
+    """Detect which kind of source is at `path`. Raises BackupError if it is not a usable source."""
     from kvstore.server.recovery.rescue import is_data_directory
 
     source = bucket.Bucket(path)
@@ -183,7 +183,7 @@ def _kind_of(path: str) -> _Kind:
             listing_error = BackupError(f"{path} has no shipped log, and is not a file")
         except Transient:
             raise
-        except BackupError as error:  # credentials that may read a file need not be allowed to list
+        except BackupError as error:  # the credentials may allow reading a file but not listing a folder
             listing_error = error
     try:
         return "backup" if archive.is_backup(path) else "snapshot"
@@ -207,7 +207,7 @@ def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump:
 
 
 def _check_unpacked(file: Path, name: str) -> None:
-    """Name the common cases of a file that is no snapshot at all, which --skip-hash-check would not help."""
+    """Raise BackupError for an empty or compressed file, for which --skip-hash-check would be the wrong advice."""
     with file.open("rb") as opened:
         start = opened.read(8)
     if not start:

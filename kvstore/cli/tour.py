@@ -20,7 +20,7 @@ STEP_SECONDS: Final = 30.0
 
 
 async def play(cluster: LocalCluster, console: Console) -> None:
-    """Raises LocalError if a step fails."""
+    """Run the tour. Raises LocalError if a step fails."""
     await Tour(cluster, console).play()
 
 

@@ -23,10 +23,13 @@ _RECORD_FIELDS: Final = {
 
 
 def set_up(level: str | None, package: str) -> object:
-    """Set up logging in a worker or a child. `package` is the app's. Returns a value for `fast_logger`."""
+    """Set up logging in a worker or a child process, and return the configuration to pass to `fast_logger`.
+
+    package: the top-level package of the app, whose debug messages are shown at the level "debug".
+    """
     _buffer_lines("stdout")
     _buffer_lines("stderr")
-    logs.set_up(level or "info", "auto", with_caller=False)  # `JsonLines` could not afford it
+    logs.set_up(level or "info", "auto", with_caller=False)  # finding the caller is too slow for `JsonLines`
     if level is None:
         logging.getLogger("kvstore").setLevel(logging.NOTSET)  # so that the app's level for the root logger applies
     label_records()
@@ -36,18 +39,18 @@ def set_up(level: str | None, package: str) -> object:
     structlog.get_config()["processors"].insert(-1, lambda _logger, _method, event: Event(event))
     handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
     _yield_to_basic_config(handler)
-    if level == "debug":  # the root logger stays at info, because libraries log secrets at this level
+    if level == "debug":  # the root logger stays at info, because libraries log secrets at debug level
         logging.getLogger(package).setLevel(logging.DEBUG)
     return _configuration()
 
 
 def _add_fields(_: object, __: str, event: Any) -> Any:
-    """Add what the caller has passed as `extra`, and the running task."""
+    """Add the record's `extra` fields and the running task to a log event."""
     record = event["_record"]
     extra = {key: value for key, value in vars(record).items() if key not in _RECORD_FIELDS}
     try:
         json.dumps(extra, default=repr)
-    except (TypeError, ValueError):  # a cycle, or a key that JSON does not allow, must not cost the line
+    except (TypeError, ValueError):  # the line must be logged even if `extra` has a cycle or a non-JSON key
         extra = {str(key): repr(value) for key, value in extra.items()}
     if getattr(record, "kvstore_task_id", ""):
         extra.update(task=record.kvstore_task_id, name=record.kvstore_task_name, attempt=record.kvstore_task_attempt)
@@ -82,7 +85,11 @@ def _yield_to_basic_config(handler: logging.Handler) -> None:
 
 
 def _buffer_lines(name: str) -> None:
-    """With more buffering, output is late, and lost if a task is killed. With none, threads split their lines."""
+    """Make a standard stream line-buffered.
+
+    With more buffering, output is late, and is lost if a task is killed. With none, the lines of threads are
+    interleaved.
+    """
     stream = getattr(sys, name)
     if not isinstance(stream, io.TextIOWrapper):
         return
@@ -94,14 +101,14 @@ def _buffer_lines(name: str) -> None:
 
 
 def enable() -> None:
-    """Enable our loggers again. By default, `dictConfig` or `fileConfig` disables all that it does not name."""
+    """Enable kvstore's loggers again. By default, `dictConfig` and `fileConfig` disable all loggers that they omit."""
     for name, logger in logging.root.manager.loggerDict.copy().items():
         if isinstance(logger, logging.Logger) and name.partition(".")[0] == "kvstore":
             logger.disabled = False
 
 
 def fast_logger(configuration: object) -> Any:
-    """Return a `JsonLines`, or None if its lines would differ from the log's, as when the app has set up logging."""
+    """Return a `JsonLines`, or None if the log has another format: on a terminal, or if the app configures logging."""
     is_standard = configuration == _configuration() and not sys.stderr.isatty()
     return JsonLines() if is_standard else None
 
@@ -114,13 +121,16 @@ def _configuration() -> object:
 
 @final
 class JsonLines:
-    """Writes info lines directly. Through structlog and `logging`, two lines cost as much as a tiny task does."""
+    """Writes info lines directly to stderr.
+
+    Two lines that go through structlog and `logging` take as much time as a very short task.
+    """
 
     def __init__(self) -> None:
         self._logger = logging.getLogger(LOGGER)
         self._handlers = list(logging.root.handlers)
         self._second = 0
-        self._prefix = ""  # of the lines in that second
+        self._prefix = ""  # the start of every line that is logged during `_second`
 
     def is_enabled_for(self, level: int) -> bool:
         return self._logger.isEnabledFor(level)

@@ -1,4 +1,4 @@
-"""The life of a `kvstore worker` process: its event loop, its signals and its exit."""
+"""Runs a `kvstore worker` process: its event loop, its signal handling and its exit."""
 
 import asyncio
 import os
@@ -21,16 +21,16 @@ from kvstore.tasks.attempt.signals import on_stop_signals
 P = ParamSpec("P")
 T = TypeVar("T")
 
-EXIT_SECONDS: Final = 5.0  # for what tasks have left on the loop or in its threads to finish
+EXIT_SECONDS: Final = 5.0  # how long the exit waits for asyncio tasks and threads that tasks left behind
 CALLS_MAX: Final = min(32, (os.cpu_count() or 1) + 4)  # as in asyncio's own executor
 THREADS_MAX: Final = 1000
 
 
 @final
 class Threads(ThreadPoolExecutor):
-    """A default executor whose limit counts only the calls that are still awaited.
+    """The executor behind `asyncio.to_thread`. Its limit counts only the calls that are still awaited.
 
-    In asyncio's own, a few calls that hang after their attempts have timed out keep all later calls from starting.
+    In asyncio's default executor, a few calls that hang after their attempts have timed out block all later calls.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -47,7 +47,7 @@ class Threads(ThreadPoolExecutor):
 
 
 def run(app: App, worker: Worker, sources: Sources | None) -> int:
-    """Run the worker until a signal stops it, and return the exit code. With `sources`, restart when they change."""
+    """Run the worker until a signal stops it, and return the exit code. Restart the process if `sources` change."""
     loop = (loop_factory() or asyncio.new_event_loop)()
     loop.set_default_executor(Threads(loop))
     is_signalled = False
@@ -118,7 +118,7 @@ def _run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
 
 
 async def _clean_up() -> bool:
-    """Do what `asyncio.run` does at its end, but with a time limit. Return whether everything has finished."""
+    """Clean up the loop as `asyncio.run` does, but with a time limit. Return whether the cleanup finished."""
     loop = asyncio.get_running_loop()
     left = asyncio.all_tasks() - {asyncio.current_task()}
     for task in left:

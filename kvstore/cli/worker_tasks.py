@@ -1,7 +1,7 @@
 """Limits `asyncio.all_tasks()`, when a task function calls it, to the asyncio tasks of that attempt.
 
-Cancelling all tasks and waiting for them is a common way to clean up. It assumes that the code has the event loop to
-itself, and would otherwise end the worker and the other attempts.
+Cancelling all asyncio tasks and waiting for them is a common way to clean up. Such code assumes that it has the event
+loop to itself, and would otherwise cancel the worker and the other attempts.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from kvstore.tasks.change import running
 
 
 def isolate() -> None:
-    """Call this before the app is imported, which may import the function by its name."""
+    """Patch `asyncio.all_tasks`. Call this before importing the app, which may use `from asyncio import all_tasks`."""
     asyncio.all_tasks = _all_tasks
 
 
@@ -36,7 +36,10 @@ def _context(task: "asyncio.Task[Any]") -> Context:
 
 
 def _is_ours(task: "asyncio.Task[Any]") -> bool:
-    """The client starts tasks on demand. They inherit an attempt's context, but serve all attempts."""
+    """Return whether kvstore or grpc started the asyncio task.
+
+    The client starts such tasks on demand. They inherit one attempt's context, but serve all attempts.
+    """
     coroutine = task.get_coro()
     frame = getattr(coroutine, "cr_frame", None)
     module = type(coroutine).__module__ if frame is None else frame.f_globals.get("__name__", "")

@@ -1,4 +1,4 @@
-"""Reads the data directory of a stopped member, and traces, for `kvctl debug`.
+"""Reads trace files and the data directory of a stopped member, for `kvctl debug`.
 
-Nothing here writes. The functions return plain dicts, lists, numbers and texts, and the commands format them.
+This package never writes. Its functions return plain dicts, lists, numbers and strings, which the commands format.
 """

@@ -16,7 +16,7 @@ class NotThere(Exception):
 
 
 def log_directory(path: Path) -> Path:
-    """`path` itself, or log/ in it if it is a data directory. Raises NotThere."""
+    """Return the Raft log's directory, given that directory or the data directory. Raises NotThere."""
     for candidate in (path / LOG, path):
         if candidate.is_dir() and any(candidate.glob("*.log")):
             return candidate
@@ -24,7 +24,7 @@ def log_directory(path: Path) -> Path:
 
 
 def state_directory(path: Path) -> Path:
-    """`path` itself, or the current state in it if it is a data directory. Raises NotThere."""
+    """Return the current state's directory, given that directory or the data directory. Raises NotThere."""
     current = path / CURRENT
     if current.is_file() and not any(path.glob("MANIFEST-*")):  # RocksDB has a file of that name too
         return path / current.read_text().split()[-1]
@@ -35,7 +35,7 @@ def state_directory(path: Path) -> Path:
 
 
 def is_in_use(path: Path) -> bool:
-    """Whether a process holds the lock of this directory, or of the data directory around it."""
+    """Return whether a process holds the lock of this directory or of its parent, the data directory."""
     return any(_is_locked(directory / LOCK) for directory in (path, path.parent))
 
 

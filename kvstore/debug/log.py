@@ -1,4 +1,4 @@
-"""A Raft log, with the requests in its entries decoded."""
+"""Reads a Raft log, and decodes the requests in its entries."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -41,7 +41,7 @@ def summary(image: LogImage) -> dict[str, Any]:
 
 
 def entries(image: LogImage, low: int, high: int, show_values: bool) -> Iterator[dict[str, Any]]:
-    """The entries from low to high that are still valid."""
+    """Yield the entries with an index from `low` to `high`, without those that were overwritten or compacted."""
     for entry in image.entries(low, high):
         head = {
             "index": entry.index,
@@ -54,14 +54,14 @@ def entries(image: LogImage, low: int, high: int, show_values: bool) -> Iterator
 
 
 def records(image: LogImage, low: int, high: int) -> Iterator[dict[str, Any]]:
-    """All records with an index from low to high, as they were written."""
+    """Yield all records with an index from `low` to `high`, in the order in which they were written."""
     for record in image.records():
         if low <= record.index <= high:
             yield _record(record)
 
 
 def contents(entry: Entry, show_values: bool) -> dict[str, Any]:
-    """The decoded data of an entry, or why it cannot be decoded."""
+    """Return the decoded data of an entry, or the reason why the data cannot be decoded."""
     if not entry.data:
         return {}
     try:

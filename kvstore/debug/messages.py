@@ -1,17 +1,17 @@
-"""A protobuf message as a dict to print, without stored values unless they are requested."""
+"""Converts a protobuf message to a printable dict. Stored values are omitted unless they are requested."""
 
 from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-VALUES: Final = frozenset({"value"})  # shown only when asked for
+VALUES: Final = frozenset({"value"})  # fields that are shown only on request
 SECRETS: Final = frozenset({"password", "hashedPassword", "hashed_password", "token"})  # never shown
-IDS: Final = frozenset({"ID", "member", "instance", "member_id", "cluster_id"})  # hexadecimal, as everywhere else
+IDS: Final = frozenset({"ID", "member", "instance", "member_id", "cluster_id"})  # fields shown in hexadecimal
 
 
 def text(data: bytes) -> str:
-    """Printable text: control characters are escaped."""
+    """Decode bytes as printable text, with control characters escaped."""
     decoded = data.decode(errors="backslashreplace")
     return (
         decoded
@@ -21,7 +21,7 @@ def text(data: bytes) -> str:
 
 
 def plain(message: Message, show_values: bool) -> dict[str, Any]:
-    """The fields that are set, by name, with enum values by name and ids in hexadecimal."""
+    """Return the fields that are set, by name. Enum values are shown as names, and ids in hexadecimal."""
     return {field.name: _field(field, value, show_values) for field, value in message.ListFields()}
 
 

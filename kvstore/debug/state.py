@@ -66,7 +66,7 @@ def rows(store: MvccStore, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def keys(store: MvccStore, prefix: bytes, show_values: bool) -> Iterator[dict[str, Any]]:
-    """The keys that begin with `prefix`."""
+    """Yield the live keys that begin with `prefix`, with their metadata."""
     scan = store.scan_latest(*prefix_bounds(prefix))
     while not scan.done:
         for row, kv in scan.rows(_CHUNK):

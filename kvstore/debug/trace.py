@@ -20,12 +20,12 @@ _SIMULATED: Final = re.compile(r"\s*(\d+\.\d+)\s+(\S+)\s+(\S.*)")
 @dataclass(frozen=True, slots=True)
 class Event:
     ms: float
-    node: str  # n and the id
+    node: str  # "n" followed by the node's id
     text: str
 
 
 def read_trace(paths: Iterable[Path]) -> tuple[list[Event], int]:
-    """All events in the order of time, and the number of lines that are no events. Raises OSError."""
+    """Return all events in time order, and the number of lines that could not be parsed. Raises OSError."""
     members: list[Event] = []
     simulated: list[Event] = []
     unparsed = 0
@@ -45,7 +45,10 @@ def read_trace(paths: Iterable[Path]) -> tuple[list[Event], int]:
 def chosen(
     events: list[Event], nodes: list[str], first_ms: float, last_ms: float | None, words: list[str]
 ) -> list[Event]:
-    """The events from first_ms to last_ms that contain all `words`. nodes: ids or beginnings of ids; empty for all."""
+    """Return the events from `first_ms` to `last_ms` that contain all `words`.
+
+    nodes: the ids, or prefixes of ids, of the nodes to include. An empty list includes all nodes.
+    """
     known = {event.node for event in events}
     wanted = {
         one for node in nodes for one in known if _means(node if node.startswith("n") else f"n{node}", one, known)
@@ -69,7 +72,7 @@ def _fact(line: str) -> Event | None:
         fact = json.loads(line)
         return Event(fact["ns"] / 1e6, f"n{fact['node']}", f"t{fact['term']} {fact['fact']}")
     except (ValueError, KeyError, TypeError):
-        return None  # cut off when its process ended
+        return None  # the line was truncated when the member exited
 
 
 def _line(line: str) -> Event | None:

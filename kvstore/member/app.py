@@ -66,8 +66,8 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("kvstore")
 
-STOP_GRACE_SECONDS: Final = 2.0  # for calls under way; watches are ended at once
-NEW_MEMBER_SECONDS: Final = 3.0  # clients are spared a short catch-up, and an operator gets to see a long one
+STOP_GRACE_SECONDS: Final = 2.0  # how long a stop waits for calls in flight; watches are closed at once
+NEW_MEMBER_SECONDS: Final = 3.0  # how long a new member may catch up before its client port opens
 STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
 
 Die: TypeAlias = Callable[[BaseException], NoReturn]  # stops the member at once after a fatal error
@@ -104,7 +104,7 @@ def run(config: ServerConfig) -> int:
         log.error(explain(error))
     except OSError as error:
         log.error(error.strerror or str(error))
-    except Exception:  # nothing above would log it
+    except Exception:  # no caller would log the error
         log.exception("member is exiting because of an internal error")
     return FAILED
 
@@ -116,7 +116,8 @@ async def _serve(config: ServerConfig) -> None:
 async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[], None], die: Die) -> None:
     """Run a member until `stopping` is set.
 
-    ready: called when it serves clients. die: called when it cannot go on; nothing may be answered after that.
+    `ready` is called when the member first serves clients. `die` is called after a fatal error, and must prevent any
+    further response.
     """
     if config.force_new_cluster:
         from kvstore.server.recovery.force import force_new_cluster
@@ -131,11 +132,11 @@ def _ready_again() -> None:
 
 
 async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[], None], die: Die) -> bool:
-    """Returns when the member has stopped: whether it is to start again, since its state must be replaced."""
+    """Run the member until it stops. Return whether it must start again to replace its corrupt state."""
     lag = LoopLag() if wants_lag() or config.admin_socket is not None else None
     front = await _check_front(config)
 
-    members: list[Member] = []  # who can help if the store turns out to be corrupt
+    members: list[Member] = []  # the members from which a corrupt store can be repaired
     store_options = _store_options(config, members, die)
     peers: dict[str, Any] = {
         "channel_factory": partial(make_peer_channel, front=front, tls=channel_tls(config.peer_tls)),
@@ -182,7 +183,7 @@ async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[]
 
 
 def _track_members(server: KvServer, members: list[Member]) -> None:
-    """Keep the list up to date. The store's threads read it, so they need not touch the server."""
+    """Keep `members` up to date. The store's threads read this list, so that they need not access the server."""
 
     def update(_: object) -> None:
         members[:] = server.peers.rows()
@@ -209,7 +210,7 @@ def _store_options(config: ServerConfig, members: list[Member], die: Die) -> Sto
 
 
 async def _unless_stopped(opening: Coroutine[Any, Any, OpenMember], stopping: asyncio.Event) -> OpenMember | None:
-    """A new member may wait for others for long. None if a signal has ended that."""
+    """Return the opened member, or None if `stopping` is set first. A new member may wait long for its peers."""
     opened, stopped = asyncio.create_task(opening), asyncio.create_task(stopping.wait())
     await asyncio.wait([opened, stopped], return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
@@ -230,7 +231,7 @@ def _log_fields(identity: Identity) -> dict[str, Any]:
 
 
 async def _until_stopped(server: KvServer, starting: asyncio.Task[None], stopping: asyncio.Event, die: Die) -> None:
-    """Wait until it is to stop or to be repaired. If the member fails or cannot start, this does not return."""
+    """Wait until the member must stop or be repaired. Call `die` if it fails or cannot start."""
     failed = asyncio.create_task(server.wait_failed())
     ends = [failed, *[asyncio.create_task(event.wait()) for event in (stopping, server.corruption.damaged)]]
     await asyncio.wait([*ends, starting], return_when=asyncio.FIRST_COMPLETED)
@@ -272,7 +273,7 @@ async def _start(
     metrics_urls = await http.start_metrics()
     await server.start()
     own = server.peers.own
-    if own is None or not own.instance:  # it has never been ready, so its store may be far behind
+    if own is None or not own.instance:  # the member has never been ready, so its store may be far behind
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(server.published.wait(), NEW_MEMBER_SECONDS)
     urls = await rpc.start(list(config.listen_client_urls))
@@ -291,9 +292,9 @@ async def _start(
 
 
 async def _check_front(config: ServerConfig) -> str:
-    """Choose the gRPC front, and check addresses and certificates.
+    """Choose the RPC implementation, and check the addresses and certificates.
 
-    This happens before the data directory is created, so that a wrong setting does not leave one behind.
+    This happens before the data directory is created, so that a wrong setting does not leave a directory behind.
     """
     if config.rpc:
         choose_front(config.rpc)
@@ -321,7 +322,7 @@ async def _check_front(config: ServerConfig) -> str:
 
 
 def _auth_problem(config: ServerConfig) -> str:
-    """Why the keys of --auth-token cannot be used, or "" if they can."""
+    """Return the reason why the keys of --auth-token cannot be used, or "" if they can."""
     try:
         jwt_tokens(config.auth.jwt)
     except OSError as error:
@@ -359,7 +360,7 @@ def _open_tracing(config: ServerConfig, server: KvServer, rpc: RpcServer) -> "Tr
     def last_index() -> int:
         try:
             return server.node.last_index
-        except Stopped:  # or not yet started
+        except Stopped:  # the node has stopped, or has not started yet
             return 0
 
     exporter = OTLPSpanExporter(config.tracing.address, insecure=True)
@@ -369,7 +370,7 @@ def _open_tracing(config: ServerConfig, server: KvServer, rpc: RpcServer) -> "Tr
 
 
 def _raft_tracer(config: ServerConfig) -> Tracer | None:
-    """Writes the trace for `kvctl debug trace`. Each line goes to the kernel at once, so that a crash loses none."""
+    """Return the tracer for --raft-trace. Its file is line-buffered, so that a crash of the process loses no line."""
     if config.raft_trace is None:
         return None
     from raft.trace import JsonlTracer
@@ -378,7 +379,10 @@ def _raft_tracer(config: ServerConfig) -> Tracer | None:
 
 
 def _on_signals(config: ServerConfig) -> asyncio.Event:
-    """An event that the first SIGTERM or SIGINT sets. The second one ends the process."""
+    """Install the signal handlers, and return an event that the first SIGTERM or SIGINT sets.
+
+    A second signal makes the process exit immediately.
+    """
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -25,7 +25,7 @@ class NeedsRepair(Exception):
 
 
 def die(error: BaseException) -> NoReturn:
-    """Log the reason and end the process before it can send anything else. For a repair, run the program again."""
+    """Log the error and exit before anything else can be sent. For `NeedsRepair`, restart the program instead."""
     log = structlog.get_logger("kvstore")
     if isinstance(error, NeedsRepair):
         log.error("member is restarting to repair its store", reason=explain(error))
@@ -40,7 +40,10 @@ def die(error: BaseException) -> NoReturn:
 
 
 def explain(error: BaseException) -> str:
-    """Return one line for the operator that says what to do next. Errors about corruption already say it."""
+    """Return a one-line description of the error, with advice for the operator.
+
+    Errors about corruption already contain their advice.
+    """
     text = "; ".join([" ".join(str(error).split()) or repr(error), *getattr(error, "__notes__", ())])
     if os.strerror(errno.EMFILE) in text:  # RocksDB and the log report the cause as text only
         return (

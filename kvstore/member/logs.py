@@ -1,7 +1,7 @@
 """Sets up the log of a member, which goes to stderr.
 
-It is JSON unless stderr is a terminal, with the keys of etcd's log (level, ts, logger, msg, caller), so that the same
-tools can read it. What libraries log with `logging` has the same format.
+The log is JSON unless stderr is a terminal. It has the keys of etcd's log (level, ts, logger, msg, caller), so that the
+same tools can read it. Messages that libraries send through `logging` have the same format.
 """
 
 import logging
@@ -24,7 +24,7 @@ FIRST_KEYS: Final = ("level", "ts", "logger", "msg")
 
 
 def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
-    """level: one of LEVELS. style: auto, json or console."""
+    """Configure structlog and `logging`. `level` is a key of LEVELS, and `style` is "auto", "json" or "console"."""
     console = style == "console" or (style == "auto" and sys.stderr.isatty())
     shared: list[Any] = [
         structlog.stdlib.add_log_level,
@@ -67,7 +67,7 @@ def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
 
 
 def leave_to_program() -> None:
-    """For a member inside of another program: log with `logging`, and let the program decide what is shown."""
+    """Send an embedded member's log through `logging`, so that the host program decides what is shown."""
     if not structlog.is_configured():
         structlog.configure(
             processors=[
@@ -82,7 +82,7 @@ def leave_to_program() -> None:
 
 
 def _add_caller(_: object, __: str, event: dict[str, Any]) -> dict[str, Any]:
-    """Add the file and line that logged the event. Compiled code has no frames, so there it is the nearest caller."""
+    """Add the file and line that logged the event. Compiled code has no frames, so its nearest caller is named."""
     record = event["_record"]
     event["caller"] = f"{'/'.join(record.pathname.split('/')[-2:])}:{record.lineno}"
     return event
@@ -94,6 +94,6 @@ def _first_keys_first(_: object, __: str, event: dict[str, Any]) -> dict[str, An
 
 
 def flush() -> None:
-    """Needed before os._exit, which does not flush."""
+    """Flush the log. Call this before os._exit, which does not flush."""
     for handler in logging.getLogger().handlers:
         handler.flush()

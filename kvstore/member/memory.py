@@ -24,14 +24,14 @@ def limit_arenas() -> None:
 
 
 def settle() -> None:
-    """Let the process take less time and memory from now on, after the start."""
+    """Tune the garbage collector and the allocator for steady operation. Call this once the member has started."""
     # The objects that exist now will mostly stay, so the garbage collector need not check them, nor run as often.
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 20)
     with contextlib.suppress(AttributeError):  # only glibc has these calls
         libc = ctypes.CDLL(None)
-        libc.malloc_trim(0)  # returns the memory that the start has freed
+        libc.malloc_trim(0)  # returns the memory that was freed during startup to the kernel
         # By default, the buffers of large entries and the memtables go back to the kernel when they are freed, and
         # faulting their pages in again takes a sixth of the time of a large write.
         libc.mallopt(_M_MMAP_THRESHOLD, 4 << 20)

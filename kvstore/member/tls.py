@@ -1,4 +1,4 @@
-"""From the TLS settings of a member to what its ports and channels use: checked, and with certificates of its own."""
+"""Builds the TLS configuration of a member's ports and channels, checks its files, and generates certificates."""
 
 import datetime
 import ipaddress
@@ -17,7 +17,7 @@ from kvstore.settings.config import ServerConfig
 from kvstore.settings.tls import TlsFiles
 
 if TYPE_CHECKING:
-    from cryptography.x509 import GeneralName  # takes 8 MB, which only a member that makes certificates needs
+    from cryptography.x509 import GeneralName  # the import takes 8 MB, so it is deferred until it is needed
 
 ORGANISATION: Final = "kvstore"
 DAYS_PER_YEAR: Final = 365
@@ -39,12 +39,15 @@ def server_tls(files: TlsFiles | None) -> ServerTls | None:
 
 
 def peer_port_tls(config: ServerConfig) -> ServerTls | None:
-    """A TCP port that has a certificate uses it even for http://, since its peers may know it by an https:// URL."""
+    """Return the TLS configuration of the peer port.
+
+    A TCP port with a certificate uses TLS even for an http:// URL, because its peers may know it by an https:// URL.
+    """
     return None if all(map(unix_path, config.listen_peer_urls)) else server_tls(config.peer_tls)
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
-    """For calls to peers. The names that a peer must have when it connects it must also have when it is called."""
+    """Return the TLS configuration for dialing peers. The allowed names apply here as they do to incoming peers."""
     if files is None:
         return None
     return ChannelTls(
@@ -59,7 +62,7 @@ def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
 
 
 def tls_problem(config: ServerConfig, front: str) -> str:
-    """Why the settings cannot be used with this front; "" when they can."""
+    """Return the reason why the RPC implementation `front` cannot use the TLS settings, or "" if it can."""
     for prefix, files in (("", config.client_tls), ("peer-", config.peer_tls)):
         tls = server_tls(files)
         if tls is None or files is None:
@@ -107,7 +110,7 @@ def reload_certificates(config: ServerConfig) -> None:
 
 
 def make_certificates(config: ServerConfig) -> None:
-    """For --auto-tls and --peer-auto-tls, unless an earlier start has made them. Raises OSError."""
+    """Generate the certificates for --auto-tls and --peer-auto-tls, unless they exist already. Raises OSError."""
     for files, urls in (
         (config.client_tls, (*config.listen_client_urls, *config.advertise_client_urls)),
         (config.peer_tls, (*config.listen_peer_urls, *config.initial_advertise_peer_urls)),
@@ -157,6 +160,6 @@ def _alternative(host: str) -> "GeneralName":
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Readable by this user only."""
+    """Write a file that only this user can read."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(content)

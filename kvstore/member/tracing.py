@@ -1,15 +1,15 @@
-"""Traces of requests, for OpenTelemetry (--enable-distributed-tracing). Without that flag nobody imports this file.
+"""Exports traces of requests to OpenTelemetry. This module is imported only with --enable-distributed-tracing.
 
-A request's span continues the trace of its caller (W3C's `traceparent`), who also says whether it is recorded. That of
-a change has four parts, one after the other, as this member has seen them:
+A request's span continues the caller's trace (W3C's `traceparent`), whose sampling decision applies. The span of a
+write has four consecutive parts, as seen by this member:
 
-    propose    until the disk has taken all that was before: batching, and the way to the leader
-    fsync      the log's entry with this change goes to this member's disk
+    propose    until the entry's fsync begins: batching, forwarding to the leader, and earlier disk writes
+    fsync      this member writes the log entry to its disk
     commit     until this member knows that a majority has the entry
-    apply      the change is made, and the request answered
+    apply      this member applies the write, and responds
 
-Nothing is measured for this that /metrics does not measure anyway. An fsync belongs to an entry if it is the first one
-after the entry's index was in the log.
+All times come from the measurements that /metrics takes anyway. An entry's fsync is the first fsync after the entry's
+index was in the log.
 """
 
 import threading
@@ -36,14 +36,14 @@ from kvstore.state.txn import is_read_only
 HEADERS: Final = ("traceparent", "tracestate")
 MILLION: Final = 1_000_000
 FSYNCS_KEPT: Final = 1_000
-CLOSE_SECONDS: Final = 2.0  # for the last spans; a collector that is away must not hold up the end
+CLOSE_SECONDS: Final = 2.0  # the time to export the last spans; an unreachable collector must not delay the exit
 TXN: Final = "/etcdserverpb.KV/Txn"
 CHANGES: Final = frozenset(("/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", TXN))
 
 
 @final
 class Tracing:
-    """Call it on the event loop."""
+    """Records and exports the spans of requests. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Tracing:
         last_index: Callable[[], int],
         applied_index: Callable[[], int],
     ) -> None:
-        """last_index, applied_index: of this member's log."""
+        """`last_index` and `applied_index` return the current indexes of this member's Raft log."""
         self._last_index = last_index
         self._applied_index = applied_index
         self._samples = settings.samples_per_million > 0
@@ -64,21 +64,21 @@ class Tracing:
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("kvstore")
         self._propagator = TraceContextTextMapPropagator()
-        self._epoch = time.time() - Histogram.now()  # the histograms' clock begins somewhere
-        self._fsyncs: deque[tuple[float, float, int]] = deque(maxlen=FSYNCS_KEPT)  # began, ended, last index
-        self._applied: list[tuple[Span, float, float]] = []  # began, answered: by the apply under way
+        self._epoch = time.time() - Histogram.now()  # the Unix time at which the histograms' clock was zero
+        self._fsyncs: deque[tuple[float, float, int]] = deque(maxlen=FSYNCS_KEPT)  # start, end, last log index
+        self._applied: list[tuple[Span, float, float]] = []  # span, start and response time, during this apply
         FSYNCS.on_observed = self._fsync_ended
         APPLIES.on_observed = self._apply_ended
 
     def close(self) -> None:
-        """Send what is left."""
+        """Export the remaining spans, waiting at most CLOSE_SECONDS."""
         FSYNCS.on_observed = APPLIES.on_observed = None
         closing = threading.Thread(target=self._provider.shutdown, daemon=True)
         closing.start()
         closing.join(CLOSE_SECONDS)
 
     def watched(self, method: str, calls: list[Call]) -> list[Call]:
-        """The calls, of which those that are recorded tell when they are answered."""
+        """Return the calls, with each sampled call wrapped so that its response ends its span."""
         return [self._watched(method, call) for call in calls]
 
     def _watched(self, method: str, call: Call) -> Call:
@@ -113,21 +113,24 @@ class Tracing:
     def _nanoseconds(self, moment: float) -> int:
         return int((self._epoch + moment) * 1e9)
 
-    # What the histograms tell
+    # Callbacks of the histograms
 
     def _fsync_ended(self, seconds: float) -> None:
         now = Histogram.now()
         self._fsyncs.append((now - seconds, now, self._last_index()))
 
     def _apply_ended(self, seconds: float) -> None:
-        """Changes are answered while they are applied, so all that were answered since the last time belong to this."""
+        """End the spans of the writes in this apply.
+
+        Writes get their responses while they are applied, so all responses since the previous apply belong to this one.
+        """
         apply_began = Histogram.now() - seconds
-        index = self._applied_index()  # the answers were given before it moved
+        index = self._applied_index()  # the responses were sent before this index advanced
         answered, self._applied = self._applied, []
         for span, began, ended in answered:
             span.set_attribute("raft.index", index)
             own = [fsync for fsync in self._fsyncs if fsync[1] > began and fsync[2] >= index]
-            # The histogram may be told late, and then apply seems to have begun after the answer.
+            # The histogram may be updated late, and then the apply seems to have begun after the response.
             moments = [began, *(own[0][:2] if own else ()), min(apply_began, ended), ended]
             names = ["propose", "fsync", "commit", "apply"] if own else ["propose", "apply"]
             context = trace.set_span_in_context(span)

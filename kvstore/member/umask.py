@@ -1,4 +1,4 @@
-"""The umask of a member's process. Its files are private, but as in etcd, the operator's umask applies to clients."""
+"""Manages a member's umask. Its files are private, but as in etcd, the operator's umask applies to client sockets."""
 
 import os
 from collections.abc import Iterable
@@ -17,7 +17,7 @@ def make_private() -> None:
 
 
 def restore() -> None:
-    """Call it before os.execv, or the next program would take the private umask for the operator's."""
+    """Restore the operator's umask. Otherwise the program that os.execv starts would inherit the private umask."""
     if _inherited is not None:
         os.umask(_inherited)
 
@@ -25,7 +25,7 @@ def restore() -> None:
 def admit_clients(urls: Iterable[str]) -> None:
     """Apply the operator's umask to the Unix sockets among these URLs.
 
-    This is not for peer URLs, because whoever can connect to a peer socket bypasses authentication.
+    Do not pass peer URLs, because any process that can connect to a peer socket bypasses authentication.
     """
     if _inherited is None:
         return

@@ -22,7 +22,10 @@ def _unsupported(flag: str, kind: str, *accepts: str, instead: str = "") -> Sett
 
 
 def _ignored(flag: str, kind: str = "text", *accepts: str) -> Setting:
-    """Define an ignored flag. `accepts` lists the values that need no log note; for a boolean the default is false."""
+    """Define an ignored flag.
+
+    `accepts` lists the values that need no note in the log. For a boolean flag, the default is "false".
+    """
     anyway = accepts or (("false",) if kind == "bool" else ())
     return Setting(flag, kind, "", "Accepted, but ignored.", OTHER, accepts=anyway, ignored=True)
 
@@ -91,7 +94,7 @@ COMPATIBLE: Final = [
             "experimental-txn-mode-write-with-shared-buffer",
             "memory-mlock",
             "socket-reuse-port",  # a second member on the same port fails to start
-            "unsafe-no-fsync",  # safer than what was asked for
+            "unsafe-no-fsync",  # kvstore always syncs, which is safer
         )
     ],
     *[

@@ -51,7 +51,7 @@ class Discovery:
     """Settings for discovering members through DNS SRV records."""
 
     domain: str = ""  # "": not used
-    name: str = ""  # of the cluster, if the domain has several
+    name: str = ""  # the cluster's name, if the domain has several clusters
     dns: str = ""  # the DNS server; "" uses the system's resolvers
 
 
@@ -88,7 +88,7 @@ class ServerConfig:
     initial_cluster_given: bool = False  # given by the user, so it is compared with an existing data directory
     initial_cluster_state: str = "new"
     force_new_cluster: bool = False
-    join: tuple[str, ...] = ()  # peer URLs of members; initial_advertise_peer_urls may be empty with it
+    join: tuple[str, ...] = ()  # peer URLs of members; if set, initial_advertise_peer_urls may be empty
     join_token: str = field(default="", repr=False)  # from `kvctl member invite`
     zone: str = ""  # members in the same zone tend to fail together
     discovery: Discovery = Discovery()
@@ -107,10 +107,10 @@ class ServerConfig:
     initial_election_tick_advance: bool = True
     pre_vote: bool = True
     snapshot_count: int = 10_000  # log entries
-    snapshot_catchup_entries: int = 5000  # the kept part of the log is within both limits
+    snapshot_catchup_entries: int = 5000  # the retained log stays within this limit and the next
     snapshot_catchup_bytes: int = 64 << 20
     snapshot_bytes_per_second: int = 0  # 0: the default rate
-    log_segment_bytes: int = 8 << 20  # the size of one file
+    log_segment_bytes: int = 8 << 20  # the size of one file of the Raft log
     sync: str = "inline"
     max_txn_ops: int = 128
     max_delete_keys: int = 0  # 0: no limit
@@ -118,7 +118,7 @@ class ServerConfig:
     store_cache_bytes: int = 0  # 0: derived from the quota and the memory that the process may use
     store_open_files: int = 0  # 0: derived from the limit on file descriptors
     max_request_bytes: int = REQUEST_BYTES_MAX
-    max_concurrent_streams: int = 2**32 - 1  # of one connection
+    max_concurrent_streams: int = 2**32 - 1  # per connection
     watch_progress_notify_interval: float = PROGRESS_SECONDS
     auto_compaction_mode: str = "periodic"
     auto_compaction_retention: float = 0.0  # seconds (periodic) or revisions; 0: off
@@ -141,7 +141,7 @@ class ServerConfig:
     log_level: str = "info"
     log_format: str = "auto"
     admin_socket: Path | None = None
-    failpoints: str = ""  # checked when the process arms them
+    failpoints: str = ""  # validated only when the process arms the failpoints
     raft_trace: Path | None = None
     notes: tuple[str, ...] = ()  # settings without effect, to be logged once
 
@@ -183,7 +183,7 @@ def resolve(
             notes.append(note)
     config = _build(Values(SETTINGS, found), notes)
     if "initial-cluster-token" in empty - found.keys():
-        # Old data directories may come from a file with an empty token. They are not compared with the default token.
+        # An old data directory may have been created with an empty token, so it is not compared with the default token.
         return replace(config, initial_cluster_given=False)
     return config
 
@@ -279,7 +279,7 @@ def _on_bootstrap(values: Values) -> str:
 
 
 def _log_retention(values: Values) -> float:
-    """Require a unit, because a 7 that means days would otherwise keep seven seconds."""
+    """Parse --backup-log-retention. It needs a unit, or a 7 that means days would keep only seven seconds."""
     flag = "backup-log-retention"
     text = values.text(flag)
     if text != "0" and re.fullmatch(r"[\d.]+", text):
@@ -337,7 +337,7 @@ def _check_listeners(values: Values) -> None:
     if len({is_secure(url) for url in values.urls("listen-peer-urls")}) > 1:
         raise values.error("listen-peer-urls", "give either http:// or https:// URLs, not both")
     for url in values.urls("listen-metrics-urls"):
-        if url.startswith("unixs://"):  # there a certificate must name the client's address, and a Unix socket has none
+        if url.startswith("unixs://"):  # TLS on this port checks the client's IP address, which a Unix socket lacks
             raise values.error("listen-metrics-urls", f"{url}: TLS is not possible there; use unix://")
 
 
@@ -427,7 +427,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         log_segment_bytes=values.integer("log-segment-bytes", 4096, 1 << 30),
         sync=values.text("sync"),
         max_txn_ops=values.integer("max-txn-ops", 1, 100_000),
-        max_delete_keys=values.integer("max-delete-keys", 0, 100_000),  # counting more would take the loop too long
+        max_delete_keys=values.integer("max-delete-keys", 0, 100_000),  # a larger count would block the event loop
         max_response_memory_bytes=_zero_or_at_least(values, "max-response-memory-bytes", LIMIT_MIN),
         store_cache_bytes=_zero_or_at_least(values, "store-cache-bytes", STORE_CACHE_BYTES_MIN),
         store_open_files=_zero_or_at_least(values, "store-open-files", STORE_OPEN_FILES_MIN),

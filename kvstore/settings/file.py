@@ -15,7 +15,7 @@ from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SECONDS_MAX, SettingsError, check_known
 
 NANOSECONDS_MIN: Final = SECONDS_MAX  # a tenth of a second; no setting can be shorter
-UNCLEAR_MIN: Final = 10**6  # a millisecond, or twelve days
+UNCLEAR_MIN: Final = 10**6  # a millisecond if read as nanoseconds, but twelve days if read as seconds
 
 
 def read_file(path: Path, notes: list[str]) -> dict[str, tuple[str, str]]:
@@ -35,7 +35,7 @@ def read_file(path: Path, notes: list[str]) -> dict[str, tuple[str, str]]:
 def read_lines(path: Path, option: str) -> dict[str, object]:
     """Return the top-level mapping of a YAML file. `option` names the file in errors. Raises SettingsError."""
     try:
-        with path.open("rb") as file:  # errors in a stream do not quote the line, which may hold a secret
+        with path.open("rb") as file:  # YAML errors for a file object do not quote the line, which may be secret
             document = yaml.safe_load(file)
     except OSError as error:
         raise SettingsError(f"{option}: {path} cannot be read: {error.strerror}") from None

@@ -15,7 +15,7 @@ from kvstore.settings.values import Values
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 YEARS_MAX: Final = 100
-GENERATED: Final = {"": "fixtures/client", "peer-": "fixtures/peer"}  # below the data directory, as at etcd
+GENERATED: Final = {"": "fixtures/client", "peer-": "fixtures/peer"}  # in the data directory, as in etcd
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +39,7 @@ class TlsFiles:
     generated_years: int = 0  # validity of a self-signed certificate; 0 if the user provides the certificate
     minimum: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
     maximum: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED
-    ciphers: tuple[str, ...] = ()  # by OpenSSL's names
+    ciphers: tuple[str, ...] = ()  # OpenSSL's names of the TLS 1.2 cipher suites
 
 
 def tls_files(
@@ -73,7 +73,7 @@ def tls_files(
     dialing = _pair(values, "peer-client-cert-file", "peer-client-key-file") if prefix else (None, None)
     if cert is None or key is None:
         return None
-    # etcd notes it too, and goes on.
+    # As in etcd, a URL without TLS on a port with a certificate is only noted in the log.
     notes += [
         f"--{flag}: {url} uses TLS because of --{cert_flag}, so its peers need an https:// URL for it"
         if prefix and url.startswith("http://")

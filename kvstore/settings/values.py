@@ -14,7 +14,7 @@ from kvstore.common.durations import parse_duration
 from kvstore.common.urls import peer_url_problem, unix_path, url_problem
 
 SECONDS_MAX: Final = 10**8  # three years: a larger number without a unit cannot mean seconds
-_INT_MAX: Final = 2**62  # no error mentions this limit
+_INT_MAX: Final = 2**62  # the default upper bound; an error names it only if a value exceeds it
 
 Found: TypeAlias = dict[str, tuple[str, str]]  # by flag: the text, and where it comes from
 

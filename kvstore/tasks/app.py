@@ -88,7 +88,7 @@ class App:
             raise InvalidOption(f"an app's name must be text, not {name!r:.200}")
         self.name = name
         self.task_defaults: TaskOptions = {**(task_defaults or {})}  # a change applies to functions registered later
-        task_template("", self.task_defaults)  # raises for a mistake here, and not at the first function
+        task_template("", self.task_defaults)  # reports an invalid default now, not at the first function
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
         self.endpoints = endpoints
         if isinstance(timeout := options.get("timeout"), timedelta):
@@ -223,7 +223,7 @@ class App:
         return handle
 
     def _handle(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
-        # A unique key may have led to the task of another function.
+        # With a unique key, the id may be that of an existing task of another function, whose result type differs.
         return Handle(self, id_, function.decode_result if id_.endswith(task.id) else None)
 
     async def schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:
@@ -266,7 +266,7 @@ class App:
             await calls.set_schedule(name, task, owner=self.name, **when)
         obsolete = [one.name for one in await calls.schedules(owner=self.name) if one.name not in self._schedules]
         for name in obsolete:
-            with suppress(NotFound):  # another worker was faster
+            with suppress(NotFound):  # another worker has deleted the schedule
                 await calls.delete_schedule(name, owner=self.name)
         return obsolete
 

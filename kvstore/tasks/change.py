@@ -26,8 +26,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 _Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
 
-PROGRESS_LENGTH_MAX: Final = 128  # the cluster stores no more
-OUTAGE_SECONDS: Final = 1.0  # a read that takes longer has met an outage
+PROGRESS_LENGTH_MAX: Final = 128  # the longest progress text that the cluster stores
+OUTAGE_SECONDS: Final = 1.0  # a read that takes longer counts as an outage
 RETRY_SECONDS: Final = 0.5
 
 
@@ -207,7 +207,7 @@ class Change:
         return self._incremented(wanted, (self._reads.setdefault(wanted, read) if check else read)[0])
 
     def ttl(self, key: Bytes) -> float | None:
-        """Return the seconds until the stored key expires, as `Client.ttl` does. This is no condition of the commit."""
+        """Return the seconds until the stored key expires, as `Client.ttl` does. The commit does not check it."""
         return _blocking("ttl", self.attl(key))
 
     async def attl(self, key: Bytes) -> float | None:
@@ -357,7 +357,7 @@ class Attempt(Change):
         self._report_progress(shown[:PROGRESS_LENGTH_MAX].encode(errors="replace").decode())
 
     async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
-        """Wait out an outage, which must not use up the attempt."""
+        """Retry the read until an outage is over, because an outage must not use up the attempt."""
         timer = asyncio.get_running_loop().call_later(OUTAGE_SECONDS, self._on_outage)
         try:
             while True:

@@ -12,12 +12,12 @@ from kvstore.errors import Code
 
 
 def is_outage(error: ClientError) -> bool:
-    """Whether a read is worth repeating: no member is available, or one is overloaded or stopped during the call."""
+    """Return whether to retry a read: no member is available, or the member is overloaded or stopped mid-call."""
     return isinstance(error, Unavailable) or error.code in (Code.RESOURCE_EXHAUSTED, Code.CANCELLED)
 
 
 class Connected(Protocol):
-    """What handles and attempts need from their `App`."""
+    """The part of `App` that handles and attempts use."""
 
     @property
     def client(self) -> Client: ...
@@ -56,7 +56,7 @@ class Connections:
         self._clients: dict[tuple[int, asyncio.AbstractEventLoop], _LoopClient] = {}
 
     def separate(self) -> "Connections":
-        """Return other connections to the same cluster."""
+        """Return an independent set of connections to the same cluster."""
         return Connections(self._endpoints, self._options)
 
     def client(self) -> Client:

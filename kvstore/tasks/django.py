@@ -1,4 +1,7 @@
-"""Does for a task what Django does for a request, so that no task inherits a broken or expired database connection."""
+"""Refreshes Django's database connections around a task, as Django does around a request.
+
+Otherwise a task could inherit a broken or expired connection.
+"""
 
 import importlib
 import sys
@@ -20,13 +23,13 @@ class fresh_connections:
     def __exit__(self, *_: object) -> None:
         if uses_django():  # the task may have been the first to import it
             database: Any = sys.modules["django.db"]
-            with suppress(Exception):  # the next task finds a connection that could not be closed
+            with suppress(Exception):  # if a connection cannot be closed, the next task checks it again
                 database.reset_queries()
                 database.close_old_connections()
 
 
 def check_async_connections() -> None:
-    """Close the broken connections of the thread in which the asynchronous ORM runs its queries, ahead of new ones.
+    """Close the broken connections of the thread that runs the asynchronous ORM's queries, before its next query.
 
     Concurrent tasks share that thread, so a connection that still works is left open.
     """

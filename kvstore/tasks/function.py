@@ -98,9 +98,10 @@ def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options
 
 
 def given(name: str, value: Any, kwargs: Any) -> Any:
-    """Return one of our own arguments. They are positional, so that a task may have parameters of the same names.
+    """Return an argument of a method such as `submit`, as opposed to an argument of the task.
 
-    Programs may still pass one by keyword, and it is then removed from `kwargs`.
+    Such arguments are positional-only, so that a task may have parameters of the same names. If a program passes the
+    argument by keyword anyway, it is removed from `kwargs`.
     """
     return kwargs.pop(name, None) if value is BY_KEYWORD else value
 

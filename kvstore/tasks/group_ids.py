@@ -1,7 +1,7 @@
-"""The ids of a group's tasks, by which the worker of the final task finds their results in order.
+"""Assigns the ids of a group's tasks. The final task's worker uses these ids to read the results in order.
 
-A task gets an id that is derived from the final task's, unless its submitter has chosen one. If any has, the final
-task's payload has a third element after the arguments: the chosen ids by their position in the group.
+A task gets an id that is derived from the final task's id, unless the submitter has chosen an id. Chosen ids are stored
+by their position in the group, as a third element of the final task's payload, after the arguments.
 """
 
 import json

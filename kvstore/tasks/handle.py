@@ -24,7 +24,7 @@ RETRY_SECONDS: Final = 0.5
 
 @final
 class Handle(Generic[R]):
-    """A reference to a submitted task. One that an `App` returned works on any event loop."""
+    """A reference to a submitted task. A handle that an `App` returned works on any event loop."""
 
     def __init__(self, client: Client | Connected, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
         self._source = client
@@ -42,7 +42,7 @@ class Handle(Generic[R]):
         Raises `TaskFailed`, `TaskCancelled` or `TimeoutError`, which does not affect the task. Raises `NotFound` if the
         task finished longer ago than its `keep`. With a timeout of 0, it checks once without waiting.
         """
-        if isinstance(timeout, int | float):  # callers subtract the time from a deadline
+        if isinstance(timeout, int | float):  # a caller may compute a negative timeout from a deadline
             timeout = None if timeout == inf else max(timeout, 0)
         seconds = None if timeout is None else duration_ms("timeout", timeout) / 1000
         try:

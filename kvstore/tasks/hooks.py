@@ -72,7 +72,7 @@ def _call(hook: Hook, arguments: Sequence[object]) -> object:
     return hook(*arguments)
 
 
-# A hook cannot suppress an exception. Otherwise one that only reports errors would commit the writes of a failed task.
+# A hook cannot suppress an exception. Otherwise a hook that only reports errors would commit a failed task's writes.
 
 
 def _enter(stack: ExitStack | AsyncExitStack, made: object) -> None:

@@ -40,7 +40,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 _DURATIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
-_DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # in a request, 0 selects their default
+_DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # sent as at least 1 ms, because 0 selects the default
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
 _RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
 
@@ -70,7 +70,7 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
             similar = get_close_matches(option, TaskOptions.__annotations__, 1)
             raise InvalidOption(f"there is no option {option}" + (f"; did you mean {similar[0]}?" if similar else ""))
     if "backoff" in options and not duration_ms("backoff", options["backoff"]):
-        task.backoff_max_ms = 1  # or the millisecond would double with each retry
+        task.backoff_max_ms = 1  # otherwise the minimal backoff of 1 ms would double with each retry
     return task
 
 

@@ -107,7 +107,7 @@ class Cluster:
         loop_thread().run(self._agree({member.name for member in self._cluster.members if member.exit_code is None}))
 
     async def _agree(self, names: set[str]) -> None:
-        """Wait until these members follow one of them."""
+        """Wait until the named members agree on a leader that is one of them."""
         async with asyncio.timeout(START_SECONDS):
             while True:
                 await self._cluster.poll()

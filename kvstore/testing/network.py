@@ -72,7 +72,7 @@ class Relay:
             self._open.clear()
 
     async def serve(self, reader: StreamReader, writer: StreamWriter) -> None:
-        with suppress(asyncio.CancelledError):  # the tests are over; asyncio's streams would print it
+        with suppress(asyncio.CancelledError):  # the relay is exiting, and asyncio would log the cancellation
             await self._connect(reader, writer)
 
     async def _connect(self, reader: StreamReader, writer: StreamWriter) -> None:

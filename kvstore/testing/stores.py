@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, Self, final
 
-PRESTARTED: Final = 4  # for tests that finish faster than a store starts
+PRESTARTED: Final = 4  # the number of stores kept ready, for tests that finish faster than a store starts
 MEMORY: Final = Path("/dev/shm")  # test data need not be durable, so tests do not wait for a disk
 MEMORY_BYTES: Final = 1 << 30  # the free space required to use MEMORY
 GC_THRESHOLDS: Final = (10_000, 5, 5)  # with the default thresholds, collection takes a tenth of the startup time
@@ -52,7 +52,7 @@ class Stores:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            start_new_session=True,  # Ctrl-C is for the tests
+            start_new_session=True,  # so that Ctrl-C reaches only the test process
         )
         return self
 

@@ -1,1 +1,1 @@
-"""Calling a task function for one attempt, which a worker and its child processes do alike."""
+"""The code that calls a task function for one attempt, shared by a worker and its child processes."""

@@ -1,4 +1,4 @@
-"""Calls a task function inside its hooks. This code runs where the function does: on a loop, in a thread or a child."""
+"""Calls a task function inside its hooks, on the event loop, in a thread or in a child process."""
 
 import asyncio
 from collections.abc import Sequence

@@ -12,7 +12,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.group_ids import chosen_ids, member_ids
 
-GroupResult: TypeAlias = tuple[str, bytes] | TaskFailed | TaskCancelled  # a name and an encoded result, or why not
+GroupResult: TypeAlias = tuple[str, bytes] | TaskFailed | TaskCancelled  # (task name, encoded result), or an error
 
 RESULTS_MAX: Final = 1000  # per request
 READS_MAX: Final = 50  # tasks with chosen ids that are read at the same time
@@ -35,14 +35,15 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
     while unread:
         take([one for one in await asyncio.gather(*[_get(tasks, id_) for id_ in unread[:READS_MAX]]) if one])
         del unread[:READS_MAX]
-    for prefix in (prefix_of_derived, QUALIFIED_ID):  # the second one covers ids that were taken in other queues
+    for prefix in (prefix_of_derived, QUALIFIED_ID):  # a task gets a qualified id if another queue has its id
         after = prefix if len(found) < last.waits_for else ""
         while after:
             page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
             take(page)
     if len(found) < last.waits_for:
         missing = next(id_ for id_ in ids if id_ not in found)
-        # A list omits tasks that the user may not read. NotFound means that the low-level API has submitted the group.
+        # A list omits tasks that the user may not read. NotFound means that the group was submitted through the
+        # low-level API, which does not derive the ids.
         with suppress(NotFound):
             with suppress(PermissionDenied):
                 await tasks.get(missing)

@@ -9,7 +9,10 @@ from kvstore.tasks.change import running
 
 @cache
 def label_records() -> None:
-    """The attributes have a prefix, because `logging` raises an error if `extra` names one that a record has."""
+    """Add the running task's id, name and attempt number to every log record.
+
+    The attributes have a prefix, because `logging` raises an error if a key of `extra` is already an attribute.
+    """
     make = logging.getLogRecordFactory()
 
     def labelled(*args: Any, **kwargs: Any) -> logging.LogRecord:

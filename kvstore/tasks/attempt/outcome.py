@@ -1,4 +1,4 @@
-"""How an attempt ended, and the text of its error."""
+"""The outcome of an attempt, and the formatting of its error."""
 
 import traceback
 from collections.abc import Sequence
@@ -11,13 +11,13 @@ from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.errors import NonRetryable, Retry
 
-MESSAGE_LENGTH_MAX: Final = 2000  # of each exception's message within them
+MESSAGE_LENGTH_MAX: Final = 2000  # of each part of a traceback in the stored error
 LOGGED_LENGTH_MAX: Final = 100_000
 
 
 @dataclass(slots=True)
 class Success:
-    """The function returned. This is what its completion commits."""
+    """The result, writes and tasks of a function that returned. The task's completion commits them."""
 
     result: bytes
     txn: AnyTxn | None
@@ -35,11 +35,11 @@ class Failure:
     is_leaving: bool = False
     delay: float | None = None
     is_requested: bool = False  # the task raised `Retry`
-    is_throttled: bool = False  # the cluster has refused a call of the task for now
+    is_throttled: bool = False  # a call of the task raised `RateLimited` or `NoSpace`
 
     @staticmethod
     def of(error: BaseException) -> "Failure":
-        """Describe any exception, whatever its class and text."""
+        """Build the failure for an exception, even for one that cannot be formatted."""
         parts = _format(error)
         short = "".join([_shorten(part, MESSAGE_LENGTH_MAX) for part in parts])
         long = "".join([_shorten(part, LOGGED_LENGTH_MAX // 2) for part in parts])
@@ -61,7 +61,7 @@ Outcome: TypeAlias = Success | Failure
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
-    """Return the exception, or those that it groups, as `asyncio.TaskGroup` does with the errors of its tasks."""
+    """Return the exception itself, or the members of an exception group such as `asyncio.TaskGroup` raises."""
     leaves, left = [], [error]
     while left:
         one = left.pop()

@@ -23,7 +23,7 @@ from uuid import UUID
 
 from kvstore.tasks.codec.models import encode_model, is_model
 
-_BYTES: Final = "$base64"  # text alone could not be told from a str that an earlier program passed for bytes
+_BYTES: Final = "$base64"  # marks bytes; bare base64 would look like a str that an older program passed for bytes
 _TYPE, _VALUE = "$type", "$value"  # the member of a union that a value belongs to, and its data
 _KEY: Final = "$key"  # wraps a key that would otherwise be taken for a str
 _WRAPPED_KEY: Final = f'{{"{_KEY}":'
@@ -38,7 +38,7 @@ _Convert = Callable[[Any, Any], Any]  # `encode` or `decode`
 
 
 def resolve(annotation: Any, namespace: dict[str, Any]) -> Any:
-    """Evaluate an annotation. One that cannot be evaluated, such as a name under TYPE_CHECKING, counts as `Any`."""
+    """Evaluate an annotation. If that fails, as for a name that is imported under TYPE_CHECKING, return `Any`."""
     try:
         return get_type_hints(SimpleNamespace(__annotations__={"value": annotation}), namespace)["value"]
     except Exception:  # an annotation can be any expression
@@ -56,7 +56,7 @@ def is_plain(hint: Any) -> bool:
 
 
 def encode(value: Any, hint: Any) -> Any:
-    """Return JSON data for a value. One that is not of the type `hint` is returned as it is, for `json` to check."""
+    """Return JSON data for a value. A value of another type than `hint` is left unchanged, for `json` to check."""
     hint, kind = _unwrap(hint)
     if value is None or is_plain(hint):
         return value
@@ -145,7 +145,7 @@ def _items(convert: _Convert, value: Any, hint: Any, kind: type) -> Any:
         if kind in _MAPPINGS and arguments:
             key = _encode_key if convert is encode else _decode_key
             return _dict([(key(name, arguments[0]), convert(item, arguments[1])) for name, item in value.items()])
-        fields = _fields(hint) if issubclass(kind, dict) else {}  # of a TypedDict
+        fields = _fields(hint) if issubclass(kind, dict) else {}  # the fields of a TypedDict
         return {name: convert(item, fields.get(name, Any)) for name, item in value.items()}
     if not isinstance(value, list | tuple | set | frozenset):
         return value
@@ -178,7 +178,7 @@ def _encode_key(key: Any, hint: Any) -> Any:
 
 
 def _decode_key(text: str, hint: Any) -> Any:
-    """JSON turns all keys into text, so other data has to be parsed first."""
+    """Decode a dict key. JSON turns all keys into text, so a key of another type has to be parsed first."""
     if _is_union_with_str(hint):
         return decode(json.loads(text)[_KEY] if text.startswith(_WRAPPED_KEY) else text, hint)
     hint, kind = _unwrap(hint)
@@ -259,7 +259,10 @@ def _name(hint: Any) -> str:
 
 
 def _encode_union(value: Any, members: list[Any]) -> Any:
-    """Use the first member under which the value arrives unchanged, and name it unless it would be guessed."""
+    """Encode a value as the first member of the union that round-trips it.
+
+    The data is tagged with that member's name unless the decoder would choose the member anyway.
+    """
     if len(members) == 1:
         return encode(value, members[0])
     for member in members:

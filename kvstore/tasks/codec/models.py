@@ -12,7 +12,7 @@ def is_model(kind: type) -> bool:
 
 
 def encode_model(value: Any, kind: type[Any]) -> Any:
-    """Return JSON data from which `kind` restores the model. Raises an exception if there is none."""
+    """Return JSON data from which `kind` restores the model. Raises an exception if the model does not round-trip."""
     errors: list[Exception] = []
     unset = _unset(value)
     for by_alias in (True, False):  # a model may write an alias that it does not read
@@ -38,9 +38,10 @@ def _parts(value: Any) -> dict[Any, Any]:
 
 
 def _unset(value: Any) -> dict[Any, Any]:
-    """Return an `exclude` for the fields that are None only by default, so that they arrive unset.
+    """Return pydantic's `exclude` for the fields that are None only by default, so that they arrive unset.
 
-    Other defaults are sent, because they may select the member of a union, or differ in the worker, as the time does.
+    Other defaults are sent, because they may select the member of a union, or may differ in the worker, as a timestamp
+    does.
     """
     parts = _parts(value)
     found: dict[Any, Any] = {key: inner for key, part in parts.items() if (inner := _unset(part))}

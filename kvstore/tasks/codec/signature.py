@@ -12,7 +12,7 @@ from typing import Any, Final, final
 from kvstore.client.durations import InvalidOption
 from kvstore.tasks import codec
 
-SHAPES_MAX: Final = 64  # remembered combinations of a number of arguments and keywords
+SHAPES_MAX: Final = 64  # the number of cached call shapes: a count of positional arguments plus keyword names
 USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
@@ -32,7 +32,8 @@ class Signature:
         namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` is that of a partial
         self._hints = {one.name: _hint(one.annotation, namespace) for one in self._declared.parameters.values()}
         self._result = _hint(self._declared.return_annotation, namespace)
-        # A wrapper that takes `*args` may shift them, and nothing shows whether it does.
+        # A wrapper that takes `*args` may insert arguments and shift the positions, which its signature does not
+        # reveal.
         called = self._called.parameters.values()
         self._may_shift = inner is not function and any(one.kind is one.VAR_POSITIONAL for one in called)
         if not self._may_shift and self._called.parameters.keys() < self._hints.keys():
@@ -64,7 +65,10 @@ class Signature:
         return payload
 
     def _warn_of_conversions(self, sent: Sequence[Any], decoded: Sequence[Any]) -> None:
-        """A value that changes its type may have been converted for another parameter than the one that gets it."""
+        """Warn if decoding changes an argument's type.
+
+        If a wrapper shifts the positions, the argument may have been converted for the wrong parameter.
+        """
         for before, after in zip(sent, decoded, strict=True):
             if isinstance(before, str | int | float) and not isinstance(before, type(after)):
                 change = f"of type {type(before).__name__} will arrive as {type(after).__name__}"
@@ -145,6 +149,6 @@ def _hint(annotation: Any, namespace: dict[str, Any]) -> Any:
 
 
 def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
-    with suppress(ValueError, NameError):  # some built-in functions have none
+    with suppress(ValueError, NameError):  # some built-in functions have no signature
         return inspect.signature(function, follow_wrapped=follow_wrapped)
     return inspect.signature(lambda *args, **kwargs: None)

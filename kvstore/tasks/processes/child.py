@@ -35,7 +35,7 @@ class Child:
     def __init__(self, setup: Setup) -> None:
         self.attempts = 0
         self.memory = 0
-        self.is_ready = False  # it has answered the last request, and can take another one
+        self.is_ready = False  # the child has responded to the last request, and can take another
         self._socket, theirs = socket.socketpair()
         self._socket.setblocking(False)
         self._unsent = encode(setup)
@@ -53,10 +53,11 @@ class Child:
             )
 
     async def load(self, function: TaskFunction[..., Any]) -> Failure | None:
-        """Prepare the child for `run`. This also proves that it is alive."""
+        """Have the child import the function, which also proves that the child is alive. Return a failure, or None."""
         inner = function.function
         module, qualified_name = inner.__module__, getattr(inner, "__qualname__", function.name)
-        if isinstance(inner, partial) and module == "functools":  # only its app has it, so look beside its function
+        # The partial is registered in an app, so search the wrapped function's module.
+        if isinstance(inner, partial) and module == "functools":
             module, qualified_name = getattr(inner.func, "__module__", None) or module, f"app with {function.name!r}"
         try:
             async with asyncio.timeout(LOAD_SECONDS):
@@ -96,10 +97,13 @@ class Child:
         return Success(request.result, txn_of(request), request.tasks)
 
     async def end(self) -> None:
-        """Wait until the child and all that it started are gone. Only an idle child gets time to exit by itself."""
+        """Stop the child, and wait until it and all its descendants have exited.
+
+        A busy child is killed at once. An idle child first gets EXIT_SECONDS to exit by itself.
+        """
         try:
             if self.is_ready:
-                with suppress(OSError):  # TimeoutError is one
+                with suppress(OSError):  # includes TimeoutError
                     self._socket.shutdown(socket.SHUT_WR)
                     await asyncio.wait_for(self._exit_code(), EXIT_SECONDS)
         finally:
@@ -187,7 +191,7 @@ class Children:
 
     def _end(self, child: Child) -> None:
         if not child.is_ready:
-            child.kill()  # before the attempt's failure is reported, so that the next attempt does not overlap it
+            child.kill()  # before the failure is reported, so that the next attempt cannot overlap this one
         ending = asyncio.create_task(child.end())
         self._ending.add(ending)
         ending.add_done_callback(self._ending.discard)

@@ -1,7 +1,8 @@
 """The main loop of a child process, and the messages that it exchanges with its worker.
 
-The worker sends a `Setup`. For each attempt it then sends a `Load`, which the child answers with None or a `Failure`,
-and a `Run`, which the child answers with any number of progress texts and `Outage`s, and a `Finished`.
+The worker first sends a `Setup`. For each attempt it then sends a `Load`, to which the child responds with None or a
+`Failure`, and a `Run`. During the run, the child sends any number of progress texts and `Outage`s, and finally a
+`Finished`.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ LENGTH: Final = struct.Struct("!Q")  # precedes each message
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    preparation: dict[str, Any]  # makes the main module and the arguments those of the worker, as in multiprocessing
+    preparation: dict[str, Any]  # multiprocessing's data for reproducing the worker's main module and argv
     initializer: bytes  # a pickled function or None
     hook_modules: Sequence[str]
     endpoints: str | Sequence[str]
@@ -67,7 +68,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """A read of the function has to wait for the cluster."""
+    """Reports that a call of the task function has to wait for the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +128,7 @@ class _Server:
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
-        if os.getpid() != self._pid:  # the task has forked, and this is the copy
+        if os.getpid() != self._pid:  # the task has forked, and this is the forked process
             os._exit(int(isinstance(outcome, Failure)))
         if isinstance(outcome, Failure):
             self._send(Finished(outcome, _resident_bytes()))

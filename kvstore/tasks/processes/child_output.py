@@ -1,7 +1,8 @@
-"""Passes a child's output on through the worker, line by line, if that output goes to a pipe or a socket.
+"""Forwards a child's output through the worker, line by line, if that output goes to a pipe or a socket.
 
-There, the system may split a long write, and lines of different processes would be interleaved. Within one process, the
-lock of a buffered stream keeps them whole. Writes to a file or a terminal are not split, so a child makes those itself.
+The system may split a long write to a pipe or a socket, so the lines of different processes could be interleaved.
+Within one process, the lock of a buffered stream keeps lines whole. Writes to a file or a terminal are not split, so a
+child writes to those directly.
 """
 
 import os
@@ -16,7 +17,7 @@ LINE_BYTES_MAX: Final = 4 << 20  # a longer line is passed on in pieces
 
 @final
 class ChildOutput:
-    """`stdout` and `stderr` are the descriptors for the child, or None where it inherits the worker's."""
+    """The output of one child. `stdout` and `stderr` are its descriptors, or None if it inherits the worker's."""
 
     def __init__(self) -> None:
         self._threads: list[threading.Thread] = []
@@ -65,7 +66,7 @@ def _copy_lines(source: int, stream: TextIO | None) -> None:
     with open(source, "rb") as lines:
         while line := lines.readline(LINE_BYTES_MAX):
             if len(line) < LINE_BYTES_MAX and not line.endswith(b"\n"):
-                line += b"\n"  # the child has ended in the middle of a line
+                line += b"\n"  # the child exited in the middle of a line
             if stream is not None:
                 with suppress(OSError, ValueError):  # a closed log must not block the child
                     stream.buffer.write(line)

@@ -16,14 +16,14 @@ from typing import Final, NoReturn
 
 KILL_SIGNAL: Final = signal.SIGUSR1
 POLL_SECONDS: Final = 0.2  # how often the guard checks that the worker is alive
-SIGNALLED: Final = 128  # plus the signal's number is the exit code, as in a shell
+SIGNALLED: Final = 128  # as in a shell, the exit code after a signal is this plus the signal's number
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def main(worker: int, socket: int) -> None:
-    _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans become our children, even those that start a session of their own
-    for number in (signal.SIGTERM, signal.SIGINT):  # systemd signals every process, but the worker decides when we stop
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # the guard adopts orphans, even those that start a session of their own
+    for number in (signal.SIGTERM, signal.SIGINT):  # systemd signals every process, but only the worker stops a child
         signal.signal(number, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL])
     if child := os.fork():
@@ -52,7 +52,7 @@ def _guard(worker: int, child: int) -> NoReturn:
         os.killpg(child, signal.SIGKILL)
     while killed := [orphan for orphan in _children() if _kill(orphan)]:
         for orphan in killed:
-            os.waitpid(orphan, 0)  # its own children are ours now
+            os.waitpid(orphan, 0)  # the guard has adopted this orphan's children, and kills them next
     code = os.waitstatus_to_exitcode(status)
     os._exit(code if code >= 0 else SIGNALLED - code)
 
@@ -60,7 +60,7 @@ def _guard(worker: int, child: int) -> NoReturn:
 def _kill(process: int) -> bool:
     try:
         os.kill(process, signal.SIGKILL)
-    except OSError:  # it runs as another user
+    except OSError:  # the process runs as another user
         return False
     return True
 

@@ -15,7 +15,7 @@ from kvstore.tasks.processes import keeper_main
 
 log = Logger("kvstore.tasks.keeper")
 
-RESTART_SECONDS: Final = 5.0  # at least, between two starts of the process
+RESTART_SECONDS: Final = 5.0  # the minimum time between two starts of the keeper process
 
 
 @final
@@ -31,21 +31,21 @@ class Keeper:
         self._needs_heartbeats = False
 
     def pulse(self, deadline: float) -> None:
-        """Show that the loop runs. `deadline` is the earliest one among the attempts on the loop."""
+        """Tell the keeper that the event loop is running, and the earliest deadline of the attempts on it."""
         self._deadline = deadline
         try:
             if self._process is None and time.monotonic() - self._started_at > RESTART_SECONDS:
                 self._start()
             if self._process is not None:
                 os.write(self._pipe, keeper_main.PULSE.pack(self.lease, deadline, self._needs_heartbeats))
-        except BlockingIOError:  # the keeper has been stopped for a long time
+        except BlockingIOError:  # the pipe is full, because the keeper has been suspended for a long time
             pass
         except OSError as error:
             log.warning("keeper process is not running; restarting it", reason=str(error))
             self.close()
 
     def announce(self, deadline: float, needs_heartbeats: bool) -> None:
-        """Tell the keeper about an attempt before it starts, since it may block the next pulse."""
+        """Tell the keeper about an attempt before the attempt starts, because it may block the next pulse."""
         if deadline < self._deadline or needs_heartbeats > self._needs_heartbeats:
             self._needs_heartbeats |= needs_heartbeats
             self.pulse(min(deadline, self._deadline))

@@ -21,8 +21,8 @@ from typing import BinaryIO, Final, final
 
 # The lease, the earliest deadline of an attempt on the loop, and whether an attempt has a heartbeat timeout.
 PULSE: Final = struct.Struct("!qd?")
-BLOCKED_SECONDS: Final = 0.9  # without a pulse
-BLOCKED_SECONDS_MAX: Final = 300.0  # after that, the worker counts as hung and loses its tasks
+BLOCKED_SECONDS: Final = 0.9  # the worker counts as blocked after this long without a pulse
+BLOCKED_SECONDS_MAX: Final = 300.0  # after this long, the worker counts as hung and loses its tasks
 POLL_SECONDS: Final = 0.2
 INTERRUPT_SIGNAL: Final = signal.SIGURG  # ignored by default, and hardly used
 
@@ -49,7 +49,7 @@ class Watched:
         return time.monotonic() - self.pulsed_at > BLOCKED_SECONDS
 
     def is_blocked(self) -> bool:
-        """Whether the keeper should stand in. Exits if the worker is dead."""
+        """Return whether the keeper must act for the worker. Exits this process if the worker has exited."""
         if os.getppid() != self.pid:  # a process that a task has forked may keep the pipe open
             os._exit(0)
         is_hung = time.monotonic() - self.pulsed_at > BLOCKED_SECONDS_MAX

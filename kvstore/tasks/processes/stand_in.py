@@ -50,7 +50,7 @@ async def _hold_stream(client: Client, worker: Watched, queues: Sequence[str]) -
 
 
 async def _send_heartbeats(stream: WorkStream, worker: Watched) -> None:
-    """Return when the stream has closed, which it does when the worker reconnects, or when it is no longer needed."""
+    """Send heartbeats until the worker reconnects, which closes this stream, or until it is no longer blocked."""
     held: dict[int, str] = {}
 
     async def read() -> None:

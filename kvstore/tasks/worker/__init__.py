@@ -34,16 +34,16 @@ log = Logger(__name__)
 CONCURRENCY: Final = 8
 TTL_SECONDS: Final = 10  # until the tasks of an unreachable worker are reassigned
 GRACE_SECONDS: Final = 30.0  # for running tasks to finish after `stop`
-GIVE_BACK_SECONDS: Final = CANCEL_SECONDS + 2  # after the grace period, for the other tasks to be put back
+GIVE_BACK_SECONDS: Final = CANCEL_SECONDS + 2  # the time to release unfinished tasks after the grace period
 HEARTBEAT_SECONDS: Final = 0.5
 HEARTBEAT_SECONDS_MIN: Final = 0.02
 HEARTBEATS_PER_TIMEOUT: Final = 4
 BLOCKED_WARNING_SECONDS: Final = 2.0
-STALL_SECONDS: Final = 0.05  # a report that takes longer must not count towards the attempt's `run_timeout`
-POLL_SECONDS: Final = 0.1  # with `until_empty`
-EMPTY_POLLS: Final = 3  # in a row, because the failure of a group reaches its final task through a timer
+STALL_SECONDS: Final = 0.05  # after this long in a report, the cluster is told not to enforce `run_timeout`
+POLL_SECONDS: Final = 0.1  # how often `until_empty` checks the queues
+EMPTY_POLLS: Final = 3  # consecutive polls, because a group's failure reaches its final task only through a timer
 RETRY_SECONDS: Final = 1.0
-ABANDONED_MAX: Final = 100  # functions that could not be stopped; with so many, the worker takes no tasks
+ABANDONED_MAX: Final = 100  # with this many functions that could not be stopped, the worker takes no tasks
 
 
 @final
@@ -82,7 +82,7 @@ class Worker:
         for option, count, least in (("concurrency", concurrency, 1), ("prefetch", prefetch, 0)):
             if not isinstance(count, int) or count < least:
                 raise InvalidOption(f"{option} must be a whole number of at least {least}, not {count!r}")
-        if isinstance(queues, str):  # or each letter would be a queue
+        if isinstance(queues, str):  # otherwise each letter would count as a queue
             queues = [name.strip() for name in queues.split(",") if name.strip()]
         self._app = app
         self._queues = list(queues) or sorted({one.queue for one in app.functions.values()}) or ["default"]
@@ -259,7 +259,7 @@ class Worker:
                     self._beat_faster(stream, job)
         for token in message.cancelled:
             if held := self._jobs.get(token):
-                is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS  # the cluster's clock starts earlier
+                is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS  # the cluster starts timing earlier
                 held.stop(held.timeout_failure() if is_late else STOPPED if held.started_at else NOT_STARTED)
 
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
@@ -294,7 +294,7 @@ class Worker:
             if job.stopped is None:
                 raise
             return job.stopped
-        except Exception as error:  # for example, the system has no thread or process to spare
+        except Exception as error:  # for example, the system cannot start another thread or process
             return put_back(job, f"the worker could not run the attempt: {error!r}")
         finally:
             job.runs_in = None

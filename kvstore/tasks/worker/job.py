@@ -13,7 +13,7 @@ from kvstore.tasks.attempt.outcome import Failure
 STOPPED: Final = Failure("the attempt was stopped")
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
-LINGER_SECONDS: Final = 0.005  # from the assignment, so an attempt that takes longer never waits
+LINGER_SECONDS: Final = 0.005  # counted from the assignment, so a longer attempt never waits
 
 
 @final
@@ -26,7 +26,7 @@ class ReportLinger:
         self._over: asyncio.Event | None = None
 
     async def finished(self) -> None:
-        """Note that an attempt has its outcome, and wait briefly for those of the others."""
+        """Record that an attempt has its outcome, and wait briefly for the outcomes of the other attempts."""
         self.running -= 1
         if not self.running:
             if self._over is not None:
@@ -41,17 +41,17 @@ class ReportLinger:
 @dataclass(slots=True, eq=False)
 class Job:
     assigned: TaskAttempt
-    task: Task  # that of `assigned`, for which protobuf would make a new object each time
-    must_confirm: bool  # it may start only when the cluster has stored that
+    task: Task  # `assigned.task`, cached because protobuf makes a new object on each access
+    must_confirm: bool  # the attempt may start only after the cluster has recorded its start
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
     deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
-    progress: str = ""  # not yet reported
+    progress: str = ""  # the latest progress text, until a heartbeat has sent it
     has_met_outage: bool = False  # a call of the function had to wait for the cluster
-    is_reporting: bool = False  # it has an outcome, which the cluster may be slow to accept
-    report_stall: Callable[[], object] = bool  # asks the cluster to stop the run timeout
+    is_reporting: bool = False  # the attempt has an outcome, which the cluster may be slow to accept
+    report_stall: Callable[[], object] = bool  # tells the cluster to stop enforcing the run timeout
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
     linger: ReportLinger | None = None
-    runs_in: "asyncio.Task[None] | None" = None  # None once there is an outcome, whose report must not be cancelled
+    runs_in: "asyncio.Task[None] | None" = None  # None after the run, so that the report is never cancelled
 
     def stop(self, outcome: Failure) -> None:
         """Stop the attempt, unless it has an outcome already."""
@@ -70,7 +70,7 @@ class Job:
         return Failure(error)
 
     def note_outage(self) -> None:
-        """Any thread may call this."""
+        """Record that a call of the function has to wait for the cluster. Any thread may call this."""
         if not self.has_met_outage:
             self.has_met_outage = True
             self.report_stall()

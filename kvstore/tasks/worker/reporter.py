@@ -32,8 +32,8 @@ RETRY_SECONDS: Final = 1.0
 PUT_BACK_SECONDS: Final = 0.5  # the first delay of a task that this worker cannot run
 CONFLICT_SECONDS: Final = 0.02  # the delay after a task's second conflict; there is none after the first
 DELAY_SECONDS_MAX: Final = 10.0
-CONFLICTS_MAX: Final = 100  # of one task on one worker; further ones count as failures
-REMEMBERED_MAX: Final = 10_000  # tasks with conflicts
+CONFLICTS_MAX: Final = 100  # per task on one worker; further conflicts count as failures
+REMEMBERED_MAX: Final = 10_000  # the number of tasks whose conflicts are remembered
 CONDITION_FALSE: Final = "a condition of the task's transaction was false"
 
 
@@ -48,11 +48,11 @@ class Reporter:
     def __init__(self, app: App, log: TaskLog) -> None:
         self._app = app
         self._log = log
-        self._conflicts: dict[str, tuple[int, int]] = {}  # by task id: their count, and the last conditions' hash
+        self._conflicts: dict[str, tuple[int, int]] = {}  # by task id: the conflict count and a hash of the conditions
         self._ignores_delays = False  # the cluster has a member of an older version
 
     async def report(self, session: Session, job: Job, outcome: Outcome) -> None:
-        """Return when the cluster has the outcome, or the attempt is no longer this worker's. Outlasts outages."""
+        """Report an outcome, retrying through outages until the cluster has it or the attempt is reassigned."""
         try:
             failure = await self._complete(session, job, outcome) if isinstance(outcome, Success) else outcome
             if failure is None:
@@ -79,7 +79,11 @@ class Reporter:
         return None
 
     def _conflict(self, job: Job, txn: AnyTxn) -> Failure:
-        """A task that has lost a race reads newer values next time. If its conditions stay the same, it has not."""
+        """Return the outcome of an attempt whose conditions were false.
+
+        A task that lost a race reads newer values in its next attempt, so it is released without using up a retry. If
+        its conditions are the same as last time, there was no race, and the attempt counts as a failure.
+        """
         id_ = job.task.id
         conditions = hash(frozenset(compare.SerializeToString() for compare in txn.compare))
         count, before = self._conflicts.pop(id_, (0, None))

@@ -35,7 +35,10 @@ CANCEL_SECONDS: Final = 3.0  # for a cancelled coroutine to return, before it is
 
 @final
 class Runner:
-    """A function that cannot be stopped is *abandoned*: it goes on without a slot, and its outcome is discarded."""
+    """Runs the attempts of a worker.
+
+    A function that cannot be stopped is *abandoned*: it keeps running without a slot, and its outcome is discarded.
+    """
 
     def __init__(self, app: App, concurrency: int, children: Children, keeper: Keeper, log: TaskLog) -> None:
         self._app = app
@@ -43,7 +46,7 @@ class Runner:
         self._keeper = keeper
         self._log = log
         self._slots = asyncio.Semaphore(concurrency)
-        self._suspect = asyncio.Lock()  # one at a time, so that the cluster can tell which one kills the worker
+        self._suspect = asyncio.Lock()  # suspects run one at a time, to show which of them kills the worker
         self._threads = Threads()
         self._on_loop: dict[Attempt, Job] = {}
         self.in_threads: set[Attempt] = set()
@@ -99,7 +102,7 @@ class Runner:
         task, timer = job.task, None
         self._log.started(job)
         job.started_at = time.monotonic()
-        if task.run_timeout_ms:  # the cluster enforces it too, but may be unreachable
+        if task.run_timeout_ms:  # the cluster enforces the timeout too, but may be unreachable
             job.deadline = job.started_at + task.run_timeout_ms / 1000
             timer = asyncio.get_running_loop().call_later(task.run_timeout_ms / 1000, job.time_out)
         if task.heartbeat_timeout_ms:

@@ -17,8 +17,8 @@ log = Logger("kvstore.tasks.worker")
 @final
 class TaskLog:
     def __init__(self, routine: Any = None) -> None:
-        """routine: the structlog logger for starts and successes, which are frequent enough for its speed to matter."""
-        # Whether a line at info level would be written. Collecting its fields costs more than asking.
+        """`routine` is the logger for starts and successes, which are so frequent that its speed matters."""
+        # Tells whether a line would be written, which is cheaper to check than collecting the line's fields.
         self._is_enabled: Callable[[int], bool] = lambda _: True
         if routine is None and not structlog.is_configured():
             self._is_enabled = logging.getLogger("kvstore.tasks.worker").isEnabledFor

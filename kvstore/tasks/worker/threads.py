@@ -11,20 +11,20 @@ POLL_SECONDS: Final = 1.0  # how often an idle thread checks whether the program
 
 @final
 class Threads:
-    """A pool without a bound, so that functions that hang hold up no others.
+    """An unbounded thread pool, so that a function that hangs does not block other functions.
 
-    `ThreadPoolExecutor` would do, but its futures and locks cost more than the rest of a short task's run.
+    `ThreadPoolExecutor` would work, but its futures and locks cost more than the rest of a short task's run.
     """
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], Callable[[], None]] | None] = SimpleQueue()
-        self._idle: deque[None] = deque()  # one item for each thread that no call has reserved; it needs no lock
+        self._idle: deque[None] = deque()  # one item for each unreserved idle thread; a deque needs no lock
         self._started = 0
 
     def start(self, call: Callable[[], Callable[[], None]]) -> None:
-        """Run `call` in a thread. Raises RuntimeError if the system has no thread for it.
+        """Run `call` in a thread. Raises RuntimeError if the system cannot start a thread.
 
-        The call returns a callback that reports its end, and that runs when the thread is available again.
+        `call` returns a callback that reports its result. The callback runs once the thread is marked idle again.
         """
         if not self._reserve():
             threading.Thread(target=self._serve, name=f"task_{self._started}", daemon=False).start()
