@@ -53,7 +53,7 @@ QUEUE: Final = SUBSCRIPTION_QUEUE
 PREFETCH: Final = 10
 RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0
-ACKS_MAX: Final = 500  # in one request
+ACKS_MAX: Final = 500  # the most acknowledgements in one request
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +147,7 @@ class Consumer:
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
-        # If this message kills the process, the ones before it must not be blamed.
+        # Wait for earlier acknowledgements. If this message kills the process, earlier messages must not be blamed.
         if self._flushing is not None and self._inbox.is_start_stored:
             await asyncio.wait([self._flushing])
         return message

@@ -7,7 +7,7 @@
 `done` commits the offset and the subscriber's writes in one transaction, so those writes are applied exactly once even
 if subscribers crash. A lock keeps one subscriber active at a time, and fences a subscriber that has lost it.
 
-This module registers the subscription and takes turns with the lock. subscriber.py is what happens during a turn.
+This module registers the subscription and acquires the lock. topics/ordered/ delivers changes while the lock is held.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
 PREFIX: Final = SUBSCRIPTION_KEYS.decode()
-NAME_BYTES_MAX: Final = 107  # of a subscription that can be registered
+NAME_BYTES_MAX: Final = 107  # the longest name with which a subscription can be registered
 
 Place = Offset  # the former name
 
@@ -170,7 +170,7 @@ class Subscription:
         return response.subscription if response.HasField("subscription") else None
 
     async def _wait_for_turn(self) -> Turn:
-        """Wait for the lock, with a new lease if the present one has expired."""
+        """Wait for the lock. If the lease expires meanwhile, continue with a new lease."""
         while True:
             turn = Turn(self._session, self._tasks, self._name)
             try:
@@ -192,7 +192,7 @@ class Subscription:
                 self._session = await session.__aenter__()
                 break
             await asyncio.sleep(RETRY_SECONDS)
-        if self._is_left:  # in another thread or task
+        if self._is_left:  # another thread or task has left the `async with` block meanwhile
             await session.__aexit__(None, None, None)
 
     async def _take_turn(self) -> None:
@@ -238,7 +238,7 @@ class Subscription:
             else:
                 yield item
 
-    # The steps of an iteration, which SyncSubscription takes too.
+    # The steps of an iteration, which SyncSubscription also uses.
 
     async def _restart(self) -> None:
         await self._subscriber.restart()
@@ -247,7 +247,7 @@ class Subscription:
         return None if self._active is None else self._active.next_ready()
 
     async def _next(self) -> Change | PendingGap | None:
-        """Returns None if the block has ended, which another thread or task may do."""
+        """Wait for the next change or gap. Returns None once any thread or task has left the `async with` block."""
         while (item := await self._subscriber.next()) is None or self._is_left:
             if self._is_left:
                 return None

@@ -1,7 +1,7 @@
-"""The messages that are assigned to one consumer of a group, from their arrival until they are settled.
+"""The messages that are assigned to one consumer of a group, until they are acknowledged or have failed.
 
-A background task reads the worker's stream into a buffer. A message starts only when the consumer's loop asks for it,
-so a prefetched message has no clock running, and a failure can be blamed on the one message that the loop was handling.
+A background task reads the worker's stream into a buffer. A message starts only when the consumer's loop takes it. So
+no timeout runs for a prefetched message, and a failure can be blamed on the one message that the loop was handling.
 """
 
 import asyncio
@@ -45,11 +45,11 @@ class Inbox:
         self._stream: WorkStream | None = None
         self._reading: asyncio.Task[None] | None = None
         self._assigned: dict[int, str] = {}  # task ids of unsettled messages, by fencing token
-        self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()  # some may no longer be assigned
+        self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()  # some may have been reassigned
         self._changed = asyncio.Event()
         self._current = 0  # the token of the message that the loop is handling
         self._is_stalled = False  # the handler has outlived its attempt, so the consumer takes no messages
-        self._error: Exception | None = None  # for the consumer's loop to raise
+        self._error: Exception | None = None  # a background error, which the consumer's loop raises
         self.is_start_stored = False  # whether the cluster knows that the message from `next` has started
 
     async def open(self, timeout: float) -> None:
@@ -82,7 +82,7 @@ class Inbox:
                 until_admitted(partial(leave, id_, token, errors.get(token, ""), is_released=not errors.get(token)))
                 for token, id_ in assigned.items()
             ]
-            await asyncio.gather(*returns, return_exceptions=True)  # the others are returned with the lease
+            await asyncio.gather(*returns, return_exceptions=True)  # revoking the lease releases any that remain
 
     # The consumer's loop
 
@@ -104,7 +104,7 @@ class Inbox:
         return None
 
     async def next(self) -> Message | PendingGap | None:
-        """Wait for the next message, and start it. A gap comes in the same way, but no failure is blamed on it.
+        """Wait for the next message, and start it. A gap is returned likewise, but is never blamed for a failure.
 
         Returns None once the consumer's block has ended.
         """
@@ -162,18 +162,18 @@ class Inbox:
         self._error = error
         self._changed.set()
 
-    # Settling
+    # Acknowledging and failing
 
     def has(self, token: int) -> bool:
         return token in self._assigned
 
     def handled(self, token: int) -> None:
-        """The message's handler has succeeded, so it is not to blame for a later exception."""
+        """Record that a message's handler has succeeded, so that a later exception is not blamed on the message."""
         if self._current == token:
             self._current = 0
 
     async def settle(self, tokens: list[int], call: Awaitable[T]) -> T:
-        """Await an acknowledgement. If the cluster keeps it waiting, have the messages' run timeouts stopped."""
+        """Await an acknowledgement. If the cluster is slow, request that it stops the messages' run timeouts."""
         if self._stream is None or not self._session.run_timeout:
             return await call
         timer = asyncio.get_running_loop().call_later(STALL_SECONDS, partial(self._stream.beat, {}, tokens))
@@ -202,7 +202,7 @@ class Inbox:
             )
 
     async def _pass_gap(self, attempt: TaskAttempt) -> None:
-        with suppress(SessionExpired):  # then another consumer is told as well
+        with suppress(SessionExpired):  # the gap is then also reported to another consumer
             await self._session.retry(lambda: self._tasks.complete_many([(attempt.task.id, attempt.token)]))
         self.forget(attempt.token)
 
@@ -263,8 +263,11 @@ class Inbox:
 
 
 def _decode(attempt: TaskAttempt) -> Message | str:
-    """Return the message, or why it can never be handled. Decoded messages in the buffer would slow down the GC."""
+    """Return the message, or the reason why it can never be handled.
+
+    Messages are decoded on delivery, because decoded messages in the buffer would slow down the garbage collector.
+    """
     try:
         return Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
-    except Exception as error:  # no publisher's bytes may stop the consumer
+    except Exception as error:  # a malformed message must not stop the consumer
         return error_text(error)
