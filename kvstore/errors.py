@@ -31,7 +31,7 @@ class Code(IntEnum):
 
     @property
     def go_name(self) -> str:
-        """As Go's gRPC prints it: PermissionDenied."""
+        """The code's name as Go's gRPC prints it, such as PermissionDenied."""
         return self.name.title().replace("_", "")
 
 
@@ -45,8 +45,11 @@ class KvError(Exception):
         self.message = message
 
     def fresh(self) -> "KvError":
-        """A copy to raise. Python adds a traceback to an exception each time it is raised, so an error of the table
-        would keep all of them in memory."""
+        """Return a copy to raise.
+
+        Python extends an exception's traceback each time it is raised, so a shared constant would keep them all in
+        memory.
+        """
         return KvError(self.code, self.message)
 
     def __eq__(self, other: object) -> bool:
@@ -95,7 +98,7 @@ MEMBER_NOT_FOUND: Final = _error(Code.NOT_FOUND, "member not found")
 
 MEMBER_ID_EXISTS: Final = _error(Code.FAILED_PRECONDITION, "member ID already exist")
 PEER_URL_EXISTS: Final = _error(Code.FAILED_PRECONDITION, "Peer URLs already exists")
-# In etcd's table it has another code, but all of its servers send Unknown.
+# etcd's table gives this error another code, but etcd's servers always send Unknown.
 NOT_ENOUGH_STARTED: Final = _error(Code.UNKNOWN, "re-configuration failed due to not enough started members")
 NOT_A_LEARNER: Final = _error(Code.FAILED_PRECONDITION, "can only promote a learner member")
 LEARNER_NOT_READY: Final = _error(
@@ -139,19 +142,20 @@ UNKNOWN_METHOD: Final = _error(Code.UNKNOWN, "unknown method")
 WATCH_CANCELED: Final = _error(Code.CANCELLED, "watch canceled")
 REQUEST_CANCELED: Final = _error(Code.CANCELLED, "request canceled")
 
-# Errors without a code of their own in etcd, with the texts of its packages.
+# Errors that have no gRPC code in etcd. The texts are those of etcd's Go packages.
 NO_PASSWORD_USER: Final = KvError(Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
 PASSWORD_TOO_LONG: Final = KvError(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes")
 VERIFY_ONLY: Final = KvError(Code.UNKNOWN, "auth: token signing attempted with verify-only key")
 
-# The answer to a message that cannot be decoded, with the text of Go's gRPC.
+# The error for a message that cannot be decoded, with the text of Go's gRPC.
 MALFORMED: Final = KvError(Code.INTERNAL, "grpc: error unmarshalling request: malformed message")
 
 RESPONSE_MEMORY_FULL: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: other responses have used up --max-response-memory-bytes on this member: try again later",
 )
-# The RPC server does not know whether a call has changed something.
+# The RPC server drops a response without knowing whether the call changed anything, so the text says that it was
+# carried out.
 RESPONSE_DROPPED: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: the request was carried out, but its response was dropped: unread responses have used up "
@@ -166,7 +170,7 @@ UPLOAD_DROPPED: Final = KvError(
     "kvstore: incomplete requests have used up their memory on this member, and this one was dropped: try again later",
 )
 
-# How the messages about a write that is too costly begin. Clients tell the outcome by them.
+# Prefixes of error messages. Clients recognise by them what happened, such as whether a costly write was applied.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
 APPLIED: Final = "kvstore: the request was applied at revision "
 STALE_ATTEMPT: Final = "kvstore: this attempt is over: "
@@ -183,7 +187,7 @@ def applied_without_response(revision: int, cause: KvError, detail: str = "") ->
     return KvError(Code.RESOURCE_EXHAUSTED, f"{APPLIED}{revision}{detail}, but its response was dropped: {reason}")
 
 
-# How the messages about a quota begin. A rate limit passes with time, but a quota that is exceeded does not.
+# Prefixes of the messages about quotas. Waiting helps with a rate limit, but not with an exceeded quota.
 RATE_LIMITED: Final = "kvstore: rate limit exceeded: "
 QUOTA_EXCEEDED: Final = "kvstore: quota exceeded: "
 _RETRY_AFTER: Final = re.compile(r": retry after (\d{1,9}) ms\Z")
@@ -203,11 +207,11 @@ def quota_exceeded(reason: str) -> KvError:
     return KvError(Code.RESOURCE_EXHAUSTED, QUOTA_EXCEEDED + reason)
 
 
-# How the refusals of an increment begin.
+# Prefixes of the messages that refuse an increment.
 OUT_OF_BOUNDS: Final = "kvstore: increment out of bounds: "
 NOT_A_NUMBER: Final = "kvstore: not a number: "
 
 
 def unimplemented(method: str) -> KvError:
-    """For an RPC that is not served."""
+    """Return the error for an RPC that this version does not serve."""
     return KvError(Code.UNIMPLEMENTED, f"{method} is not served by this version")

@@ -8,16 +8,22 @@ from kvstore.pb.auth_pb2 import Role, User
 
 
 class TokenChange(NamedTuple):
-    """A token was issued, or tokens were revoked. Tokens are not replicated state, so their store is notified."""
+    """Says that a token was issued or that tokens were revoked.
+
+    Tokens are not replicated state, so the member's token store learns of changes this way.
+    """
 
     user: str | None  # None revokes the tokens of all users
     token: bytes = b""  # the digest of the user's new token; empty revokes all tokens of the user
-    time: int = 0  # of the entry, in nanoseconds
+    time: int = 0  # the time of the log entry, in nanoseconds
 
 
 @final
 class AuthChanges:
-    """`table` is the state for the next request. `rows` is what the commit will write; None deletes a row."""
+    """Collects uncommitted changes to users and roles.
+
+    `table` is the state that the next request sees. `rows` is what the commit will write; None deletes a row.
+    """
 
     __slots__ = ("rows", "table", "tokens")
 
@@ -26,7 +32,8 @@ class AuthChanges:
         self.rows: dict[bytes, bytes | None] = {}
         self.tokens: list[TokenChange] = []
 
-    # Each of these makes one new revision, except `enable`, since it changes no permissions.
+    # Each of these methods raises the auth revision by one, except `enable` and `end_tokens`, which change no
+    # permissions.
 
     def put_user(self, user: User) -> None:
         self._show(users=self._with_users([user]))

@@ -21,13 +21,13 @@ from kvstore.auth.settings import JwtOptions
 from kvstore.auth.table import Identity
 from kvstore.errors import VERIFY_ONLY
 
-KNOWN_MAX: Final = 4096  # verified tokens that are cached, so that a signature is checked only once
+KNOWN_MAX: Final = 4096  # the size of the cache of verified tokens, which saves checking a signature twice
 _SIGNED: Final = jwt.PyJWS()
 
 
 class _Known(NamedTuple):
     who: Identity
-    begins: int  # in seconds since 1970, like `ends`
+    begins: int  # `begins` and `ends` are in seconds since 1970
     ends: int
 
 
@@ -54,7 +54,7 @@ class JwtTokens:
         return jwt.encode(claims, self._sign_key, algorithm=self._method)
 
     def check(self, token: str, now: float) -> Identity | None:
-        """Who the token belongs to, or None if it is not valid."""
+        """Return the identity that the token proves, or None if the token is not valid."""
         known = self._known.get(token)
         if known is None:
             known = self._checked(token)
@@ -79,7 +79,7 @@ class JwtTokens:
         return _Known(Identity(claims["username"], revision), begins, ends)
 
     def _try_keys(self) -> None:
-        """Sign and verify a token, so that wrong keys are found now and not at the first login."""
+        """Sign and verify a token, so that wrong keys are detected at startup and not at the first login."""
         try:
             token = self.issue(Identity("x", 1), 0.0)
         except (jwt.PyJWTError, TypeError, ValueError) as error:
@@ -89,21 +89,21 @@ class JwtTokens:
 
 
 def _whole(claim: object) -> int | None:
-    """The claim as an integer, or None if it is not a number of 64 bits. Some libraries write 1 as 1.0."""
+    """Return the claim as an integer, or None if it is not a 64-bit number. Some libraries write 1 as 1.0."""
     if isinstance(claim, bool) or not isinstance(claim, int | float) or not abs(claim) < 2**64:
         return None
     return int(claim)
 
 
 def _public_key(pem: bytes) -> PublicKeyTypes:
-    """As in etcd, the file may also hold a certificate, such as the server's own."""
+    """Parse a public key. As in etcd, the file may instead hold a certificate, such as the server's own."""
     if b"-----BEGIN CERTIFICATE-----" in pem:
         return load_pem_x509_certificate(pem).public_key()
     return load_pem_public_key(pem)
 
 
 def _keys(options: JwtOptions) -> tuple[Any, Any]:
-    """The key to sign with, or None, and the key to verify with."""
+    """Return the signing key, which may be None, and the verification key."""
     pub = options.pub_key.read_bytes() if options.pub_key is not None else None
     priv = options.priv_key.read_bytes() if options.priv_key is not None else None
     if options.sign_method.startswith("HS"):

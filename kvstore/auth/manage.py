@@ -16,7 +16,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 
 OPEN_END: Final = b"\0"
-NAME_BYTES_MAX: Final = 32768  # a longer name cannot be a key in a snapshot file; etcd crashes on one
+NAME_BYTES_MAX: Final = 32768  # a longer name cannot be a key in a snapshot file, and crashes etcd
 
 
 def enable(changes: AuthChanges) -> KvError | None:
@@ -169,7 +169,7 @@ def _without_role(user: User, role: str) -> User:
 
 
 def _password(hashed: str) -> bytes | None:
-    """The bcrypt string, which a request carries in base64, as in etcd's log."""
+    """Decode the bcrypt hash, which a request carries in base64 as in etcd's log. Return None if it is malformed."""
     try:
         return b64decode(hashed, validate=True)
     except (binascii.Error, ValueError):

@@ -28,7 +28,9 @@ class Ranges:
         self._highs = highs
 
     def covers(self, low: bytes, high: bytes | None) -> bool:
-        """Whether all of [low, high) is in the set. For an empty range (high <= low), `low` counts, as in etcd."""
+        """Whether all of [low, high) is in the set. As in etcd, an empty range (high <= low) is checked as the key
+        `low`.
+        """
         at = bisect_right(self._lows, low) - 1
         if at < 0:
             return False
@@ -38,7 +40,7 @@ class Ranges:
         return top is None or (low < top and high <= top)
 
     def end_of(self, key: bytes) -> bytes | None:
-        """The end of the interval that holds the key, which must be in the set."""
+        """Return the upper bound of the interval that holds the key. The key must be in the set."""
         return self._highs[bisect_right(self._lows, key) - 1]
 
     @property

@@ -27,11 +27,13 @@ class AuthSettings:
     jwt: JwtOptions | None = None  # None: simple tokens
     token_ttl: int = 300  # a simple token expires after this many seconds without use
     bcrypt_cost: int = 10
-    by_certificate: bool = False  # a client's certificate names its user
+    by_certificate: bool = False  # the common name of a client's certificate is its user name
 
 
 def parse_auth_token(text: str) -> JwtOptions | None:
-    """The options of jwt, or None for simple tokens. Raises ValueError with a text for the operator."""
+    """Parse --auth-token into JWT options, or None for simple tokens. Raises ValueError with a text for the
+    operator.
+    """
     kind, *pairs = text.split(",")
     options: dict[str, str] = {}
     for pair in pairs:

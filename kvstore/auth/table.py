@@ -48,11 +48,12 @@ class Identity(NamedTuple):
     """The user that a request comes from."""
 
     user: str = ""
-    revision: int = 0  # of the auth table when the user was identified; 0 if it was not
+    revision: int = 0  # the auth revision at which the user was identified; 0 for an unidentified caller
 
 
 NOBODY: Final = Identity()
-# For what members do by themselves. The user root exists while authentication is on, and this revision is never old.
+# The identity for requests that members make on their own. The user root exists while authentication is on, and this
+# revision is never stale.
 MEMBER: Final = Identity(ROOT, 2**62)
 
 
@@ -100,14 +101,14 @@ class AuthTable:
     def state_row(self) -> bytes:
         return _STATE.pack(self.enabled, self.revision)
 
-    # What is allowed
+    # Permission checks
 
     def is_root(self, name: str) -> bool:
         user = self.users.get(name)
         return user is not None and ROOT in user.roles
 
     def refuse_user(self, who: Identity) -> KvError | None:
-        """Refuse all but existing users."""
+        """Refuse every caller who is not an existing user."""
         if not self.enabled:
             return None
         if not who.user:
@@ -131,7 +132,9 @@ class AuthTable:
         return self._refuse_keys(who, key, range_end, True)
 
     def refuse_stale(self, who: Identity) -> KvError | None:
-        """The check that comes first for every request about keys."""
+        """Refuse a caller who is unknown or was identified at an old auth revision. Requests for keys check
+        this first.
+        """
         if not self.enabled:
             return None
         if not who.revision or not who.user:

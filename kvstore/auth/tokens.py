@@ -23,7 +23,7 @@ RANDOM_BYTES: Final = 18  # 144 bits, 24 characters
 
 
 def draw() -> str:
-    """A token's random part."""
+    """Generate the random part of a token."""
     return secrets.token_urlsafe(RANDOM_BYTES)
 
 
@@ -32,7 +32,7 @@ def digest(random_part: str) -> bytes:
 
 
 def split(token: str) -> tuple[str, int] | None:
-    """The random part and the index, or None if this is not a simple token."""
+    """Split a token into its random part and its log index. Return None if it is not a simple token."""
     random_part, dot, index = token.partition(".")
     if not (random_part and dot and index.isascii() and index.isdigit() and len(index) <= len(str(2**64))):
         return None
@@ -55,7 +55,7 @@ class SimpleTokens:
     def __init__(self, ttl: float) -> None:
         self._ttl = ttl
         self._ttl_ns = int(ttl * 1e9)
-        self._tokens: dict[bytes, _Token] = {}  # by digest; the most recently used one is last
+        self._tokens: dict[bytes, _Token] = {}  # by digest, ordered from the least to the most recently used
 
     def __len__(self) -> int:
         return len(self._tokens)
@@ -75,7 +75,7 @@ class SimpleTokens:
                 self._tokens = {key: token for key, token in self._tokens.items() if token.user != change.user}
 
     def user_of(self, random_part: str, now: float, log_time: int) -> str | None:
-        """The user of the token, or None if it is not valid. Its TTL starts again."""
+        """Return the token's user and restart its TTL, or return None if the token is not valid."""
         key = digest(random_part)
         token = self._tokens.pop(key, None)
         if token is None or token.expires <= now or token.log_expires <= log_time:

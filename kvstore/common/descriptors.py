@@ -18,18 +18,18 @@ from contextlib import suppress
 from enum import Enum
 from typing import Final
 
-RESERVE_MAX: Final = 2048  # the reserve is half of a limit that is below twice this number
+RESERVE_MAX: Final = 2048  # if the limit is below twice this number, the reserve is half of the limit
 LIMIT_MAX: Final = 1 << 20  # Linux's usual maximum; it stands in for "unlimited"
 _MACOS_LIMIT_MAX: Final = 10_240  # macOS reports no hard limit, but may refuse more than this
-_STORE_FILES_RESERVED: Final = 512  # so many fit into the full reserve
+_STORE_FILES_RESERVED: Final = 512  # the number of open store files that the full reserve has room for
 _STORE_FILES_DEFAULT_MAX: Final = 8192  # enough for 30 GB of compressed large values
 
 _uses_grpcio = False
-_store_files = 0  # as configured; 0: the default
+_store_files = 0  # the configured number of open store files, or 0 for the default
 
 
 class Callers(Enum):
-    """Who connects to a listener. The value is how many sixteenths of the reserve these connections may enter."""
+    """The kinds of caller that connect to a listener. The value is how many sixteenths of the reserve they may use."""
 
     CLIENTS = 0
     METRICS = 2  # so that liveness probes pass while clients are refused

@@ -4,7 +4,7 @@ import asyncio
 
 
 def loop_factory() -> type[asyncio.AbstractEventLoop] | None:
-    """uvloop if it is installed, since it halves the cost of sockets."""
+    """Return uvloop's loop class if uvloop is installed, since it halves the cost of sockets."""
     try:
         import uvloop
     except ImportError:

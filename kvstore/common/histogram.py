@@ -21,18 +21,18 @@ class Histogram:
     __slots__ = ("bounds", "counts", "on_observed", "total")
 
     def __init__(self, first: float, buckets: int, bounds: Sequence[float] = ()) -> None:
-        """Each bound is twice the one before, unless `bounds` has them. One more bucket is for larger values."""
+        """The bounds begin at `first` and double, unless `bounds` lists them. An extra bucket counts larger values."""
         self.bounds = list(bounds) or [first * 2**number for number in range(buckets)]
         self.counts = [0] * (len(self.bounds) + 1)
         self.total = 0.0  # seconds
-        self.on_observed: Callable[[float], None] | None = None  # for traces; gets the seconds
+        self.on_observed: Callable[[float], None] | None = None  # called with each duration in seconds, for tracing
 
     @staticmethod
     def now() -> float:
         return perf_counter()
 
     def observe(self, seconds: float, count: int = 1) -> None:
-        """count: how many things took this long, each."""
+        """Record `count` operations that each took `seconds`."""
         self.counts[0 if seconds <= self.bounds[0] else bisect_left(self.bounds, seconds)] += count
         self.total += seconds * count
         if self.on_observed is not None:
@@ -40,7 +40,7 @@ class Histogram:
 
     @contextmanager
     def time(self) -> Iterator[None]:
-        """A block that raises is measured, too."""
+        """Measure a `with` block, even if it raises."""
         began = perf_counter()
         try:
             yield
@@ -57,7 +57,7 @@ class Histogram:
         return call
 
 
-FSYNCS: Final = Histogram(0.001, 14)  # of the Raft log
+FSYNCS: Final = Histogram(0.001, 14)  # fsyncs of the Raft log
 WRITES: Final = Histogram(0.001, 14)  # writing to the Raft log before an fsync
 COMMITS: Final = Histogram(0.001, 14)  # writing a batch of changes to the store
 APPLIES: Final = Histogram(0.0001, 20)  # applying the entries that were committed together
@@ -68,4 +68,5 @@ DEFRAGMENTS: Final = Histogram(0.1, 13)
 COMPACTIONS: Final = Histogram(0.1, 14)
 # By the kind of the request, and whether it succeeded.
 REQUESTS: Final = defaultdict[tuple[str, bool], Histogram](lambda: Histogram(0.001, 14))
-RANGES: Final = defaultdict[bool, Histogram](lambda: Histogram(0.0001, 20))  # only the reading, by whether it succeeded
+# Only the time spent reading, by whether the request succeeded
+RANGES: Final = defaultdict[bool, Histogram](lambda: Histogram(0.0001, 20))

@@ -10,7 +10,7 @@ from kvstore.errors import Code, KvError
 
 IDEMPOTENCY_KEY: Final = "idempotency-key"  # the name of the metadata and of the HTTP header
 KEY_LENGTH_MAX: Final = 128
-RETENTION_MS: Final = 5 * 60_000  # a key is remembered for at least this long; apply depends on it
+RETENTION_MS: Final = 5 * 60_000  # a key is remembered for at least this long; applying entries depends on the value
 
 BAD_KEY: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: an idempotency key must be 1 to {KEY_LENGTH_MAX} printable ASCII characters"

@@ -2,13 +2,15 @@
 
 from typing import Final
 
-# The work of an entry is limited, queues are isolated from each other, and the cluster's time can be corrected.
+# Level 1: the work of a log entry is limited, queues are isolated from each other, and the cluster's time can be
+# corrected.
 GUARDED: Final = 1
-# An attempt counts only if its task is at fault, ordered subscriptions are registered, and history can be erased.
+# Level 2: an attempt counts against the retries only if its task is at fault, ordered subscriptions are registered, and
+# history can be erased.
 DELIVERY: Final = 2
-# There are idempotency keys, TTLs on keys, increments, and quotas for prefixes and users. The error texts of tasks
-# count for the storage quota.
+# Level 3 adds idempotency keys, TTLs on keys, increments, and quotas for prefixes and users. The error texts of tasks
+# count towards the storage quota.
 WRITES: Final = 3
-# Tasks commit with any transaction, and have deadlines and failure handlers. TTLs are in the history. Topics have
-# limits, and prefix quotas count backlogs.
+# Level 4: tasks commit with any transaction, and have deadlines and failure handlers. TTLs are in the history. Topics
+# have limits, and prefix quotas count backlogs.
 TRANSACTIONS: Final = 4

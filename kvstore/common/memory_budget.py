@@ -26,7 +26,8 @@ from kvstore.errors import RESPONSE_MEMORY_FULL, Code, KvError
 SMALL_BYTES: Final = 32 << 10
 STALE_SECONDS: Final = 5.0
 LIMIT_MIN: Final = 16 << 20  # several of the largest values must fit
-_DEFAULT_FRACTION: Final = 4  # the rest is for RocksDB, the log, requests, and what the allocator does not return
+# The default is a quarter of the memory; RocksDB, the log, requests and the allocator need the rest
+_DEFAULT_FRACTION: Final = 4
 
 
 def usable_bytes(root: Path = Path("/")) -> int:
@@ -78,16 +79,17 @@ def _read(path: Path) -> str:
 
 @final
 class ResponseBudget:
-    """Not thread-safe: use it on the member's event loop."""
+    """Counts the memory of responses against a limit. It is not thread-safe: use it on the member's event loop."""
 
     def __init__(self, limit: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
         """limit: in bytes; 0 derives it from the memory that the process may use."""
         self.limit = limit or max(usable_bytes() // _DEFAULT_FRACTION, LIMIT_MIN)
         self.clock = clock
         self.used = 0
-        self.refused = 0  # responses, for /metrics
-        self.dropped = 0  # backlogs, likewise
-        self.backlogs: dict[Backlog, float] = {}  # since when each has been non-empty, the oldest first
+        self.refused = 0  # the number of refused responses, for /metrics
+        self.dropped = 0  # the number of dropped backlogs, for /metrics
+        # The non-empty backlogs, oldest first, with the time at which each became non-empty
+        self.backlogs: dict[Backlog, float] = {}
 
     @staticmethod
     def unlimited() -> "ResponseBudget":
@@ -159,7 +161,9 @@ class Reservation:
         self.size = 0
 
     def add(self, size: int) -> None:
-        """Raises KvError if the budget has no room. A negative size returns memory."""
+        """Reserve `size` more bytes, or release some if `size` is negative. Raises KvError if the budget has
+        no room.
+        """
         total = self.size + size
         if size > 0 and total > 2 * SMALL_BYTES and (total > self._budget.limit or not self._budget.has_room(size)):
             raise self._budget.refusal(total)
@@ -172,12 +176,16 @@ class Reservation:
 
 @final
 class Backlog:
-    """The bytes that are queued for one call or stream until its client reads them, or has sent the rest."""
+    """The bytes that one call or stream holds: a response that is still unread, or a request that is still
+    incomplete.
+    """
 
     __slots__ = ("_abort", "_budget", "size")
 
     def __init__(self, budget: ResponseBudget, abort: Callable[[], None]) -> None:
-        """abort: discards the bytes and fails the call. Apply may be its caller, so it must not call a service."""
+        """`abort` discards the bytes and fails the call. It may run while entries are applied, so it must not call a
+        service.
+        """
         self._budget = budget
         self._abort: Callable[[], None] | None = abort  # None once closed, which also breaks a reference cycle
         self.size = 0
@@ -195,7 +203,9 @@ class Backlog:
             del budget.backlogs[self]
 
     def hold(self, size: int) -> None:
-        """Set the size of an upload that has made progress. Those that have stalled the longest make room for it."""
+        """Set the size of an upload that has made progress. The uploads that have stalled longest are dropped to make
+        room.
+        """
         self.add(-self.size)
         if size and self._abort is not None:
             self._budget.make_room(size)

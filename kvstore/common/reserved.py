@@ -17,8 +17,8 @@ BACKUP_QUEUE: Final = "kvstore/backup"
 QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the requested id (task_rules.py)
 
 # Request ids
-WORKER_LEASE: Final = "kvstore/worker"  # a worker asks for its lease, which is granted even while the store is full
-RECLAIM: Final = "kvstore/reclaim"  # a member deletes topic keys to free space
+WORKER_LEASE: Final = "kvstore/worker"  # marks a worker's lease request, which is granted even while the store is full
+RECLAIM: Final = "kvstore/reclaim"  # marks a member's deletion of topic keys to free space
 
 
 def is_internal(key: bytes) -> bool:

@@ -11,7 +11,7 @@ from typing import Final
 from kvstore.common.memory_budget import available_bytes
 from kvstore.errors import Code, KvError
 
-DISK_RESERVE_BYTES: Final = 64 << 20  # for what the member writes meanwhile
+DISK_RESERVE_BYTES: Final = 64 << 20  # room for what the member writes while the work runs
 MEMORY_RESERVE_BYTES: Final = 64 << 20
 
 

@@ -1,4 +1,4 @@
-"""A limit on the calls of one kind that a member serves at a time, which no client can use up by itself."""
+"""Limits how many calls of one kind a member serves at a time, so that no single client can take all the slots."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from kvstore.errors import TOO_MANY_REQUESTS, KvError
 @final
 class Slots:
     def __init__(self, each: int, total: int, refusal: KvError = TOO_MANY_REQUESTS) -> None:
-        """each, total: how many slots one client may hold, and all clients together."""
+        """One client may hold `each` slots, and all clients together `total`."""
         assert each < total
         self._each = each
         self._free = total
@@ -20,7 +20,7 @@ class Slots:
 
     @contextmanager
     def take(self, client: str) -> Iterator[None]:
-        """Raises KvError if there is no slot for this client."""
+        """Hold a slot during a `with` block. Raises KvError if there is no slot for this client."""
         if not self._free or self._held[client] >= self._each:
             raise self._refusal.fresh()
         self._free -= 1

@@ -7,7 +7,8 @@ from typing import Final
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import Task
 
-# Apply reads a failure handler with its task's other options, and one entry may dead-letter thousands of tasks.
+# Failure handlers are limited because applying an entry reads them with their tasks' other options, and one entry may
+# dead-letter thousands of tasks.
 HANDLER_BYTES_MAX: Final = 8 << 10
 HANDLER_DEPTH_MAX: Final = 3
 

@@ -42,7 +42,7 @@ EXAMPLES: Final = '1234 (a revision), "2026-12-18 18:00", "yesterday 18:00 UTC",
 
 
 class _Unclear(ValueError):
-    """The text is well formed but does not name exactly one point. The message continues a sentence about it."""
+    """The text is well formed but does not name exactly one point. The message is shown after the quoted text."""
 
 
 def parse_point(text: str, now: datetime) -> int | datetime:
@@ -96,7 +96,8 @@ def _time(parts: re.Match[str], now: datetime) -> datetime:
     wall = datetime.combine(_date(day, here.date()), _clock(parts))
     if day in _DAYS and wall > here + _AHEAD:
         wall -= timedelta(weeks=1)  # today is that weekday, but the time is still to come
-    # Around a change of the clocks, the two folds differ, and a skipped time does not survive the conversion.
+    # Around a daylight saving change, a local time may occur twice (the folds differ) or never (converting it to UTC
+    # and back changes it).
     folds = sorted({datetime.fromtimestamp(wall.replace(tzinfo=zone, fold=n).timestamp(), UTC) for n in (0, 1)})
     readings = [moment.astimezone(zone) for moment in folds]
     found = [moment for moment in readings if moment.replace(tzinfo=None) == wall]
@@ -146,7 +147,7 @@ def _microseconds(fraction: str | None) -> int:
 
 
 def _zone(name: str) -> tzinfo | None:
-    """Return the zone with this name, or None for local time, which its own abbreviations also name."""
+    """Return the zone with this name. Return None for local time: no name, or an abbreviation of the local zone."""
     if offset := _OFFSET.fullmatch(name):
         east = timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
         return timezone(-east if offset[1] == "-" else east)

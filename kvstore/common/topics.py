@@ -17,7 +17,7 @@ from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
 NAME_BYTES_MAX: Final = 128
 _NAME: Final = re.compile(r"[^/:*?\[\]\x00-\x20\x7f]+")
 _PATTERN: Final = re.compile(r"[^/:\[\]\x00-\x20\x7f]+")
-# The wildcards of NATS, MQTT, AMQP and SQL, the braces of a shell, and the marks of a regular expression.
+# Matches the wildcards of NATS, MQTT, AMQP and SQL, shell braces, and the special characters of regular expressions.
 _FOREIGN: Final = re.compile(r"(?:^|(?<=[._*-]))[>#+%](?=$|[._-])|[>%]$|\{.*,.*\}|^\^|\$$|\\|\|")
 _WITH_HEADERS: Final = b"\0{"
 _NUMBERED: Final = re.compile(rb"(.*/)\d{16}", re.DOTALL)
@@ -100,7 +100,7 @@ def decode(value: bytes) -> tuple[bytes, dict[str, str]]:
         head, line_feed, rest = value[1:].partition(b"\n")
         try:
             found = json.loads(head) if line_feed else None
-        except (ValueError, RecursionError):  # the latter for deeply nested JSON
+        except (ValueError, RecursionError):  # deeply nested JSON raises RecursionError
             found = None
         if isinstance(found, dict) and all(isinstance(one, str) for one in found.values()):
             return rest, found

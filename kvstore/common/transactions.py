@@ -11,7 +11,7 @@ from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSubmitRequest
 
-TASKS_MAX: Final = 1000  # that one transaction submits
+TASKS_MAX: Final = 1000  # the most tasks that one transaction may submit
 
 AnyPut: TypeAlias = PutRequest | KeysPutRequest
 AnyOp: TypeAlias = RequestOp | KeysOp

@@ -13,20 +13,20 @@ def is_secure(url: str) -> bool:
 
 
 def unix_path(url: str) -> str:
-    """The path of a Unix socket; "" for other URLs."""
+    """Return the path of a Unix socket URL, or "" for any other URL."""
     scheme, _, path = url.partition("://")
     return path if scheme in ("unix", "unixs") else ""
 
 
 def peer_url_problem(url: str) -> str:
-    """Why `url` cannot be a peer URL; "" if it can."""
+    """Return why `url` cannot be a peer URL, or "" if it can."""
     if not unix_path(url):
         return url_problem(url)
     return "members do not use TLS on a Unix socket; use unix://" if is_secure(url) else ""
 
 
 def url_problem(url: str) -> str:
-    """Why `url` cannot be a member's TCP URL; "" if it can."""
+    """Return why `url` cannot be a member's TCP URL, or "" if it can."""
     try:
         parts = urlsplit(url)
         port = parts.port

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-# Its queue is bounded by the number of connections.
+# The pool's queue needs no limit, because the number of connections bounds it.
 _THREADS: Final = ThreadPoolExecutor(4, thread_name_prefix="lookup")
 
 

@@ -25,7 +25,7 @@ PEM_BEGIN: Final = b"-----BEGIN"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Allowed:
-    """The names of which a certificate must have at least one. If there are none, every name is allowed."""
+    """An allow list: a certificate must have at least one of these names. An empty list allows every name."""
 
     names: tuple[str, ...] = ()  # common names
     hosts: tuple[str, ...] = ()  # host names or addresses that the certificate must be valid for
@@ -57,7 +57,7 @@ def _is_named(certificate: Any, host: str) -> bool:
 
 def read_revoked(file: Path) -> frozenset[int]:
     """Return the serial numbers in a CRL. Raises OSError, or ValueError if the file is not a CRL."""
-    from cryptography import x509  # takes 8 MB, which only a member with such a list needs
+    from cryptography import x509  # costs 8 MB, so only a member with a CRL imports it
 
     content = file.read_bytes()
     load = x509.load_pem_x509_crl if content.lstrip().startswith(PEM_BEGIN) else x509.load_der_x509_crl
@@ -75,10 +75,12 @@ class Admission:
         self._revoked: frozenset[int] = frozenset()
         self._trusted: frozenset[bytes] = frozenset()
         self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # the contexts created since a CA was last removed
-        self._watched: list[Any] = []  # transports
+        self._watched: list[Any] = []  # the transports that `update` checks again
 
     def update(self, context: ssl.SSLContext, trusted: frozenset[bytes], revoked: frozenset[int]) -> None:
-        """New connections are made with `context`, which trusts the CAs in `trusted`."""
+        """Record the context, CAs and revocations for new connections, and close open ones that are no longer
+        trusted.
+        """
         if not self._trusted <= trusted:
             self._contexts.clear()
         self._contexts.add(context)

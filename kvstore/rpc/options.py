@@ -44,12 +44,12 @@ class ServerOptions:
     max_concurrent_streams: int = 2**31 - 1  # concurrent calls per connection; etcd's default is unlimited
     metadata_bytes_max: int = 64 * 1024  # tokens can be long; a larger call fails with RESOURCE_EXHAUSTED
     ping_interval_min_ms: int = 5_000  # etcd's; clients such as aetcd ping every 6 s without calls
-    keepalive_time_ms: int = 2 * 3600 * 1000  # a client that has been idle this long is pinged ...
-    keepalive_timeout_ms: int = 20_000  # ... and disconnected if it does not respond in this time
+    keepalive_time_ms: int = 2 * 3600 * 1000  # a client that has been idle this long is pinged
+    keepalive_timeout_ms: int = 20_000  # a client that does not respond to that ping in this time is disconnected
     handshake_timeout_ms: int = 10_000  # from accept to the HTTP/2 preface; bounds idle half-open sockets
     pending_calls_max: int = 20_000  # calls in progress on the whole server; more fail with UNAVAILABLE
     connections_max: int = 20_000  # on the whole server; further connections are closed immediately
-    addresses: int = 1  # how many the server will listen on; grpcio limits the connections of each one separately
+    addresses: int = 1  # the number of addresses that the server will listen on; grpcio limits connections per address
     stream_window_bytes: int = 1024 * 1024  # the flow-control window of one stream
     connection_window_bytes: int = 16 * 1024 * 1024  # the flow-control window of one connection
     stream_unread_bytes_max: int = 64 * 1024 * 1024  # received but not yet read by a handler; more fails the call

@@ -179,7 +179,7 @@ class ChannelTls:
 
     def __post_init__(self) -> None:
         for name in ("ca_file", "cert_file", "key_file", "crl_file"):
-            if isinstance(path := getattr(self, name), str):  # as in a program's settings
+            if isinstance(path := getattr(self, name), str):  # a program's settings may give paths as strings
                 object.__setattr__(self, name, Path(path))
 
     def context(self) -> ssl.SSLContext:
@@ -210,9 +210,10 @@ class ChannelTls:
 
 @final
 class _ReplaceableContext(ssl.SSLContext):
-    """Makes each connection with the newest context, because the event loop keeps one context for a listener.
+    """Delegates each connection to the newest context, because the event loop keeps one context for a listener.
 
-    Reloading into one context would not do: OpenSSL cannot remove a CA from it, and would resume its old sessions.
+    Reloading into a single context would not work: OpenSSL cannot remove a CA from it, and would resume its old
+    sessions.
     """
 
     current: ssl.SSLContext

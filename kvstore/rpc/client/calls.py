@@ -32,7 +32,8 @@ class Call(Generic[S]):
     __slots__ = ("__weakref__", "_is_fed", "_is_iterated", "_stream")
 
     _is_fed: bool  # the requests come from an iterator
-    _is_iterated: bool | None  # the responses are read by `async for`; None: nothing was read yet
+    # True if responses are read by `async for`, False if by `read`, None before the first read
+    _is_iterated: bool | None
 
     def __init__(self, stream: S) -> None:
         self._stream = stream

@@ -36,7 +36,7 @@ from kvstore.rpc.wire.session import Flusher
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
-TLS_END_SECONDS: Final = 1.0  # gRPC servers do not answer close_notify, and HTTP/2 has sent GOAWAY by then
+TLS_END_SECONDS: Final = 1.0  # the wait for close_notify: gRPC servers never send it, and GOAWAY has been sent by then
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 
 State = grpc.ChannelConnectivity
@@ -58,12 +58,12 @@ class Connector:
         self._live: LiveTls | None = None  # loaded at the first attempt
         self._reload_timer: asyncio.TimerHandle | None = None
         self._session: ClientSession | None = None  # the session that accepts new calls
-        self._sessions: set[ClientSession] = set()  # including draining ones
-        self._watchers: list[asyncio.Future[None]] = []  # waiting for a change of state
+        self._sessions: set[ClientSession] = set()  # all sessions, including draining ones
+        self._watchers: list[asyncio.Future[None]] = []  # futures that wait for a change of state
         self._dialing: asyncio.Task[None] | None = None
         self._retry: asyncio.TimerHandle | None = None
         self._failures = 0  # consecutive failed attempts
-        self._reason = ""  # why the last one failed
+        self._reason = ""  # why the last attempt failed
 
     # For calls
 
@@ -133,7 +133,7 @@ class Connector:
         return DirectConnection(session, self.method(path, None, None), self._options)
 
     async def changed(self) -> None:
-        """Returns after the next change of state."""
+        """Wait for the next change of state."""
         watcher = self._loop.create_future()
         self._watchers.append(watcher)
         await watcher
@@ -155,7 +155,7 @@ class Connector:
         if self._dialing is not None:
             self._dialing.cancel()
         for session in list(self._sessions):
-            session.flush()  # resets of what was cancelled
+            session.flush()  # sends the resets of the cancelled calls
             session.close("Channel closed!")
         self._deadlines.close()
 
@@ -248,7 +248,7 @@ class Connector:
             self._live = LiveTls(tls)
         else:
             with suppress(OSError, ValueError):
-                self._live.load()  # even if no file has changed, since the system's CAs may have
+                self._live.load()  # reload even if no file has changed, since the system's CAs may have changed
         return self._live
 
     def _reload(self, live: LiveTls) -> None:

@@ -1,8 +1,9 @@
 """A blocking connection, on which a thread makes unary calls without the event loop.
 
-It is the twin of a session: it goes to the same address, accepts only the certificate that the session has accepted,
-and is shut down when the session stops taking calls. So name resolution, revocation and shutdown need no code here.
-Nor do errors: whatever is not a plain success raises OSError, and the caller repeats its call on the channel.
+It mirrors a session of the channel: it goes to the same address, accepts only the certificate that the session has
+accepted, and is shut down when the session stops taking calls. So name resolution, revocation and shutdown need no code
+here. Errors need none either: anything but a plain success raises OSError, and the caller repeats its call on the
+channel.
 """
 
 import socket
@@ -26,7 +27,7 @@ _OK: Final = (b"grpc-status", b"0")
 
 @final
 class DirectConnection:
-    """Create it on the event loop. Then any thread may use it, but only one at a time."""
+    """A blocking connection. Create it on the event loop; afterwards any thread may use it, but only one at a time."""
 
     def __init__(self, session: ClientSession, method: Method, options: ChannelOptions) -> None:
         assert session.transport is not None
@@ -40,12 +41,12 @@ class DirectConnection:
             stream_window=options.stream_window_bytes,
             connection_window=options.connection_window_bytes,
         )
-        self._socket: socket.socket | None = None  # until the first call
+        self._socket: socket.socket | None = None  # the first call connects
         self._is_shut_down = False
         session.on_retire = self.shut_down
 
     def shut_down(self) -> None:
-        """End the connection from any thread. Its descriptor stays open, since a call may be using it."""
+        """Shut the connection down from any thread. Its descriptor stays open, since a call may be using it."""
         self._is_shut_down = True
         if self._socket is not None:
             with suppress(OSError):

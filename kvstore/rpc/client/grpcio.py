@@ -10,15 +10,15 @@ from kvstore.rpc.tls import ChannelTls, tls_for
 
 
 def channel(target: str, options: ChannelOptions) -> grpc.aio.Channel:
-    """A channel to one member."""
+    """Create a channel to one member."""
     arguments = [
         *grpc_arguments(options),
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-        # Only the caller may send a request again that may have been sent.
+        # A request may already have arrived, so only the caller may decide to repeat it.
         ("grpc.enable_retries", 0),
         # Members are addressed directly; an http_proxy of the environment is for the internet.
         ("grpc.enable_http_proxy", 0),
-        # Channels that share a connection would also share its fate and its flow control.
+        # Channels that share a connection would also share its failures and its flow control.
         ("grpc.use_local_subchannel_pool", 1),
     ]
     return peer_channel(host_port(target), arguments, tls_for(target, options.tls))

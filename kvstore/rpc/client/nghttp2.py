@@ -58,10 +58,11 @@ __all__ = [
     "reset",
 ]
 
-# The stream or the connection is gone, or closing.
+# The errors that mean that the stream or the connection is closed or closing.
 _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingError, ValueError)
 
-# Its value differs in every call. In HPACK's table it would displace the other headers, and change their encoding.
+# This header's value differs in every call. In HPACK's table it would displace the other headers, and change their
+# encoding.
 _UNIQUE_HEADER: Final = IDEMPOTENCY_KEY.encode()
 _never_indexed: Final[Any] = partial(tuple.__new__, NeverIndexedHeader)  # a named tuple's own constructor is slow
 

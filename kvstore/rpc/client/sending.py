@@ -14,7 +14,7 @@ from kvstore.rpc.wire.session import Flusher, Session
 
 S = TypeVar("S")
 
-QUEUED_BYTES_MAX: Final = 64 * 1024  # a write waits while more than this of its stream is held back by flow control
+QUEUED_BYTES_MAX: Final = 64 * 1024  # a write waits while flow control holds back more bytes than this on its stream
 
 
 class ClientSending(Session, Generic[S]):
@@ -28,7 +28,8 @@ class ClientSending(Session, Generic[S]):
             connection_window=options.connection_window_bytes,
         )
         self.streams: dict[int, S] = {}
-        self.blocked: dict[int, Callable[[], None]] = {}  # by stream ID: wakes its writers when there is room
+        # By stream ID: a callback that wakes the stream's writers when there is room
+        self.blocked: dict[int, Callable[[], None]] = {}
         self.outstanding = 0  # bytes received but not yet acknowledged
         self._has_reset = False  # whether any stream has been reset
         self._started: set[int] = set()  # streams that have sent messages that cannot be replayed

@@ -34,8 +34,8 @@ from kvstore.rpc.wire.headers import size_of
 from kvstore.rpc.wire.session import Flusher
 
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
-HEADER_BYTES_MAX: Final = 1024 * 1024  # more would close the connection
-WRITE_BYTES: Final = 256 * 1024  # what is taken out of the Connection at a time
+HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connection
+WRITE_BYTES: Final = 256 * 1024  # the most bytes that are taken from the Connection for one write
 FRAME_BYTES: Final = 16 * 1024  # a partly received frame counts against the window before it is seen here
 
 
@@ -50,11 +50,13 @@ class ClientSession(ClientSending[Stream]):
     ) -> None:
         """`retired` is called when the session starts draining, and again when it is closed."""
         super().__init__(flusher, options, keepalive_seconds)
-        self.ready: asyncio.Future[None] = self._loop.create_future()  # the server's settings have come; or OSError
-        self.is_draining = False  # it takes no new calls
-        self.is_worn_out = False  # its window has drifted
-        self.next_keepalive_seconds = keepalive_seconds  # for the connection after this one
-        self.on_retire: Callable[[], None] | None = None  # shuts down its direct connection (direct.py)
+        # Resolves when the server's settings arrive, or fails with OSError
+        self.ready: asyncio.Future[None] = self._loop.create_future()
+        self.is_draining = False  # the connection accepts no new calls
+        self.is_worn_out = False  # the connection's flow-control window has drifted
+        # The keepalive interval for the connection that replaces this one
+        self.next_keepalive_seconds = keepalive_seconds
+        self.on_retire: Callable[[], None] | None = None  # shuts down this session's direct connection (direct.py)
         self._retired = retired
         self._options = options
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
@@ -182,7 +184,7 @@ class ClientSession(ClientSending[Stream]):
     def lost(self, reason: str) -> None:
         if not self.ready.done():
             self.ready.set_exception(ConnectionError(reason))
-            self.ready.exception()  # nobody may be waiting any more
+            self.ready.exception()  # marks the exception as retrieved, since nobody may be waiting any more
         streams, self.streams = self.streams, {}
         self.blocked.clear()
         text = f"Socket closed: {self._goaway_text or reason}"
@@ -308,7 +310,7 @@ class ClientSession(ClientSending[Stream]):
             text = event.debug_data.decode("utf-8", "replace")
             self._goaway_text = f"GOAWAY received; Error code: {event.error_code}; Debug Text: {text}"
         if event.error_code == ErrorCode.ENHANCE_YOUR_CALM and event.debug_data == b"too_many_pings":
-            self.next_keepalive_seconds *= 2  # as gRPC asks of its clients
+            self.next_keepalive_seconds *= 2  # gRPC requires this of its clients
         self._retire()
         for stream_id in [stream_id for stream_id in self.streams if stream_id > event.last_stream_id]:
             stream = self.streams.pop(stream_id, None)

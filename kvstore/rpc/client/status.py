@@ -28,7 +28,7 @@ _OF_HTTP: Final = {
     504: grpc.StatusCode.UNAVAILABLE,
 }
 
-# From "gRPC over HTTP/2", section Errors; INTERNAL for the rest.
+# Maps reset codes as in "gRPC over HTTP/2", section Errors. All other codes mean INTERNAL.
 _OF_RESET: Final[dict[int, grpc.StatusCode]] = {
     ErrorCode.REFUSED_STREAM: grpc.StatusCode.UNAVAILABLE,
     ErrorCode.CANCEL: grpc.StatusCode.CANCELLED,
@@ -39,7 +39,7 @@ _OF_RESET: Final[dict[int, grpc.StatusCode]] = {
 
 
 def of_trailers(headers: Headers) -> Ending | None:
-    """None without a grpc-status."""
+    """Return the status in the trailers, or None if they have no grpc-status."""
     code: grpc.StatusCode | None = None
     text = ""
     for name, value in headers:
@@ -48,7 +48,7 @@ def of_trailers(headers: Headers) -> Ending | None:
         elif name == b"grpc-message":
             text = decode_message(value)
     if code is grpc.StatusCode.OK:
-        return code, ""  # as grpc.aio, which drops the text of a success
+        return code, ""  # like grpc.aio, drop the text of a successful status
     return None if code is None else (code, text)
 
 

@@ -32,8 +32,8 @@ log = structlog.get_logger(__name__)
 
 FINISHED: Final = "RPC already finished."
 LOCALLY_CANCELLED: Final = "Locally cancelled by application!"
-TAKEN_BYTES_MAX: Final = 64 * 1024  # read by the caller but not yet acknowledged to the peer
-TIMEOUT_BYTES_MAX: Final = 64  # of the header grpc-timeout
+TAKEN_BYTES_MAX: Final = 64 * 1024  # once the caller has read this many bytes, they are acknowledged to the peer
+TIMEOUT_BYTES_MAX: Final = 64  # an upper bound on the size of the grpc-timeout header
 OK: Final = grpc.StatusCode.OK  # looking up a member of an enum is slow
 
 # Callers nearly always use the same few timeouts.
@@ -50,7 +50,7 @@ class Method:
     head_bytes: int
     serialize: Callable[[Any], bytes] | None
     deserialize: Callable[[bytes], Any] | None
-    receive_bytes_max: int  # of one message
+    receive_bytes_max: int  # the size limit of one response message
     loop: asyncio.AbstractEventLoop
     deadlines: Deadlines
     connect: Callable[["Stream"], None]  # put the stream on a connection, or let it wait for one
@@ -100,9 +100,9 @@ class Stream(ABC):
         self.body: bytes | None = None  # the framed request of a call that has only one
         self.session: ClientSending[Stream] | None = None
         self.stream_id = 0
-        self.grain = 0  # of its deadline; 0: it has none
+        self.grain = 0  # the bucket of the call's deadline (wire/deadlines.py), or 0 if it has none
         self.deadline = 0.0
-        self.head: Headers | None = None  # of the response
+        self.head: Headers | None = None  # the response headers
         self.trailers: Headers = ()
         self.code: grpc.StatusCode | None = None  # set when the call has finished for its caller
         self.details = ""
@@ -116,7 +116,7 @@ class Stream(ABC):
         self.waiters: list[asyncio.Future[None]] | None = None
         self.head_waiters: list[asyncio.Future[None]] | None = None
         self.callbacks: list[Callable[[], None]] | None = None
-        self.poller: asyncio.Task[None] | None = None  # sends what the caller's iterator yields
+        self.poller: asyncio.Task[None] | None = None  # the task that sends what the caller's iterator yields
 
     # For the caller's side
 
@@ -348,7 +348,9 @@ class UnaryResponse(Stream):
         self._wakes_early = False
 
     def start_waking(self, request: Any, timeout: float, wake_seconds: float) -> None:
-        """Send a request, and wake the waiters if the call takes `wake_seconds`. One timer serves for both times."""
+        """Send a request, and wake the waiters if the call takes `wake_seconds`. One timer serves for this and the
+        timeout.
+        """
         method = self.method
         now = method.loop.time()
         self.deadline = now + timeout
@@ -441,7 +443,7 @@ class ResponseStream(Stream):
             return
         self.last = (ending, headers)
         self.over()
-        self.wake()  # writers
+        self.wake()  # wakes the waiting writers
 
     def take(self) -> bytes:
         """Remove and return the oldest message. The inbox must not be empty."""

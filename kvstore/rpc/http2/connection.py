@@ -42,17 +42,18 @@ from kvstore.rpc.http2.headers import ANY_LENGTH, Head, Heads
 from kvstore.rpc.http2.outbox import Outbox
 from kvstore.rpc.options import ServerOptions
 
-# The allowance for frames that only cause work, such as resets. It is large because every missed deadline causes one.
+# A client's allowance of frames that only cause work, such as resets. It is large because every missed deadline causes
+# a reset.
 WASTE_MAX: Final = 20_000.0
 WASTE_PER_SECOND: Final = 2_000.0
 CONTINUATIONS_MAX: Final = 64
-SETTINGS_MAX: Final = 32  # in a frame
-UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # of frames that flow control does not hold back
+SETTINGS_MAX: Final = 32  # the most settings in one frame
+UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # the limit on unsent frames that flow control does not hold back
 
 PROBE: Final = bytes([2, 4, 16, 16, 9, 14, 7, 7])  # the payload of the pings with which grpc-go estimates the bandwidth
 
 _ANY: Final = -1
-_USUAL_BYTES: Final = 8 * 1024  # of headers
+_USUAL_BYTES: Final = 8 * 1024  # headers up to this size never count as waste
 _SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
 _SETTING: Final = Struct(">HI")
 _head_at: Final[Callable[[bytes, int], tuple[int, int, int]]] = HEAD.unpack_from
@@ -90,15 +91,16 @@ class Connection:
         self._heads = Heads()
         self._rest = b""  # an incomplete frame
         self._expected = SETTINGS  # the only kind of frame that may come next
-        self._fragments: list[bytes] = []  # of a header block
-        self._begun = (0, 0)  # the stream and flags of that block
+        self._fragments: list[bytes] = []  # the fragments of an incomplete header block
+        self._begun = (0, 0)  # the stream ID and the flags of the incomplete header block
         self._last_id = 0
         self._last_served = NUMBER_MAX  # the last stream ID in our GOAWAY
         self._last_reset = 0  # the highest stream ID that we have reset
         self._cancelled = 0  # the stream that the client has reset last
         self._is_ending = False
         self._received = 0  # bytes since the window was last reopened
-        self._receiving: dict[int, int] = {}  # the same for each stream that the client has not half-closed
+        # For each stream that is not half-closed, the bytes since its window was last reopened
+        self._receiving: dict[int, int] = {}
         self._missing: dict[int, int] = {}  # bytes still expected on streams with a content-length
         self._waste = 0.0
         self._wasted_at = now()
@@ -175,7 +177,7 @@ class Connection:
             self._send_reset(stream_id, reason)
 
     def discard(self) -> None:
-        """The socket is closed: free what is queued."""
+        """Free the queued data after the socket has closed."""
         self.outbox.discard()
         self._touch = None
 
@@ -229,7 +231,8 @@ class Connection:
         head = self._heads.read(block)  # always decode, since the block may change the HPACK table
         fields, outbox = head.fields, self.outbox
         if fields.size > _USUAL_BYTES and fields.size > min(self._header_bytes_max, _USUAL_BYTES + 4 * len(block)):
-            self._wasted(fields.size // 128)  # too large, or a few bytes that name a large entry again and again
+            # The headers are too large, or a small block refers to a large table entry repeatedly
+            self._wasted(fields.size // 128)
         if stream_id <= self._last_id:
             if fields.is_trailer and flags & END_STREAM:
                 self._data(stream_id, END_STREAM, b"", receiver)

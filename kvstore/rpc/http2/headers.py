@@ -15,13 +15,14 @@ from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.http2.hpack import Decoder, decode_huffman
 from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers, size_of
 
-BYTES_MAX: Final = 1024 * 1024  # more closes the connection, so this is far above the per-call limit
+BYTES_MAX: Final = 1024 * 1024  # larger headers close the connection, so this is far above the per-call limit
 REMEMBERED_BYTES: Final = 8 * 1024  # the cache size of a connection
 ANY_LENGTH: Final = -1
 KEY: Final = IDEMPOTENCY_KEY.encode()
 
 _TIMEOUT: Final = b"grpc-timeout"
-# How a header begins that has this name and is not indexed, or never indexed. The name is plain or in Huffman code.
+# The bytes that begin an idempotency key header which is "not indexed" or "never indexed" in HPACK. The header's name
+# is plain or Huffman-coded.
 _KEY_LITERALS: Final = [
     kind + name for kind in (b"\x00", b"\x10") for name in (b"\x0f" + KEY, bytes.fromhex("8b3485a6b3a4b513d2dd4beb"))
 ]
@@ -128,7 +129,7 @@ class Heads:
             at = self._timeout_at = [*[name for name, _ in headers], _TIMEOUT].index(_TIMEOUT)
         if at < len(headers):
             timeout = headers[at][1]
-            if len(timeout) < ENTRY_BYTES:  # a longer one is invalid, and must count in the size
+            if len(timeout) < ENTRY_BYTES:  # a longer value is invalid, and must count towards the size of the headers
                 del headers[at]
         key = b""
         if headers != self._last.headers:
@@ -142,7 +143,7 @@ class Heads:
 
 
 def _is_string(data: bytes) -> bool:
-    """Whether the bytes are exactly one short string of HPACK that is not empty."""
+    """Whether the bytes are exactly one short, non-empty HPACK string."""
     return 1 < len(data) < 128 and data[0] & 0x7F == len(data) - 1
 
 
@@ -151,7 +152,7 @@ def _string(data: bytes) -> bytes:
 
 
 def _pop_key(headers: list[Header]) -> bytes:
-    """Remove the last idempotency key and return it. One that is too long stays, since it must count in the size."""
+    """Remove the last idempotency key and return it. An overlong key stays, since it must count towards the size."""
     for at in range(len(headers) - 1, -1, -1):
         if headers[at][0] == KEY:
             return headers.pop(at)[1] if len(headers[at][1]) <= KEY_LENGTH_MAX else b""

@@ -14,15 +14,15 @@ from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers
 
 TABLE_BYTES_MAX: Final = 4096  # the default, which we do not change
 
-HEADERS_MAX: Final = 1024  # in a block
-NO_TABLE: Final = b"\x20"  # at the beginning of a block: its sender uses no dynamic table
+HEADERS_MAX: Final = 1024  # the most headers in one block
+NO_TABLE: Final = b"\x20"  # begins a block to say that its sender uses no dynamic table
 
 _LONG_BYTES: Final = 32
 _STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # indexed from 1
 _NEWEST: Final = len(_STATIC)
 _INDEXES: Final = {header: index for index, header in enumerate(_STATIC)}
 _NAMES: Final = {header[0]: index for index, header in enumerate(_STATIC)}
-_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # results of _step, 65,536 at most
+_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # caches the results of _step, which are 65,536 at most
 
 
 def encode(headers: Headers) -> bytes:
@@ -83,11 +83,12 @@ class Decoder:
 
     def __init__(self) -> None:
         self.changes = 0  # counts table changes; between changes, equal blocks decode equally
-        self._table = list(_STATIC)  # followed by the dynamic table
+        self._table = list(_STATIC)  # the static table, followed by the dynamic table
         self._bytes = 0
         self._bytes_max = TABLE_BYTES_MAX
-        self._at = 0  # in the block that is being read
-        self._long = (b"", b"")  # the last long string, coded and plain: some clients send their token with each call
+        self._at = 0  # the position in the block that is being read
+        # Caches the last long string, coded and decoded, since some clients send their token with each call
+        self._long = (b"", b"")
 
     def decode(self, block: bytes) -> list[Header]:
         """Decode a header block. Raises Violation."""

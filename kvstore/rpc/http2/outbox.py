@@ -56,11 +56,11 @@ class _Queue:
     __slots__ = ("at", "backlog", "bodies", "is_whole", "size", "trailers")
 
     def __init__(self, backlog: Backlog) -> None:
-        self.backlog = backlog  # counts whole bodies, since one stays in memory until its last byte has left
+        self.backlog = backlog  # counts whole bodies, since a body stays in memory until its last byte is sent
         self.bodies: deque[bytes] = deque()
         self.at = 0  # bytes of the first body that have been sent
         self.size = 0
-        self.is_whole = False  # the stream ends after this
+        self.is_whole = False  # the stream ends after the queued data
         self.trailers: Headers = ()
 
     def take(self, size: int, parts: list[bytes | memoryview]) -> None:
@@ -85,14 +85,14 @@ class Outbox:
         self._budget = budget
         self._abort = abort
         self.windows: dict[int, int] = {}  # the send window of every stream that is still open
-        self.first_window = FIRST_WINDOW  # of a new stream
+        self.first_window = FIRST_WINDOW  # the send window of a new stream
         self.ended: list[int] = []  # streams whose last frame is built; the connection empties the list
         self.framed_bytes = 0
         self.queued_bytes = 0
         self.owes_table_size = False  # the client has set an HPACK table size, which our next block must confirm
         self._frames: list[bytes | memoryview] = []
         self._window = FIRST_WINDOW
-        self._queues: dict[int, _Queue] = {}  # none is empty
+        self._queues: dict[int, _Queue] = {}  # by stream ID; an empty queue is removed
         self._turns: deque[int] = deque()  # the round-robin order of all queues that are not stalled
         self._stalled: set[int] = set()  # streams blocked by their own window
 
@@ -164,12 +164,13 @@ class Outbox:
             self.queued_bytes -= queue.size
             queue.backlog.close()
             self._stalled.discard(stream_id)
-            if len(self._turns) > 2 * len(self._queues):  # its turn may never come
+            # Remove the turns of dropped streams, which may otherwise pile up
+            if len(self._turns) > 2 * len(self._queues):
                 self._turns = deque([one for one in self._turns if one in self._queues])
         return self.windows.pop(stream_id, None) is not None
 
     def discard(self) -> None:
-        """The connection is gone. Forgetting `abort` lets it be freed without the garbage collector."""
+        """Drop all queues after the connection has closed. Releasing `abort` breaks a reference cycle."""
         self._abort = _ignore
         for stream_id in list(self._queues):
             self.drop(stream_id)

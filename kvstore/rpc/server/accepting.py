@@ -16,8 +16,8 @@ from kvstore.common.descriptors import Callers
 
 log = structlog.get_logger(__name__)
 
-ACCEPTS_MAX: Final = 16  # in one iteration of the event loop
-PAUSE_SECONDS: Final = 0.1  # after the kernel has lacked descriptors or memory for a connection
+ACCEPTS_MAX: Final = 16  # the most connections that are accepted in one iteration of the event loop
+PAUSE_SECONDS: Final = 0.1  # accepting pauses this long when the kernel lacks descriptors or memory
 WARNING_SECONDS: Final = 60.0  # between two log lines about refused connections
 
 
@@ -46,7 +46,8 @@ class Listener:
             self._loop.remove_reader(self.socket.fileno())
             self.socket.close()
         for task in self._opening:
-            self._loop.call_soon(task.cancel)  # after it has started, so that a transport owns its socket
+            # Cancel only after the task has started, so that a transport owns its socket
+            self._loop.call_soon(task.cancel)
 
     def _resume(self) -> None:
         if self.socket.fileno() >= 0:

@@ -65,7 +65,7 @@ class Acceptor(asyncio.Protocol):
     def _http1(self, received: bytes) -> None:
         line, is_whole, _ = received.partition(b"\n")
         if is_whole and line.strip() and b" HTTP/" not in line:
-            self._transport.close()  # it is no version of HTTP, so the client could not read a response
+            self._transport.close()  # the request is not HTTP, so the client could not read a response
             return
         self._leave()
         if self._shared.http1 is not None:

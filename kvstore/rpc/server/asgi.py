@@ -19,7 +19,8 @@ from kvstore.rpc.wire.framing import PART_BYTES
 
 log = structlog.get_logger(__name__)
 
-UNREAD_BYTES_MAX: Final = 8 * 1024 * 1024  # of a request body that the application has not read yet
+# The limit on the part of a request body that the application has not read yet
+UNREAD_BYTES_MAX: Final = 8 * 1024 * 1024
 WRITE_AHEAD_BYTES: Final = 64 * 1024  # the application waits while more than this is queued
 REQUEST_SECONDS: Final = 10.0  # a request is cancelled if its body makes no progress for this long
 
@@ -142,7 +143,7 @@ class AsgiStream(ServerStream):
         if session is None or self._is_ended:
             return
         if message["type"] == "http.response.start":
-            from email.utils import formatdate  # the application has loaded it already
+            from email.utils import formatdate  # imported here because the application has loaded it by now
 
             date = formatdate(usegmt=True).encode()
             self._start = ((b":status", b"%d" % message["status"]), *message["headers"], (b"date", date))

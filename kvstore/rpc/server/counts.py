@@ -33,7 +33,7 @@ class MethodCounts:
         self.received = 0
         self.sent = 0
         self.codes: Counter[Code] = Counter()
-        self.seconds: Histogram | None = None  # of unary calls, when they are measured
+        self.seconds: Histogram | None = None  # the durations of unary calls, if they are measured
 
     def ended(self, code: Code = Code.OK) -> None:
         self.codes[code] += 1
@@ -75,8 +75,8 @@ class Counts:
         self.uploads = uploads or ResponseBudget.unlimited()
         self.seconds: dict[str, Histogram] = {}  # by path
         self._all: list[MethodCounts] = []
-        self.received_bytes: Callable[[], int] = lambda: 0  # from clients
-        self.sent_bytes: Callable[[], int] = lambda: 0  # to clients
+        self.received_bytes: Callable[[], int] = lambda: 0  # returns the bytes received from clients
+        self.sent_bytes: Callable[[], int] = lambda: 0  # returns the bytes sent to clients
         self.versions: Callable[[], Counter[tuple[str, str]]] = Counter  # calls, by type and the client's API version
 
     def new(self, path: str, kind: str = "unary", open_: Callable[[], int] | None = None) -> MethodCounts:

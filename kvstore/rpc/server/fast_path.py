@@ -73,7 +73,7 @@ class UnaryCall(ServerStream):
     def _data(self, data: bytes, is_last: bool) -> None:
         session = self._session
         if session is None:
-            return  # answered already: the client may go on sending
+            return  # the call has its response already, but the client may go on sending
         deframer = self._deframer
         if deframer is None:
             deframer = self._deframer = Deframer(self._method.bytes_max, self._head.encoding)
@@ -88,7 +88,7 @@ class UnaryCall(ServerStream):
                 self._reject(SECOND_MESSAGE)
                 return
             self.request = messages[0]
-        if not is_last:  # a whole message counts too, since it waits for the end of the stream
+        if not is_last:  # a complete message counts as an upload too, since it waits for the end of the stream
             session.hold(
                 self._stream_id, deframer.memory_bytes + (len(self.request) if hasattr(self, "request") else 0)
             )
@@ -122,7 +122,7 @@ class UnaryCall(ServerStream):
         self.fail(error)
 
     def _count_if_early(self) -> None:
-        """Count a call that fails before delivery, where calls are normally counted."""
+        """Count a call as started if it fails before `deliver`, which counts all other calls."""
         if not self._half_closed:
             self._method.counts.started += 1
 
@@ -236,7 +236,7 @@ class CallsMethod(Method):
         deliver(calls, self._handler, self._gate, self.counts)
 
     def _under_way(self) -> int:
-        """Count the calls in progress by scanning all streams. Scrapes are rare, and calls need no counter this way."""
+        """Count the calls in progress by scanning all streams. Metrics are rarely scraped, so calls keep no counter."""
         return sum(
             isinstance(stream, UnaryCall) and stream.is_under_way and stream.is_of(self)
             for session in self._shared.sessions

@@ -57,7 +57,8 @@ class Rules:
     # None while no client has a limited rate. It may change at any time.
     limiter: RateLimiter | None = None
 
-    # Entered for as long as a stream of the method with this path is open. Entering raises KvError to refuse it.
+    # Returns a context manager that is held while a stream of the method is open. Entering it raises KvError to refuse
+    # the stream.
     open_stream: Callable[[str, Sender], AbstractContextManager[None]] = staticmethod(lambda *_: nullcontext())
 
     # Wraps calls for tracing. Set this before the server starts.
@@ -99,7 +100,7 @@ class Gate:
 
 @final
 class _Counted:
-    """A stream's handler that also leaves a context when the stream closes."""
+    """Wraps a stream's handler, and exits the context of `Rules.open_stream` when the stream closes."""
 
     __slots__ = ("_handler", "_stack", "drained", "half_closed", "received")
 

@@ -191,7 +191,7 @@ class ContextCaller:
         return str(self._context.peer())
 
     def slow_down(self) -> None:
-        if hasattr(self._context, "slow_down"):  # only the native server can
+        if hasattr(self._context, "slow_down"):  # only the native server supports this
             self._context.slow_down()
 
 

@@ -69,7 +69,7 @@ def server_arguments(options: ServerOptions) -> list[tuple[str, int]]:
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_metadata_size", options.metadata_bytes_max),
         ("grpc.absolute_max_metadata_size", 2 * options.metadata_bytes_max),
-        # Without these two, pings on a connection that has no call may come every 2 hours only.
+        # Without the next two options, a client may ping a connection without calls only every 2 hours.
         ("grpc.http2.min_recv_ping_interval_without_data_ms", options.ping_interval_min_ms),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.server.max_pending_requests_hard_limit", 2 * options.pending_calls_max),
@@ -109,7 +109,7 @@ class CallContext:
 class Unread:
     """Counts large unary responses until their tasks end, which is when grpc-core has sent them.
 
-    grpc.aio cannot take a response back, so these are no Backlogs: they stay until the client reads or disconnects.
+    grpc.aio cannot take a response back, so unlike a Backlog it stays until the client reads it or disconnects.
     """
 
     def __init__(self, budget: ResponseBudget) -> None:

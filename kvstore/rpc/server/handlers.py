@@ -56,7 +56,7 @@ class HandlerStream(ServerStream):
         self.has_head = False  # the response's headers have been sent
         self.is_gone = False  # the client has reset the stream, or the connection is closed
         self.is_ended = False  # the status has been sent
-        self.callbacks: list[Callable[[], None]] = []  # called at the end
+        self.callbacks: list[Callable[[], None]] = []  # called when the call finishes
         self.taker: Callable[[bytes], bool] | None = None
         self._stream_id = stream_id
         self._deframer = Deframer(method.bytes_max, head.encoding)
@@ -85,7 +85,8 @@ class HandlerStream(ServerStream):
             messages = self._deframer.feed(data) if data else []
             if is_last and not self._deframer.is_between_messages:
                 raise CUT_MESSAGE.fresh()
-            is_waiting = self._task is None and not is_last  # then a whole message waits for the end of the stream
+            # A unary request is held until the end of its stream, even if it is complete
+            is_waiting = self._task is None and not is_last
             if is_waiting or self._deframer.buffered_bytes or self.session.uploads:
                 whole = self._messages_bytes + sum(map(len, messages)) if is_waiting else 0
                 self.session.hold(self._stream_id, self._deframer.memory_bytes + whole)
@@ -104,7 +105,7 @@ class HandlerStream(ServerStream):
             self._reader.set_result(None)
 
     def _is_taken_at_once(self, message: bytes) -> bool:
-        """Offer a message to `taker`, but only while the handler is waiting, so that it cannot overtake another."""
+        """Offer a message to `taker`, but only while the handler is waiting, so that messages stay in order."""
         return self.taker is not None and self._reader is not None and not self._reader.done() and self.taker(message)
 
     def _take(self, messages: list[bytes]) -> None:
@@ -207,8 +208,8 @@ class HandlerStream(ServerStream):
         self._task = self.session.shared.loop.create_task(self._run())
 
     async def _run(self) -> None:
-        # Only the task refers to the context. A cycle would need the garbage collector, which stops the loop for 20 to
-        # 50 ms.
+        # Only the task refers to the context. A reference cycle would need the garbage collector, which stops the loop
+        # for 20 to 50 ms.
         context = ServicerContext(self)
         try:
             await self._behave(context)

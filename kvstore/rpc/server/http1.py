@@ -49,11 +49,11 @@ INVALID: Final = (
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Http1Limits:
     connections_max: int = 1_000  # a further connection replaces a stalled one, or gets a 503 response
-    head_bytes_max: int = 64 * 1024  # request line and headers; as much as gRPC's metadata may have
+    head_bytes_max: int = 64 * 1024  # for the request line and headers; the same limit as for gRPC's metadata
     still_seconds: float = 10.0  # a connection counts as stalled after this long without progress
-    handshake_seconds: float = 10.0  # for TLS
-    idle_seconds: int = 75  # between two requests; longer than the pause between two scrapes of Prometheus
-    websocket_bytes_max: int = 4 * 1024 * 1024  # of one message
+    handshake_seconds: float = 10.0  # the timeout of the TLS handshake
+    idle_seconds: int = 75  # the idle time allowed between two requests; longer than Prometheus's scrape interval
+    websocket_bytes_max: int = 4 * 1024 * 1024  # the size limit of one WebSocket message
 
 
 @final
@@ -223,7 +223,7 @@ class _Connection(H11Protocol):
         self._admission = admission
         self.stall = _Stall()
         self.liveness = TcpLiveness()
-        self._received = 0  # bytes
+        self._received = 0  # bytes received on this connection
         self._checking: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
@@ -257,7 +257,9 @@ class _Connection(H11Protocol):
         self._unset_keepalive_if_required()
 
     def send_400_response(self, msg: str) -> None:
-        """An invalid body may arrive after the response has begun, or just before it. uvicorn expects neither."""
+        """Respond with 400 unless a response has begun. uvicorn does not expect an invalid body that late in
+        a request.
+        """
         if self.cycle is not None:
             self.cycle.disconnected = True
         if self.conn.our_state in (IDLE, SEND_RESPONSE):
@@ -265,7 +267,7 @@ class _Connection(H11Protocol):
         self.transport.close()
 
     def handle_websocket_upgrade(self, event: Request) -> None:
-        self._handover.closed(self)  # another object takes its place
+        self._handover.closed(self)  # a _WebSocket takes over the connection's slot
         super().handle_websocket_upgrade(event)
 
     def waits_for(self) -> object:
@@ -273,12 +275,12 @@ class _Connection(H11Protocol):
         if self.transport.is_closing() or self.flow.write_paused:
             return "a reader", self.transport.get_write_buffer_size()
         if self.timeout_keep_alive_task is not None:
-            return None  # idle: uvicorn's timer ends it
+            return None  # the connection is idle, and uvicorn's timer will close it
         if self.conn.their_state is IDLE or (
             self.conn.their_state is SEND_BODY and not self.cycle.response_started  # a stream may send more requests
         ):
             return "a request", self._received
-        return None  # it is the application's turn
+        return None  # the connection waits for the application, not for the client
 
 
 @final
@@ -292,7 +294,8 @@ class _WebSocket(WSProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         super().connection_made(transport)
-        transport.set_protocol(self)  # uvicorn does it only if the handshake raises no error, and our slot would leak
+        # Uvicorn sets the protocol only after a successful handshake, so our slot would leak
+        transport.set_protocol(self)
         if not self._handover.opened(self):
             transport.write(BUSY)
             transport.close()
@@ -304,7 +307,8 @@ class _WebSocket(WSProtocol):
             except UnicodeError:  # wsproto decodes some headers of the handshake without checking them
                 self.transport.write(INVALID)
                 self.transport.close()
-            # Older versions of uvicorn have no buffer. A pong leaves its length as it is, and is no progress.
+            # Older versions of uvicorn have no buffer. A pong does not change the buffer's length, and so does not
+            # count as progress.
             if hasattr(self, "buffer") and self.buffer.length != self._upload.size:
                 self._upload.hold(self.buffer.length)
 

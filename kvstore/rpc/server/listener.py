@@ -44,7 +44,7 @@ class Server:
         self._callers = callers
         self._loop = self.shared.loop
         self._methods: dict[bytes, Method] = {}  # by path, as registered
-        self._resolved: dict[bytes, Method] = {}  # by path, found by asking the generic handlers
+        self._resolved: dict[bytes, Method] = {}  # by path; a cache of what the generic handlers returned
         self._generic: list[Any] = []
         self._sockets: list[tuple[socket.socket, ServerTls | None]] = []
         self._listeners: list[Listener] = []

@@ -36,10 +36,11 @@ class Origin:
     )  # keys in lower case; may hold a token
     peer: str = ""
     seconds: float | None = None  # the timeout, or None
-    # From the certificate of a gRPC client. The gateway sets none, since a proxy may have presented it
-    # (CVE-2018-16886).
+    # The common name in a gRPC client's certificate. The gateway sets none, since the certificate may be that of a
+    # proxy (CVE-2018-16886).
     common_name: str = ""
-    # The member makes the call as part of one that it has admitted, so the caller's rate does not apply again.
+    # Set if the member makes this call on behalf of a call that it has admitted, so that the rate limit is not applied
+    # twice.
     is_inner: bool = False
 
 

@@ -21,17 +21,18 @@ from typing import Final, NamedTuple, Protocol, final
 from kvstore.errors import KvError, rate_limited
 from kvstore.rpc.server.base import Call, Caller, CallHandler
 
-PROMPT_REFUSALS: Final = 50  # per second and client; further ones are delayed
+PROMPT_REFUSALS: Final = 50  # refusals per second and client that are sent at once; further ones are delayed
 DELAY_SECONDS_MAX: Final = 1.0  # as long as a bucket takes to fill, so that a delay wastes none of the client's rate
-DELAYED_MAX: Final = 2_000  # refusals of one client
-ALL_DELAYED_MAX: Final = 8_000  # they count as calls in progress, of which other clients need their share
+DELAYED_MAX: Final = 2_000  # the most delayed refusals of one client
+# The most for all clients; delayed refusals count as calls in progress, which are limited
+ALL_DELAYED_MAX: Final = 8_000
 RETRY_SECONDS_MAX: Final = 1.0
 FLOOD_SECONDS: Final = 2.0  # a flood is over after this time without a delayed refusal
 HOLD_SECONDS: Final = 0.1  # the longest that an admitted call of a flooding client is held
-HELD_MAX: Final = 16  # calls of one method; more would slow down the call that they join
+HELD_MAX: Final = 16  # the most held calls of one method; more would slow down the call that they join
 
-_CLIENTS_MIN: Final = 1024  # fewer are not worth pruning
-_GOLDEN_RATIO: Final = 0.6180339887  # the fractions of its multiples are spread evenly
+_CLIENTS_MIN: Final = 1024  # idle clients are pruned only when there are at least this many clients
+_GOLDEN_RATIO: Final = 0.6180339887  # its multiples modulo 1 are evenly spread, which spreads the delays
 
 
 class Sender(Caller, Protocol):
@@ -44,12 +45,12 @@ class Sender(Caller, Protocol):
 
 
 class Limit(NamedTuple):
-    client: str  # callers with the same text share the rate; errors show it
+    client: str  # callers with the same name here share the rate; error messages show the name
     per_second: int
 
 
 class Policy(Protocol):
-    """Says which limit applies to a caller. None means that there is none."""
+    """Says which limit applies to a caller. None means that the caller is not limited."""
 
     def of_calls(self, method: str, sender: Sender) -> Limit | None: ...
 
@@ -87,7 +88,7 @@ class _Client:
         self.messages = _Bucket()
         self.refusals = _Bucket()
         self.delayed = 0
-        self.retry_at = 0.0  # the earliest time that no refused call has been told
+        self.retry_at = 0.0  # the earliest retry time that has not been given to a refused call yet
         self.floods_until = 0.0
 
     def is_flooding(self, limit: Limit) -> bool:
@@ -125,7 +126,7 @@ class RateLimiter:
                 continue
             client, seconds = self._client(limit), call.time_remaining
             if not self._admits(client, limit, call, seconds, call.fail):
-                call.request = b""  # which may be large
+                call.request = b""  # frees the request, which may be large
             elif client.is_flooding(limit) and (seconds is None or seconds > 2 * HOLD_SECONDS):
                 self._hold(method, call, proceed)
             else:
@@ -185,7 +186,9 @@ class RateLimiter:
         return False
 
     def _delay(self, client: _Client, sender: Sender, now: float) -> float:
-        """Return how long to delay a refusal. The delays differ, so that a burst of calls does not return as one."""
+        """Return how long to delay a refusal. The delays differ, so that a burst of calls is not retried all
+        at once.
+        """
         is_full = client.delayed >= DELAYED_MAX or self._delayed >= ALL_DELAYED_MAX
         if is_full or now < client.floods_until:
             client.floods_until = now + FLOOD_SECONDS

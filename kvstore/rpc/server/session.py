@@ -32,10 +32,11 @@ from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 FLUSH_BYTES_MAX: Final = 1 << 20  # without a limit, a client that reads fast would hold the event loop
 UNKNOWN: Final = "unknown"
 VERSIONS_MAX: Final = 100  # bounds the API versions that are counted, since clients may send anything
-PING_STRIKES_MAX: Final = 2  # as gRPC's servers
+PING_STRIKES_MAX: Final = 2  # the same tolerance for early pings as in gRPC's servers
 PONG_BYTES: Final = 17  # the size of a ping acknowledgement
-# grpc-go pings after every response unless its last ping is unanswered. So a prompt acknowledgement would double the
-# system calls of both sides. The pings only size its receive window, which matters once a response has to wait.
+# grpc-go pings after every response unless its last ping is unanswered, so a prompt acknowledgement would double the
+# system calls of both sides. These probes only size its receive window, which matters only once a response has to wait.
+# Their acknowledgement is therefore delayed by this long.
 PROBE_SECONDS: Final = 0.2
 STREAM_BYTES: Final = 4096  # the approximate cost of a stream that is open or whose trailers are unread
 QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked once in this many calls
@@ -95,7 +96,7 @@ class Shared:
         self.sessions: dict[ServerSession, None] = {}
         self.accepted: set[asyncio.Transport] = set()  # connections that may still turn out to be HTTP/1.1
         self.is_stopping = False
-        self._versions: Counter[tuple[str, str]] = Counter()  # of sessions that have ended
+        self._versions: Counter[tuple[str, str]] = Counter()  # the call counts of closed sessions
         self._idle: asyncio.Future[None] | None = None
 
     async def wait_idle(self, seconds: float) -> None:
@@ -135,7 +136,7 @@ class ServerSession(Session):
         self.outbox = self.connection.outbox
         self.shared = shared
         self.streams: dict[int, ServerStream] = {}
-        self.uploads: dict[int, Backlog] = {}  # of the streams that hold a part of a request
+        self.uploads: dict[int, Backlog] = {}  # by stream ID, for the streams that hold an incomplete request
         self.unanswered = 0  # fast-path unary calls in progress
         self.streams_begun = 0  # how many of the calls were streams
         self._waiting: dict[int, ServerStream] = {}  # streams to notify when their queue is empty
@@ -148,12 +149,12 @@ class ServerSession(Session):
         self._strikes = 0
         self._pinged = 0.0
         self._pings = 0
-        self._probe_grain = 0  # the deadline for acknowledging a probe
+        self._probe_grain = 0  # the deadline bucket for acknowledging a probe, or 0
         self._said_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
         self._liveness = TcpLiveness()
         self._settled_bytes = -1  # `sent_bytes` when the client had last acknowledged everything
         self._is_draining = False
-        self._slow: SlowReader | None = None  # from the client's first flood on
+        self._slow: SlowReader | None = None  # created when the client first floods the server
 
     # For Session
 
@@ -186,7 +187,8 @@ class ServerSession(Session):
         if connection.closed:
             self._close_streams()
         if outbox.queued_bytes:
-            # Calls that came while nothing was queued may have been answered since.
+            # Check the limit here too: calls that were admitted while nothing was queued may have queued responses
+            # since.
             self._is_unread(self.shared.options.connection_queue_bytes_max)
         if self._waiting:
             waiting, self._waiting = self._waiting, {}
@@ -260,7 +262,8 @@ class ServerSession(Session):
             self.connection.answer_probe()
         elif self.connection.owes_probe and not self._probe_grain:
             self._probe_grain = self.shared.deadlines.add(self, now + PROBE_SECONDS)
-        # Unsent acknowledgements make this too small, which correctly does not count as new data.
+        # Acknowledgements that are still unsent make `said` too small. That is harmless: they must not count as new
+        # data.
         said = self.sent_bytes - PONG_BYTES * self._pings
         if said > self._said_bytes or now - self._pinged >= self.shared.options.ping_interval_min_ms / 1000:
             self._strikes = 0
@@ -328,7 +331,7 @@ class ServerSession(Session):
             closed = self.connection.closed
             is_all = len(closed) == 1 and closed[0] == stream_id and not self.outbox.has_more
             if is_all and not (self._waiting or self.connection.is_over):
-                self._close_streams()  # which is all that a flush would do
+                self._close_streams()  # a flush would do nothing else
                 return
         self.touch()
 

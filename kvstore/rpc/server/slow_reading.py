@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 SLOW_SECONDS: Final = 2.0  # a connection is read as usual again after this time without a `slow_down`
-TURN_SECONDS: Final = 0.0001  # of parsing; refusing the calls takes about twice as long again
+TURN_SECONDS: Final = 0.0001  # the parsing time of one turn; refusing the parsed calls takes about twice as long again
 REST_SECONDS: Final = 0.004
 PIECE_BYTES: Final = 512  # about ten small requests
 

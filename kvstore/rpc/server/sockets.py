@@ -15,7 +15,7 @@ from kvstore.rpc.server.accepting import Listener
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # this machine does not have the address
 
 # Our own pings are hours apart, so TCP keepalive detects an unreachable machine on an idle connection. On a connection
-# with unacknowledged data, tcp_liveness.py does.
+# with unacknowledged data, tcp_liveness.py detects it.
 IDLE_SECONDS: Final = 10  # the idle time before the first keepalive probe
 PROBE_SECONDS: Final = 3  # the time between probes
 PROBES: Final = 4  # several, since a packet may get lost
@@ -86,7 +86,9 @@ def _listen_unix(path: str, backlog: int) -> socket.socket:
 
 
 def remove_file(listening: Any) -> None:
-    """Remove the file of a Unix socket. Do this before closing it, when the path cannot yet belong to another."""
+    """Remove the file of a Unix socket. Call this before closing the socket, while no other process can own
+    the path.
+    """
     if listening.family == socket.AF_UNIX:
         Path(listening.getsockname()).unlink(missing_ok=True)
 

@@ -9,7 +9,7 @@ import socket
 import struct
 from typing import Final, final
 
-POLL_SECONDS: Final = 5.0  # between two checks of a connection
+POLL_SECONDS: Final = 5.0  # the interval between two checks of a connection
 UNREACHABLE_SECONDS: Final = 20.0  # a machine that acknowledges nothing for this long is unreachable (as in gRFC A18)
 
 _TCP_INFO: Final = struct.Struct("2x3B19xI")  # retransmits, probes, backoff and unacked of Linux's struct tcp_info

@@ -9,12 +9,12 @@ import asyncio
 from typing import Final, Protocol
 
 GRAIN_SECONDS: Final = 0.02
-_NEVER: Final = 1e12  # seconds; an infinite deadline has no grain
+_NEVER: Final = 1e12  # in seconds; replaces an infinite deadline, which would have no grain
 
 
 class Expiring(Protocol):
     def expire(self) -> None:
-        """The deadline has passed. Must not raise."""
+        """Called when the deadline has passed. Must not raise."""
 
 
 class Deadlines:

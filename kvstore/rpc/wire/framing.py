@@ -56,10 +56,10 @@ class Deframer:
         self._encoding = encoding
         self._head = b""  # an incomplete length prefix
         self._missing = -1  # bytes still missing from the current message; -1 until its prefix is complete
-        self._size = 0  # of the current message
+        self._size = 0  # the size of the current message
         self._is_compressed = False
-        self._parts: list[bytes] = []  # of the current message
-        self.buffered_bytes = 0  # of an incomplete head or message
+        self._parts: list[bytes] = []  # the received parts of the current message
+        self.buffered_bytes = 0  # the received bytes of an incomplete prefix or message
 
     @property
     def is_between_messages(self) -> bool:

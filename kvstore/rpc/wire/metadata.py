@@ -49,7 +49,7 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
     """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
         return []
-    # Any, because programs also pass lists as pairs, which compiled code would refuse.
+    # The type is Any because programs also pass pairs as lists, which compiled code would refuse.
     pairs: Any = metadata.items() if not isinstance(metadata, list) and isinstance(metadata, Mapping) else metadata
     headers = []
     for name, value in pairs:
@@ -61,7 +61,7 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
         text = value if isinstance(value, str) else value.decode("latin-1")
         if not (text.isascii() and text.isprintable()):
             raise ValueError(f"metadata was invalid: the value of {name!r} is not printable ASCII")
-        # HTTP/2 allows no spaces around a value, and gRPC allows to remove them.
+        # HTTP/2 allows no spaces around a value, and gRPC permits stripping them.
         headers.append((encoded, text.strip(" ").encode()))
     return headers
 

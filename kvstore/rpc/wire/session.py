@@ -19,7 +19,7 @@ import structlog
 
 log = structlog.get_logger(__name__)
 
-WRITE_BUFFER_BYTES: Final = 256 * 1024  # what the transport may hold; the rest stays in the Connection
+WRITE_BUFFER_BYTES: Final = 256 * 1024  # the most that the transport may buffer; the rest stays in the Connection
 KEEPALIVE: Final = b"kvstore\0"  # the payload of our keepalive pings
 TIMER_SECONDS: Final = 0.002  # timers may fire this much early
 
@@ -32,7 +32,7 @@ class Flusher:
         self._first: list[Callable[[], None]] = []
         self._touched: list[Session] = []
         self._is_due = False
-        self.received_bytes = 0  # of all sessions
+        self.received_bytes = 0  # the total of all sessions
         self.sent_bytes = 0
 
     def touch(self, session: "Session") -> None:
@@ -61,11 +61,11 @@ class Flusher:
         self.write()
 
     def write(self) -> None:
-        """Write what has been sent so far."""
+        """Write the queued data of all touched sessions."""
         touched, self._touched = self._touched, []
         for session in touched:
             if not session.is_touched:
-                continue  # it has been flushed since
+                continue  # the session has been flushed since it was touched
             try:
                 session.flush()
             except Exception:  # a bug on one connection must not block the others

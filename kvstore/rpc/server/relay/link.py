@@ -1,4 +1,7 @@
-"""The socket between a member and one of its relays. All notes of one event loop iteration are sent in one write."""
+"""The socket between a member and one of its relays, which carries small messages called notes.
+
+All notes of one event loop iteration are sent in one write.
+"""
 
 import asyncio
 import marshal
@@ -9,17 +12,17 @@ from kvstore.rpc.tls import ServerTls
 
 Note: TypeAlias = tuple[int, int, Any]  # kind, connection, value
 
-DATA: Final = 0  # both ways; bytes
+DATA: Final = 0  # sent in both directions; the value is the connection's bytes
 # From the relay
-OPENED: Final = 1  # the index of the listening port, and the connection's extra info
-WRITTEN: Final = 2  # the number of bytes that have been forwarded to the client
+OPENED: Final = 1  # the value is the index of the listening port, and the connection's extra info
+WRITTEN: Final = 2  # the value is the number of bytes that have been forwarded to the client
 LOST: Final = 3
 # From the member
-READING: Final = 4  # whether to read
+READING: Final = 4  # the value says whether the relay should read from the client
 CLOSE: Final = 5
 ABORT: Final = 6
 STOP_LISTENING: Final = 7
-RELOAD: Final = 8  # the certificates
+RELOAD: Final = 8  # reload the certificates
 
 UNWRITTEN_BYTES_MAX: Final = 512 * 1024  # per connection; beyond this the member waits for WRITTEN
 _SIZE_BYTES: Final = 8
@@ -29,8 +32,8 @@ _SIZE_BYTES: Final = 8
 class Orders:
     """The startup parameters of a relay."""
 
-    link: int  # a file descriptor
-    ports: list[tuple[int, ServerTls | None]]  # the file descriptors of the listening sockets
+    link: int  # the file descriptor of the socket to the member
+    ports: list[tuple[int, ServerTls | None]]  # the file descriptor and the TLS settings of each listening socket
     backlog: int
     handshake_seconds: float
 

@@ -122,7 +122,8 @@ class Relays:
         ports = [(port.listening.fileno(), port.tls) for port in self._ports]
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "kvstore.rpc.server.relay"],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},  # the same code as ours
+            # So that the relay imports the same code as the member
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
             pass_fds=[link.fileno(), *[descriptor for descriptor, _ in ports]],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,  # the member logs the same certificate problems
