@@ -25,19 +25,18 @@ class Caller(Protocol):
     def common_name(self) -> str: ...
 
 
-class Call(Protocol):
-    """A unary request that is waiting for its response. Only the first `reply` or `fail` has an effect."""
-
-    request: bytes
+class Rpc(Protocol):
+    """What a Call and a Stream have in common: the client's metadata and its connection."""
 
     @property
     @abstractmethod
     def metadata(self) -> Mapping[str, str | bytes]:
         """The request metadata, with lower-case keys."""
 
-    @abstractmethod
     def text(self, name: str) -> str:
         """Return one metadata value, or "" if it is missing. Cheaper than `metadata`, but not for -bin keys."""
+        value = self.metadata.get(name, "")
+        return value if isinstance(value, str) else ""
 
     @property
     @abstractmethod
@@ -47,6 +46,16 @@ class Call(Protocol):
     def common_name(self) -> str:
         """The common name of the verified client certificate, or "" if there is none."""
         return ""
+
+    def slow_down(self) -> None:
+        """Read the caller's connection slowly for a while, if the implementation can."""
+        return
+
+
+class Call(Rpc, Protocol):
+    """A unary request that is waiting for its response. Only the first `reply` or `fail` has an effect."""
+
+    request: bytes
 
     @property
     @abstractmethod
@@ -67,10 +76,6 @@ class Call(Protocol):
 
     @abstractmethod
     def fail(self, error: KvError) -> None: ...
-
-    def slow_down(self) -> None:
-        """Read the caller's connection slowly for a while, if the implementation can."""
-        return
 
 
 @final
@@ -129,26 +134,8 @@ class WatchedCall(Call):
 CallHandler = Callable[[list[Call]], None]
 
 
-class Stream(Protocol):
+class Stream(Rpc, Protocol):
     """A bidirectional stream of messages, as a service sees it."""
-
-    @property
-    @abstractmethod
-    def metadata(self) -> Mapping[str, str | bytes]: ...
-
-    def text(self, name: str) -> str:
-        """See `Call.text`."""
-        value = self.metadata.get(name, "")
-        return value if isinstance(value, str) else ""
-
-    @property
-    def common_name(self) -> str:
-        """See `Call.common_name`."""
-        return ""
-
-    @property
-    @abstractmethod
-    def peer(self) -> str: ...
 
     @property
     @abstractmethod
@@ -158,10 +145,6 @@ class Stream(Protocol):
     @abstractmethod
     def send(self, messages: list[bytes]) -> None:
         """Queue messages in order. This never blocks, so the service must watch `queued_bytes`."""
-
-    def slow_down(self) -> None:
-        """See `Call.slow_down`."""
-        return
 
     def hurry(self) -> None:
         """Write queued messages now, because the service sends no more in this event loop iteration."""

@@ -7,27 +7,27 @@ future, and all calls to a method from one event loop iteration go to its handle
                                     |  call_soon, once                |  await future
                               handler([call, call, ...])  ....  call.reply(bytes)
 
-A bidirectional stream has two tasks, a reader and a writer. `Stream.send` only queues. A write returns when flow
-control has released the message, so `queued_bytes` is what the client has not yet made room for.
+A bidirectional stream is a LocalStream (local.py) with two tasks, a reader and a writer. `Stream.send` only queues. A
+write returns when flow control has released the message, so `queued_bytes` is what the client has not made room for.
 """
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, final
 
 import grpc
 import grpc.aio
-import structlog
 
 from kvstore.common.descriptors import Callers, lend_to_grpcio
-from kvstore.common.memory_budget import SMALL_BYTES, Backlog, ResponseBudget
+from kvstore.common.memory_budget import SMALL_BYTES, ResponseBudget
 from kvstore.common.urls import is_secure
-from kvstore.errors import RESPONSE_DROPPED, STOPPED, STREAM_DROPPED, Code, KvError
+from kvstore.errors import RESPONSE_DROPPED, STOPPED, Code, KvError
 from kvstore.rpc.address import host_port
 from kvstore.rpc.options import MESSAGE_BYTES_MAX, ServerOptions, grpc_arguments
-from kvstore.rpc.server.base import UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
+from kvstore.rpc.server.base import Call, CallHandler, StreamHandlerFactory
 from kvstore.rpc.server.counts import Counts, MethodCounts
 from kvstore.rpc.server.gate import Gate, deliver
 from kvstore.rpc.server.generated import (
@@ -39,13 +39,10 @@ from kvstore.rpc.server.generated import (
     common_name,
 )
 from kvstore.rpc.server.interface import RpcServer
-from kvstore.rpc.server.local import LocalMethods
+from kvstore.rpc.server.local import LocalMethods, LocalStream, LocalStreams, Origin
 from kvstore.rpc.server.sockets import bound_url, can_listen
 from kvstore.rpc.tls import ServerTls
 
-log = structlog.get_logger(__name__)
-
-EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 CONNECTIONS_MAX: Final = "grpc.max_allowed_incoming_connections"  # for each address that the server listens on
 
 
@@ -77,34 +74,6 @@ def server_arguments(options: ServerOptions) -> list[tuple[str, int]]:
     ]
 
 
-class CallContext:
-    """Exposes grpcio's context while a call is running. Using it afterwards would crash, as its memory is freed."""
-
-    __slots__ = ("_context",)
-
-    def __init__(self, context: Any) -> None:
-        self._context = context
-
-    def end(self) -> None:
-        self._context = None
-
-    @property
-    def metadata(self) -> Mapping[str, str | bytes]:
-        return dict(self._context.invocation_metadata() or ()) if self._context else {}
-
-    @property
-    def peer(self) -> str:
-        return str(self._context.peer()) if self._context else ""
-
-    @property
-    def common_name(self) -> str:
-        return common_name(self._context.auth_context()) if self._context else ""
-
-    @property
-    def time_remaining(self) -> float | None:
-        return self._context.time_remaining() if self._context else 0.0
-
-
 @final
 class Unread:
     """Counts large unary responses until their tasks end, which is when grpc-core has sent them.
@@ -132,18 +101,36 @@ class Unread:
 
 
 @final
-class GrpcioCall(CallContext, Call):
-    __slots__ = ("_future", "_task", "_unread", "request")
+class GrpcioCall(Call):
+    """A fast-path unary call. Using grpcio's context after `end` would crash, as its memory is freed."""
+
+    __slots__ = ("_context", "_future", "_task", "_unread", "request")
 
     def __init__(self, request: bytes, context: Any, future: asyncio.Future[bytes | KvError], unread: Unread) -> None:
-        super().__init__(context)
+        self._context = context
         self._task = asyncio.current_task()
         self._unread = unread
         self.request = request
         self._future = future
 
-    def text(self, name: str) -> str:
-        return str(self.metadata.get(name, ""))
+    def end(self) -> None:
+        self._context = None
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        return dict(self._context.invocation_metadata() or ()) if self._context else {}
+
+    @property
+    def peer(self) -> str:
+        return str(self._context.peer()) if self._context else ""
+
+    @property
+    def common_name(self) -> str:
+        return common_name(self._context.auth_context()) if self._context else ""
+
+    @property
+    def time_remaining(self) -> float | None:
+        return self._context.time_remaining() if self._context else 0.0
 
     @property
     def cancelled(self) -> bool:
@@ -198,119 +185,28 @@ class CallCollector:
 
 
 @final
-class GrpcioStream(CallContext, Stream):
-    """One bidirectional call."""
-
-    def __init__(
-        self, context: Any, factory: StreamHandlerFactory, counts: MethodCounts, budget: ResponseBudget
-    ) -> None:
-        super().__init__(context)
-        self._counts = counts
-        self._queue: deque[bytes] = deque()
-        self._budget = budget
-        self._backlog = Backlog(budget, self._abort)
-        self._wakeup = asyncio.Event()
-        self._closing = False
-        self._error: KvError | None = None
-        self._handler = factory(self)
-
-    @property
-    def queued_bytes(self) -> int:
-        return self._backlog.size
-
-    def send(self, messages: list[bytes]) -> None:
-        if self._closing:
-            return
-        self._queue.extend(messages)
-        self._backlog.add(sum(map(len, messages)))
-        self._counts.sent += len(messages)
-        self._wakeup.set()
-        self._budget.enforce_ceiling()
-
-    def _abort(self) -> None:
-        """Drop the queued messages. The message that is being written stays with grpc-core."""
-        self._queue.clear()
-        self.close()
-        self._error = STREAM_DROPPED
-
-    def close(self, error: KvError | None = None) -> None:
-        if self._closing:
-            return
-        self._closing = True
-        self._error = error
-        self._wakeup.set()
-
-    async def serve(self) -> None:
-        """Run until the service has closed the stream and everything is written, or until the client has gone."""
-        reading = asyncio.create_task(self._read())
-        context = self._context
-        try:
-            await self._write()
-        finally:
-            reading.cancel()
-            code = self._error.code if self._error is not None else Code.OK
-            self._counts.ended(code if self._closing else Code.CANCELLED)
-            self._closing = True
-            self._queue.clear()
-            self._backlog.close()
-            self._handler.closed()
-            self.end()
-        if self._error is not None:
-            await abort(context, self._error)
-
-    async def _read(self) -> None:
-        while not self._closing:
-            message = await self._context.read()
-            if message is EOF:
-                self._guarded(self._handler.half_closed)
-                return
-            self._counts.received += 1
-            self._guarded(self._handler.received, [message])
-
-    async def _write(self) -> None:
-        while True:
-            had_some = bool(self._queue)
-            while self._queue:
-                message = self._queue.popleft()
-                await self._context.write(message)
-                self._backlog.add(-len(message))
-            if self._closing:
-                return
-            self._wakeup.clear()
-            if had_some:
-                self._guarded(self._handler.drained)
-            if not self._queue:
-                await self._wakeup.wait()
-
-    def _guarded(self, callback: Callable[..., None], *arguments: Any) -> None:
-        try:
-            callback(*arguments)
-        except Exception:  # a bug in a handler must not leave its client waiting
-            log.exception("stream handler failed")
-            self.close(UNEXPECTED)
-
-
-@final
 class StreamMethod:
     """A fast-path bidirectional method and its open streams."""
 
-    def __init__(self, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts, budget: ResponseBudget) -> None:
-        self._budget = budget
-        self._factory = gate.opening(factory)
-        self._counts = counts
-        self._gate = gate
-        self._streams: set[GrpcioStream] = set()
+    def __init__(self, method: LocalStreams) -> None:
+        self._method = method
+        self._streams: set[LocalStream] = set()
 
-    async def serve(self, _: AsyncIterator[bytes], context: Any) -> None:
-        self._counts.started += 1
-        refused = self._gate.refusal()
-        if refused is not None:
-            self._counts.ended(refused.code)
-            await abort(context, refused)
-        stream = GrpcioStream(context, self._factory, self._counts, self._budget)
+    async def serve(self, requests: AsyncIterator[bytes], context: Any) -> None:
+        """Run until the service has closed the stream and everything is written, or until the client has gone."""
+        metadata = dict(context.invocation_metadata() or ())
+        origin = Origin(metadata, str(context.peer()), common_name=common_name(context.auth_context()))
+        try:
+            await self._write(self._method.open(origin), requests, context)
+        except KvError as error:
+            await abort(context, error)
+
+    async def _write(self, stream: LocalStream, requests: AsyncIterator[bytes], context: Any) -> None:
         self._streams.add(stream)
         try:
-            await stream.serve()
+            async with aclosing(stream.answers(requests)) as responses:
+                async for response in responses:
+                    await context.write(response)
         finally:
             self._streams.discard(stream)
 
@@ -350,9 +246,7 @@ class GrpcioServer(RpcServer):
         self._add_fast_path(method, grpc.unary_unary_rpc_method_handler(collector.serve))
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
-        gate = Gate(self, method)
-        served = StreamMethod(factory, gate, self.counts.new(method, "bidi_stream"), self.counts.responses)
-        self.local.add_stream(method, factory, gate)
+        served = StreamMethod(self.local.add_stream(method, factory, Gate(self, method)))
         self._stream_methods.append(served)
         self._add_fast_path(method, grpc.stream_stream_rpc_method_handler(served.serve))
 

@@ -280,7 +280,7 @@ class ServicerContext:
         self._stream.taker = taker
 
     def slow_down(self) -> None:
-        """See `Call.slow_down`. This is an extension of grpc.aio."""
+        """See `Rpc.slow_down`. This is an extension of grpc.aio."""
         self._stream.session.slow_down()
 
     # About the call

@@ -20,7 +20,7 @@ import structlog
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import STREAM_DROPPED, Code, KvError
-from kvstore.rpc.server.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, Stream, StreamHandlerFactory
+from kvstore.rpc.server.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, Rpc, Stream, StreamHandlerFactory
 from kvstore.rpc.server.counts import Counts, MethodCounts
 from kvstore.rpc.server.gate import Gate, deliver
 
@@ -31,9 +31,8 @@ log = structlog.get_logger(__name__)
 class Origin:
     """The identity, metadata and timeout of a caller."""
 
-    metadata: Mapping[str, str | bytes] = field(
-        default_factory=dict, repr=False
-    )  # keys in lower case; may hold a token
+    # The keys are in lower case. It is left out of `repr` because it may hold a token.
+    metadata: Mapping[str, str | bytes] = field(default_factory=dict, repr=False)
     peer: str = ""
     seconds: float | None = None  # the timeout, or None
     # The common name in a gRPC client's certificate. The gateway sets none, since the certificate may be that of a
@@ -56,21 +55,15 @@ class _Clock:
         return None if self._end is None else max(0.0, self._end - self._loop.time())
 
 
-@final
-class LocalCall(Call):
-    def __init__(self, request: bytes, origin: Origin) -> None:
-        self.request = request
+class _FromOrigin(Rpc):
+    """A call or stream whose caller is described by an Origin."""
+
+    def __init__(self, origin: Origin) -> None:
         self._origin = origin
-        self._clock = _Clock(origin)
-        self.answer: asyncio.Future[bytes | KvError] = asyncio.get_running_loop().create_future()
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
         return self._origin.metadata
-
-    def text(self, name: str) -> str:
-        value = self._origin.metadata.get(name, "")
-        return value if isinstance(value, str) else ""
 
     @property
     def peer(self) -> str:
@@ -79,6 +72,15 @@ class LocalCall(Call):
     @property
     def common_name(self) -> str:
         return self._origin.common_name
+
+
+@final
+class LocalCall(_FromOrigin, Call):
+    def __init__(self, request: bytes, origin: Origin) -> None:
+        super().__init__(origin)
+        self.request = request
+        self._clock = _Clock(origin)
+        self.answer: asyncio.Future[bytes | KvError] = asyncio.get_running_loop().create_future()
 
     @property
     def time_remaining(self) -> float | None:
@@ -99,11 +101,13 @@ class LocalCall(Call):
 
 
 @final
-class LocalStream(Stream):
+class LocalStream(_FromOrigin, Stream):
+    """A fast-path stream, driven by async iterators. The grpcio server uses it for its network streams too."""
+
     def __init__(
         self, origin: Origin, factory: StreamHandlerFactory, counts: MethodCounts, budget: ResponseBudget
     ) -> None:
-        self._origin = origin
+        super().__init__(origin)
         self._counts = counts
         self._queue: deque[bytes] = deque()
         self._budget = budget
@@ -112,18 +116,6 @@ class LocalStream(Stream):
         self._is_ended = False
         self._error: KvError | None = None
         self._handler = factory(self)
-
-    @property
-    def metadata(self) -> Mapping[str, str | bytes]:
-        return self._origin.metadata
-
-    @property
-    def peer(self) -> str:
-        return self._origin.peer
-
-    @property
-    def common_name(self) -> str:
-        return self._origin.common_name
 
     @property
     def queued_bytes(self) -> int:
@@ -138,9 +130,10 @@ class LocalStream(Stream):
             self._budget.enforce_ceiling()
 
     def _abort(self) -> None:
+        """Drop the queued messages. A message that the caller has already taken stays with the caller."""
         self._queue.clear()
         self.close()
-        self._error = STREAM_DROPPED.fresh()
+        self._error = STREAM_DROPPED
 
     def close(self, error: KvError | None = None) -> None:
         if not self._is_ended:
@@ -166,13 +159,14 @@ class LocalStream(Stream):
                     await self._changed.wait()
         finally:
             reading.cancel()
+            self._queue.clear()
             self._backlog.close()
             code = self._error.code if self._error is not None else Code.OK
             self._counts.ended(code if self._is_ended else Code.CANCELLED)
             self._is_ended = True
             self._handler.closed()
         if self._error is not None:
-            raise self._error
+            raise self._error.fresh()
 
     async def _read(self, requests: AsyncIterator[bytes]) -> None:
         try:
@@ -207,27 +201,12 @@ class LocalContext:
     def peer(self) -> str:
         return self._origin.peer
 
-    def peer_identities(self) -> None:
-        return None
-
-    def peer_identity_key(self) -> None:
-        return None
-
     def auth_context(self) -> Mapping[str, Any]:
         name = self._origin.common_name
         return {"x509_common_name": [name.encode()]} if name else {}
 
     def time_remaining(self) -> float | None:
         return self._clock.remaining
-
-    def cancelled(self) -> bool:
-        return False  # a caller that leaves cancels the handler
-
-    def set_trailing_metadata(self, trailing_metadata: Any) -> None:
-        """Discard the metadata, which JSON responses cannot carry."""
-
-    async def send_initial_metadata(self, initial_metadata: Any) -> None:
-        """Discard the metadata, which JSON responses cannot carry."""
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         raise KvError(Code(code.value[0]), details)
@@ -265,7 +244,9 @@ class _Calls(_Method):
 
 
 @final
-class _Streams(_Method):
+class LocalStreams(_Method):
+    """A fast-path bidirectional method."""
+
     def __init__(self, factory: StreamHandlerFactory, gate: Gate, counts: MethodCounts, budget: ResponseBudget) -> None:
         self._budget = budget
         self._factory = gate.opening(factory)
@@ -273,12 +254,16 @@ class _Streams(_Method):
         self._counts = counts
 
     def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
+        return self.open(origin).answers(requests)
+
+    def open(self, origin: Origin) -> LocalStream:
+        """Open a stream. Raises KvError if the method is refused."""
         self._counts.started += 1
         refused = self._gate.refusal()
         if refused is not None:
             self._counts.ended(refused.code)
             raise refused.fresh()
-        return LocalStream(origin, self._factory, self._counts, self._budget).answers(requests)
+        return LocalStream(origin, self._factory, self._counts, self._budget)
 
 
 @final
@@ -321,8 +306,10 @@ class LocalMethods:
     def add_calls(self, path: str, handler: CallHandler, gate: Gate) -> None:
         self._methods[path] = _Calls(handler, gate, self.counts.new(path))
 
-    def add_stream(self, path: str, factory: StreamHandlerFactory, gate: Gate) -> None:
-        self._methods[path] = _Streams(factory, gate, self.counts.new(path, "bidi_stream"), self.counts.responses)
+    def add_stream(self, path: str, factory: StreamHandlerFactory, gate: Gate) -> LocalStreams:
+        streams = LocalStreams(factory, gate, self.counts.new(path, "bidi_stream"), self.counts.responses)
+        self._methods[path] = streams
+        return streams
 
     def add_generated(self, path: str, handler: Any) -> None:
         self._methods[path] = _Generated(handler)
