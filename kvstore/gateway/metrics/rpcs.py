@@ -8,7 +8,7 @@ from prometheus_client.metrics_core import Metric
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import Code
 from kvstore.gateway.metrics.families import counter, counters, gauge, histograms, short_counter
-from kvstore.rpc.server.counts import Counts, Served
+from kvstore.rpc.server.counts import Counts, MethodCounts
 
 METHOD: Final = ("grpc_type", "grpc_service", "grpc_method")
 CODE_NAMES: Final = {code: "".join(part.capitalize() for part in code.name.split("_")) for code in Code} | {
@@ -32,7 +32,7 @@ def _responses(budget: ResponseBudget) -> Iterable[Metric]:
     yield counter(f"{name}_dropped_total", "Calls that were aborted to free their unread responses.", budget.dropped)
 
 
-def _methods(counts: Counts, served: list[Served]) -> Iterable[Metric]:
+def _methods(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     methods = {_method(one.kind, one.path): one for one in served}
     for name, text, calls in (
         (
@@ -68,7 +68,7 @@ def _methods(counts: Counts, served: list[Served]) -> Iterable[Metric]:
         )
 
 
-def _clients(counts: Counts, served: list[Served]) -> Iterable[Metric]:
+def _clients(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     versions = counts.versions()
     # Requests that came through the JSON gateway have no version.
     for kind in ("unary", "stream"):
@@ -103,6 +103,6 @@ def _method(kind: str, path: str) -> tuple[str, str, str]:
     return kind, service, method
 
 
-def _succeeded(served: list[Served], method: str) -> int:
+def _succeeded(served: list[MethodCounts], method: str) -> int:
     """Return the number of successful calls of an etcd method."""
     return sum(one.codes[Code.OK] for one in served if one.path == f"/etcdserverpb.{method}")

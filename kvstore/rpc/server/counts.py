@@ -17,18 +17,16 @@ SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 
 @final
 class MethodCounts:
-    """The counts of one method for one kind of caller: over the network, or in-process."""
+    """The counts of one method: for network callers, for in-process callers, or the total of both."""
 
     __slots__ = ("codes", "kind", "open", "path", "received", "seconds", "sent", "started")
 
-    def __init__(self, path: str, kind: str = "unary", open_: Callable[[], int] | None = None) -> None:
-        """`kind` is unary, client_stream, server_stream or bidi_stream.
-
-        `open_` returns the number of calls in progress, for a method that does not count successful calls.
-        """
+    def __init__(self, path: str, kind: str = "unary") -> None:
+        """`kind` is unary, client_stream, server_stream or bidi_stream."""
         self.path = path
         self.kind = kind
-        self.open = open_
+        # Returns the number of calls in progress. It is set for a method that does not count successful calls.
+        self.open: Callable[[], int] | None = None
         self.started = 0
         self.received = 0
         self.sent = 0
@@ -38,18 +36,8 @@ class MethodCounts:
     def ended(self, code: Code = Code.OK) -> None:
         self.codes[code] += 1
 
-
-@final
-class Served:
-    """The totals of one method over all kinds of callers."""
-
-    def __init__(self, path: str, kind: str) -> None:
-        self.path = path
-        self.kind = kind
-        self.started = self.received = self.sent = 0
-        self.codes: Counter[Code] = Counter()
-
-    def add(self, counts: MethodCounts) -> None:
+    def add(self, counts: "MethodCounts") -> None:
+        """Add `counts` to this total, including the numbers that are derived and not counted."""
         codes = Counter(counts.codes)
         received, sent = counts.received, counts.sent
         if counts.open is not None:
@@ -79,15 +67,16 @@ class Counts:
         self.sent_bytes: Callable[[], int] = lambda: 0  # returns the bytes sent to clients
         self.versions: Callable[[], Counter[tuple[str, str]]] = Counter  # calls, by type and the client's API version
 
-    def new(self, path: str, kind: str = "unary", open_: Callable[[], int] | None = None) -> MethodCounts:
-        counts = MethodCounts(path, kind, open_)
+    def new(self, path: str, kind: str = "unary") -> MethodCounts:
+        counts = MethodCounts(path, kind)
         if self._measured and kind == "unary":
             counts.seconds = self.seconds.setdefault(path, Histogram(0, 0, SECONDS))
         self._all.append(counts)
         return counts
 
-    def served(self) -> list[Served]:
-        found: dict[str, Served] = {}
+    def served(self) -> list[MethodCounts]:
+        """Return the total of each method, sorted by path."""
+        found: dict[str, MethodCounts] = {}
         for counts in self._all:
-            found.setdefault(counts.path, Served(counts.path, counts.kind)).add(counts)
+            found.setdefault(counts.path, MethodCounts(counts.path, counts.kind)).add(counts)
         return [found[path] for path in sorted(found)]

@@ -27,26 +27,43 @@ _NO_METADATA: Final[Mapping[str, str | bytes]] = {}
 _JOINED_BYTES: Final = 16 * 1024  # smaller messages are joined before they are sent, larger ones are not copied
 
 
-@final
-class UnaryCall(ServerStream):
-    """Implements `Call`, without inheriting from it, because a compiled class can have only one base."""
+class _FastPathRpc(ServerStream):
+    """Implements `Rpc`, without inheriting from it, because a compiled class can have only one base."""
 
-    __slots__ = (
-        "_cancelled",
-        "_deframer",
-        "_grain",
-        "_half_closed",
-        "_head",
-        "_method",
-        "_session",
-        "_stream_id",
-        "deadline",
-        "request",
-    )
+    __slots__ = ("_head", "_session")
+
+    _head: Request
+    _session: ServerSession | None
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        return dict(metadata.decode(self._head.headers)) if self._session is not None else _NO_METADATA
+
+    def text(self, name: str) -> str:
+        return self._head.text(name)
+
+    @property
+    def peer(self) -> str:
+        return self._session.peer if self._session is not None else ""
+
+    @property
+    def common_name(self) -> str:
+        return self._session.common_name if self._session is not None else ""
+
+    def slow_down(self) -> None:
+        if self._session is not None:
+            self._session.slow_down()
+
+
+@final
+class UnaryCall(_FastPathRpc):
+    """Implements `Call`."""
+
+    __slots__ = ("_cancelled", "_deframer", "_grain", "_half_closed", "_method", "_stream_id", "deadline", "request")
 
     def __init__(self, method: "CallsMethod", session: ServerSession, stream_id: int, head: Request) -> None:
         self._method = method
-        self._session: ServerSession | None = session  # None once the call is answered or cancelled
+        self._session = session  # None once the call is answered or cancelled
         self._stream_id = stream_id
         self._head = head
         self._deframer: Deframer | None = None
@@ -139,21 +156,6 @@ class UnaryCall(ServerStream):
     # Call
 
     @property
-    def metadata(self) -> Mapping[str, str | bytes]:
-        return dict(metadata.decode(self._head.headers)) if self._session is not None else _NO_METADATA
-
-    def text(self, name: str) -> str:
-        return self._head.text(name)
-
-    @property
-    def peer(self) -> str:
-        return self._session.peer if self._session is not None else ""
-
-    @property
-    def common_name(self) -> str:
-        return self._session.common_name if self._session is not None else ""
-
-    @property
     def time_remaining(self) -> float | None:
         if self._session is None:
             return 0.0
@@ -194,10 +196,6 @@ class UnaryCall(ServerStream):
             self._leave()
             session.outbox.end(self._stream_id, failure(error))
             session.touch()
-
-    def slow_down(self) -> None:
-        if self._session is not None:
-            self._session.slow_down()
 
     def _leave(self) -> None:
         session = self._session
@@ -245,7 +243,7 @@ class CallsMethod(Method):
 
 
 @final
-class FastPathStream(ServerStream):
+class FastPathStream(_FastPathRpc):
     """Implements `Stream`."""
 
     __slots__ = (
@@ -255,15 +253,13 @@ class FastPathStream(ServerStream):
         "_half_closed",
         "_handler",
         "_has_head",
-        "_head",
         "_is_ended",
         "_rules",
-        "_session",
         "_stream_id",
     )
 
     def __init__(self, method: "StreamMethod", session: ServerSession, stream_id: int, head: Request) -> None:
-        self._session: ServerSession | None = session  # None once the stream is closed
+        self._session = session  # None once the stream is closed
         self._counts = method.counts
         self._counts.started += 1
         self._stream_id = stream_id
@@ -347,21 +343,6 @@ class FastPathStream(ServerStream):
     # Stream
 
     @property
-    def metadata(self) -> Mapping[str, str | bytes]:
-        return dict(metadata.decode(self._head.headers)) if self._session is not None else _NO_METADATA
-
-    @property
-    def peer(self) -> str:
-        return self._session.peer if self._session is not None else ""
-
-    @property
-    def common_name(self) -> str:
-        return self._session.common_name if self._session is not None else ""
-
-    def text(self, name: str) -> str:
-        return self._head.text(name)
-
-    @property
     def queued_bytes(self) -> int:
         session = self._session
         return session.outbox.queued(self._stream_id) if session is not None else 0
@@ -381,10 +362,6 @@ class FastPathStream(ServerStream):
             self._send_many(messages)
         session.watch_queue(stream_id, self)
         session.touch()
-
-    def slow_down(self) -> None:
-        if self._session is not None:
-            self._session.slow_down()
 
     def hurry(self) -> None:
         if self._session is not None:
@@ -436,30 +413,12 @@ class StreamMethod(Method):
         self.rules = gate.rules
         self._gate = gate
 
-    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
+    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream | None:
         session.streams_begun += 1
         refused = self._gate.refusal()
         if refused is not None:
             self.counts.started += 1
             self.counts.ended(refused.code)
-            return Refused(session, stream_id, refused)
+            session.outbox.end(stream_id, failure(refused))
+            return None
         return FastPathStream(self, session, stream_id, request)
-
-
-@final
-class Refused(ServerStream):
-    """A stream that was refused when it was opened."""
-
-    __slots__ = ()
-
-    def __init__(self, session: ServerSession, stream_id: int, error: KvError) -> None:
-        session.outbox.end(stream_id, failure(error))
-
-    def data(self, data: bytes, is_last: bool) -> None:
-        pass
-
-    def closed(self) -> None:
-        pass
-
-    def stop(self, error: KvError) -> None:
-        pass

@@ -61,9 +61,9 @@ class GeneratedMethod:
             return make(self._unimplemented)
         if handler.request_streaming:
             assert handler.response_streaming, f"{self._path}: no service of ours has a client stream"
-            return grpc.stream_stream_rpc_method_handler(self._stream_stream)
+            return grpc.stream_stream_rpc_method_handler(self._stream)
         if handler.response_streaming:
-            return grpc.unary_stream_rpc_method_handler(self._unary_stream)
+            return grpc.unary_stream_rpc_method_handler(self._stream)
         return grpc.unary_unary_rpc_method_handler(self._unary_unary)
 
     async def _unary_unary(self, request: bytes, context: Any) -> bytes:
@@ -85,29 +85,15 @@ class GeneratedMethod:
         self._counts.ended()
         return answer
 
-    async def _unary_stream(self, request: bytes, context: Any) -> AsyncIterator[bytes]:
+    async def _stream(self, request: bytes | AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
+        """Serve a method that streams its responses. `request` is one message or a stream of messages."""
         self._counts.started += 1
-        self._counts.received += 1
+        self._counts.received += isinstance(request, bytes)
         try:
-            await self._check(request, context)
+            await self._check(request if isinstance(request, bytes) else b"", context)
             with self._gate.rules.open_stream(self._path, ContextCaller(context)):
-                async with aclosing(self._behaviour(self._parse(request), context)) as answers:
-                    async for answer in answers:
-                        self._counts.sent += 1
-                        yield self._serialize(answer)
-        except Exception as error:
-            await self._failed(context, error)
-        except BaseException:
-            self._counts.ended(Code.CANCELLED)
-            raise
-        self._counts.ended()
-
-    async def _stream_stream(self, requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
-        self._counts.started += 1
-        try:
-            await self._check(b"", context)
-            with self._gate.rules.open_stream(self._path, ContextCaller(context)):
-                async with aclosing(self._behaviour(self._parsed(requests), context)) as answers:
+                parsed = self._parse(request) if isinstance(request, bytes) else self._parsed(request)
+                async with aclosing(self._behaviour(parsed, context)) as answers:
                     async for answer in answers:
                         self._counts.sent += 1
                         yield self._serialize(answer)

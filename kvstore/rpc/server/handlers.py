@@ -18,7 +18,6 @@ import structlog
 from kvstore.errors import Code, KvError
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED
-from kvstore.rpc.server.certificates import auth_context
 from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEOUT, SECOND_MESSAGE, Request, failure
 from kvstore.rpc.server.session import Method, ServerSession, ServerStream
 from kvstore.rpc.wire import metadata
@@ -300,7 +299,7 @@ class ServicerContext:
         return next((name for name in names if name in found), None)
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        return auth_context(self._stream.session.transport)
+        return self._stream.session.auth_context()
 
     def time_remaining(self) -> float | None:
         deadline = self._stream.deadline

@@ -19,7 +19,6 @@ from kvstore.rpc.http2.connection import Connection
 from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.http2.headers import Head
 from kvstore.rpc.options import ServerOptions
-from kvstore.rpc.server.certificates import auth_context
 from kvstore.rpc.server.generated import common_name
 from kvstore.rpc.server.interface import Http1
 from kvstore.rpc.server.request_parsing import API_VERSION, Request, failure, is_grpc, refusal
@@ -74,7 +73,8 @@ class Method(ABC):
     """The handler of a path."""
 
     @abstractmethod
-    def open(self, session: "ServerSession", stream_id: int, request: Request) -> ServerStream: ...
+    def open(self, session: "ServerSession", stream_id: int, request: Request) -> ServerStream | None:
+        """Return the handler of a new stream, or None after refusing the stream."""
 
 
 @final
@@ -222,10 +222,10 @@ class ServerSession(Session):
 
     def on_request(self, stream_id: int, head: Head) -> None:
         refused = (None if head is self._last else self._read_head(head)) or self._overload()
-        if refused is None:
-            self.streams[stream_id] = self._method.open(self, stream_id, self._head)
-        else:
+        if refused is not None:
             self.outbox.end(stream_id, refused)
+        elif (stream := self._method.open(self, stream_id, self._head)) is not None:
+            self.streams[stream_id] = stream
 
     def _read_head(self, head: Head) -> Headers | None:
         """Set `_method` and `_head` from the request headers, or return the response that refuses the request."""
@@ -314,8 +314,22 @@ class ServerSession(Session):
     @property
     def common_name(self) -> str:
         if self._common_name is None:
-            self._common_name = common_name(auth_context(self._transport))
+            self._common_name = common_name(self.auth_context())
         return self._common_name
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """Return the properties of the verified certificate under gRPC's names. The result is empty without TLS."""
+        if self._transport is None or not self.is_tls:
+            return {}
+        certificate = self._transport.get_extra_info("peercert") or {}
+        found: dict[str, list[bytes]] = {"transport_security_type": [b"ssl"]}
+        for entry in certificate.get("subject", ()):
+            for name, value in entry:
+                if name == "commonName":
+                    found.setdefault("x509_common_name", []).append(value.encode())
+        for _, value in certificate.get("subjectAltName", ()):
+            found.setdefault("x509_subject_alternative_name", []).append(value.encode())
+        return found
 
     def slow_down(self) -> None:
         """Read this connection slowly for a while, because its client floods the server."""
