@@ -3,6 +3,7 @@
 Servers and channels reload their files when they change, so certificates and CAs can be replaced without a restart.
 """
 
+import asyncio
 import os
 import re
 import ssl
@@ -10,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol, final
+from typing import Any, Final, NoReturn, Protocol, final
 from weakref import WeakSet
 
 import structlog
@@ -254,6 +255,12 @@ class LiveTls:
             return False
         self.load()
         return True
+
+    async def keep_fresh(self) -> NoReturn:
+        """Call `refresh` periodically, until the task is cancelled."""
+        while True:
+            await asyncio.sleep(RELOAD_SECONDS)
+            self.refresh()
 
     def refresh(self) -> None:
         """Reload changed files. If they are unusable, log that once and keep the previous certificates."""

@@ -13,6 +13,7 @@ import structlog
 
 from kvstore.common import descriptors
 from kvstore.common.descriptors import Callers
+from kvstore.rpc.tls import LiveTls
 
 log = structlog.get_logger(__name__)
 
@@ -26,17 +27,24 @@ class Listener:
     """Serves a listening socket until `close`. A refused connection is closed, so its client tries another member."""
 
     def __init__(
-        self, listening: socket.socket, protocol: Callable[[], asyncio.BaseProtocol], callers: Callers, **tls: Any
+        self,
+        listening: socket.socket,
+        protocol: Callable[[], asyncio.BaseProtocol],
+        callers: Callers = Callers.CLIENTS,
+        backlog: int = 100,
+        *,
+        tls: LiveTls | None = None,
+        handshake_seconds: float | None = None,
     ) -> None:
-        """`tls` is passed to `loop.connect_accepted_socket`."""
         self.socket = listening
         self._protocol = protocol
         self._callers = callers
-        self._tls = tls
+        self._tls: dict[str, Any] = {"ssl": tls.context, "ssl_handshake_timeout": handshake_seconds} if tls else {}
         self._loop = asyncio.get_running_loop()
         self._opening: set[asyncio.Task[None]] = set()
         self._refused = 0
         self._warn_at = 0.0
+        listening.listen(backlog)
         listening.setblocking(False)
         self._resume()
 

@@ -31,9 +31,9 @@ from kvstore.common.urls import is_secure
 from kvstore.rpc.address import host_port
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.server.accepting import Listener
-from kvstore.rpc.server.sockets import bound_url, can_listen, listen, port_of, remove_file, serve
+from kvstore.rpc.server.sockets import bound_url, can_listen, listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import TcpLiveness
-from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
+from kvstore.rpc.tls import LiveTls, ServerTls
 
 log = structlog.get_logger(__name__)
 
@@ -347,23 +347,19 @@ class Http1Listener:
         Raises OSError if a port is in use, and ssl.SSLError if the TLS files are unusable.
         """
         live = self._live() if any(is_secure(url) for url in urls) else None
+        seconds = self._handover.limits.handshake_seconds
         bound = []
         for url in urls:
             address = host_port(url)
             await can_listen(address)
             found = listen(address)
+            tls = live if is_secure(url) else None
+            protocol = partial(self._handover.protocol, None if tls is None else tls.admission)
             for listening in found:
-                server = await serve(
-                    listening,
-                    partial(self._handover.protocol, live.admission if live is not None and is_secure(url) else None),
-                    self._callers,
-                    ssl=live.context if live is not None and is_secure(url) else None,
-                    ssl_handshake_timeout=self._handover.limits.handshake_seconds if is_secure(url) else None,
-                )
-                self._servers.append(server)
+                self._servers.append(Listener(listening, protocol, self._callers, tls=tls, handshake_seconds=seconds))
             bound.append(bound_url(url, port_of(found[0])))
         if live is not None:
-            self._reloading = asyncio.create_task(self._reload(live))
+            self._reloading = asyncio.create_task(live.keep_fresh())
         return bound
 
     def close(self) -> None:
@@ -379,9 +375,3 @@ class Http1Listener:
         if self._tls is None:
             raise ValueError("https:// needs a certificate and its key")
         return LiveTls(self._tls, ("http/1.1",))  # these ports cannot serve h2
-
-    async def _reload(self, live: LiveTls) -> None:
-        """Reload changed certificates for new connections."""
-        while True:
-            await asyncio.sleep(RELOAD_SECONDS)
-            live.refresh()

@@ -20,9 +20,9 @@ from kvstore.rpc.server.acceptor import Acceptor
 from kvstore.rpc.server.handlers import HandlerMethod
 from kvstore.rpc.server.relay.pool import Port, Relays
 from kvstore.rpc.server.session import Method, Shared
-from kvstore.rpc.server.sockets import listen, port_of, remove_file, serve
+from kvstore.rpc.server.sockets import listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
-from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, ServerTls
+from kvstore.rpc.tls import LiveTls, ServerTls
 
 PATHS_MAX: Final = 1_000  # bounds the cache, since a client may request any number of unknown paths
 BACKLOG: Final = 4096  # connections the kernel holds while the loop is busy
@@ -50,7 +50,7 @@ class Server:
         self._listeners: list[Listener] = []
         self._relays: Relays | None = None  # if set, the relays accept the connections
         self._tls: dict[ServerTls, LiveTls] = {}
-        self._tls_timer: asyncio.TimerHandle | None = None
+        self._reloading: list[asyncio.Task[NoReturn]] = []
         self._poll_timer: asyncio.TimerHandle | None = None
         self._stopped: asyncio.Future[None] = self._loop.create_future()
 
@@ -88,21 +88,21 @@ class Server:
             self._relays = Relays(self._options.relays, ports, BACKLOG, seconds)
         else:
             for listening, tls, protocol in ports:
-                secure = {} if tls is None else {"ssl": self._live(tls).context, "ssl_handshake_timeout": seconds}
-                self._listeners.append(await serve(listening, protocol, self._callers, BACKLOG, **secure))
+                live = None if tls is None else self._live(tls)
+                listener = Listener(listening, protocol, self._callers, BACKLOG, tls=live, handshake_seconds=seconds)
+                self._listeners.append(listener)
             self._sockets.clear()
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
-        if self._tls:
-            self._tls_timer = self._loop.call_later(RELOAD_SECONDS, self._reload)
+        self._reloading = [self._loop.create_task(live.keep_fresh()) for live in self._tls.values()]
 
     async def stop(self, grace: float | None) -> None:
         """Refuse new connections and calls. Calls in progress get `grace` seconds and are then cancelled."""
         shared = self.shared
         shared.is_stopping = True
         self._stop_listening()
-        for timer in (self._tls_timer, self._poll_timer):
-            if timer is not None:
-                timer.cancel()
+        for periodic in (*self._reloading, self._poll_timer):
+            if periodic is not None:
+                periodic.cancel()
         for transport in list(shared.accepted):
             transport.abort()
         for session in list(shared.sessions):
@@ -182,12 +182,6 @@ class Server:
         now = self._loop.time()
         for session in list(self.shared.sessions):
             session.poll(now)
-
-    def _reload(self) -> None:
-        """Reload changed certificates for new connections."""
-        self._tls_timer = self._loop.call_later(RELOAD_SECONDS, self._reload)
-        for live in self._tls.values():
-            live.refresh()
 
 
 async def _not_found(_: Any, context: Any) -> NoReturn:

@@ -3,14 +3,11 @@
 import asyncio
 import errno
 import socket
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.common.descriptors import Callers
 from kvstore.common.urls import unix_path
 from kvstore.rpc.address import UNIX, host_port, is_unix, split
-from kvstore.rpc.server.accepting import Listener
 
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # this machine does not have the address
 
@@ -103,18 +100,6 @@ def bound_url(url: str, port: int) -> str:
 def port_of(listening: socket.socket) -> int:
     """Return the port of a socket, or 1 for a Unix socket, as gRPC does."""
     return 1 if listening.family == socket.AF_UNIX else int(listening.getsockname()[1])
-
-
-async def serve(
-    listening: socket.socket,
-    protocol: Callable[[], asyncio.BaseProtocol],
-    callers: Callers = Callers.CLIENTS,
-    backlog: int = 100,
-    **tls: Any,
-) -> Listener:
-    """Start accepting connections. `tls` is passed to `loop.connect_accepted_socket`."""
-    listening.listen(backlog)
-    return Listener(listening, protocol, callers, **tls)
 
 
 def _bound(family: int, kind: int, protocol: int, address: tuple[str | int, ...]) -> socket.socket:

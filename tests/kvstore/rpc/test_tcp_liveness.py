@@ -8,7 +8,8 @@ import socket
 import struct
 from typing import Any
 
-from kvstore.rpc.server.sockets import listen, serve
+from kvstore.rpc.server.accepting import Listener
+from kvstore.rpc.server.sockets import listen
 from kvstore.rpc.server.tcp_liveness import UNREACHABLE_SECONDS, TcpLiveness
 
 
@@ -49,7 +50,7 @@ async def test_client_that_does_not_read_is_still_reachable() -> None:
             transport.write(bytes(32 << 20))
             accepted.set_result(transport)
 
-    server = await serve(listening, Flood)
+    server = Listener(listening, Flood)
     with socket.create_connection(listening.getsockname()):
         transport = await accepted
         tcp = transport.get_extra_info("socket")

@@ -28,7 +28,7 @@ listener, own = test_admission.listener, test_admission.own  # fixtures
 
 @pytest.fixture(autouse=True)
 def quick_reloads(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("server.listener", "client.connector", "server.http1"):
+    for module in ("tls", "client.connector"):
         monkeypatch.setattr(f"kvstore.rpc.{module}.RELOAD_SECONDS", 0.02)
 
 

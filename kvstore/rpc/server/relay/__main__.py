@@ -12,15 +12,13 @@ import sys
 from functools import partial
 from typing import Final, cast, final
 
-from kvstore.common.descriptors import Callers
 from kvstore.common.event_loop import loop_factory
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.server.accepting import Listener
 from kvstore.rpc.server.relay import link
 from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
-from kvstore.rpc.server.sockets import serve
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
-from kvstore.rpc.tls import RELOAD_SECONDS, LiveTls, reload_all
+from kvstore.rpc.tls import LiveTls, reload_all
 
 REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # smaller amounts are not worth a WRITTEN note
 
@@ -139,17 +137,19 @@ class Member(Link):
 async def relay(orders: Orders) -> None:
     loop = asyncio.get_running_loop()
     _, member = await loop.create_unix_connection(Member, sock=socket.socket(fileno=orders.link))
-    live = {tls: LiveTls(tls) for _, tls in orders.ports if tls is not None}
+    by_settings = {tls: LiveTls(tls) for _, tls in orders.ports if tls is not None}
     for port, (descriptor, tls) in enumerate(orders.ports):
-        secure = {} if tls is None else {"ssl": live[tls].context, "ssl_handshake_timeout": orders.handshake_seconds}
+        live = None if tls is None else by_settings[tls]
         listening = socket.socket(fileno=descriptor)
-        client = partial(Client, member, port, None if tls is None else live[tls].admission)
-        member.listeners.append(await serve(listening, client, Callers.CLIENTS, orders.backlog, **secure))
+        client = partial(Client, member, port, None if live is None else live.admission)
+        member.listeners.append(
+            Listener(listening, client, backlog=orders.backlog, tls=live, handshake_seconds=orders.handshake_seconds)
+        )
     member.poll()
-    while not member.gone.done():
-        await asyncio.wait([member.gone], timeout=RELOAD_SECONDS)
-        for one in live.values():
-            one.refresh()
+    reloading = [loop.create_task(live.keep_fresh()) for live in by_settings.values()]
+    await member.gone
+    for task in reloading:
+        task.cancel()
 
 
 if __name__ == "__main__":
