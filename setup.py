@@ -46,7 +46,7 @@ MODULES: Final = {
     "kvstore/services": "calls kv lease writes",
     "kvstore/services/tasks": "attempt_encoder checks completions service workers",
     "kvstore/rpc/http2": "connection frames headers hpack outbox",
-    "kvstore/rpc/wire": "deadlines framing headers metadata session",
+    "kvstore/rpc/wire": "deadlines framing metadata session",
     "kvstore/rpc/server": "fast_path request_parsing session",
     "kvstore/rpc/client": "nghttp2 sending session stream",
 }

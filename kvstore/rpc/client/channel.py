@@ -9,7 +9,7 @@ A call needs no task and no timer: it is a stream of the session, plus a future 
 
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias, TypeVar, final
+from typing import Any, Final, Self, TypeAlias, final
 
 import grpc
 import grpc.aio
@@ -24,7 +24,7 @@ from kvstore.rpc.client.calls import (
 )
 from kvstore.rpc.client.connector import Connector
 from kvstore.rpc.client.direct import DirectConnection
-from kvstore.rpc.client.stream import ResponseStream, Stream, UnaryResponse
+from kvstore.rpc.client.stream import Method, ResponseStream, Stream, UnaryResponse
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire import metadata as headers
 from kvstore.rpc.wire.framing import DEFLATE, GZIP, IDENTITY
@@ -32,7 +32,6 @@ from kvstore.rpc.wire.framing import DEFLATE, GZIP, IDENTITY
 Metadata: TypeAlias = Iterable[tuple[str, str | bytes]] | Mapping[str, str | bytes] | None
 Serializer: TypeAlias = Callable[[Any], bytes] | None
 Deserializer: TypeAlias = Callable[[bytes], Any] | None
-R = TypeVar("R", bound=Stream)
 
 CLOSED: Final = "Channel is closed."
 _KEY: Final = IDEMPOTENCY_KEY.encode()
@@ -41,21 +40,26 @@ _COMPRESSION: Final = {None: IDENTITY, 0: IDENTITY, 1: DEFLATE, 2: GZIP}  # by g
 
 
 class _MultiCallable:
-    __slots__ = ("_connector", "_method")
+    """Makes the calls of one method. `stream_type` and `call_type` depend on which directions are streams."""
 
-    def __init__(self, connector: Connector, path: str, serialize: Serializer, deserialize: Deserializer) -> None:
+    __slots__ = ("_call_type", "_connector", "_method", "_stream_type")
+
+    def __init__(
+        self, connector: Connector, method: Method, stream_type: type[Stream], call_type: Callable[..., Any]
+    ) -> None:
         self._connector = connector
-        self._method = connector.method(path, serialize, deserialize)
+        self._method = method
+        self._stream_type = stream_type
+        self._call_type = call_type
 
     def _stream(
         self,
-        kind: type[R],
         timeout: float | None,
         metadata: Metadata,
         credentials: object | None,
         wait_for_ready: bool | None,
         compression: "grpc.Compression | None",
-    ) -> R:
+    ) -> Stream:
         """Create a stream without starting it."""
         if self._connector.state is _SHUTDOWN:
             raise grpc.aio.UsageError(CLOSED)
@@ -69,11 +73,12 @@ class _MultiCallable:
                 extra.insert(0, (b"grpc-encoding", encoding.encode()))
         # A compiled stream refuses numbers of other types, such as NumPy's.
         seconds = None if timeout is None else float(timeout + 0)
-        return kind(self._method, seconds, extra, bool(wait_for_ready), encoding)
+        return self._stream_type(self._method, seconds, extra, bool(wait_for_ready), encoding)
 
 
-@final
-class UnaryUnary(_MultiCallable):
+class UnaryRequest(_MultiCallable):
+    """A method that takes one request."""
+
     __slots__ = ()
 
     def __call__(
@@ -85,12 +90,17 @@ class UnaryUnary(_MultiCallable):
         credentials: object | None = None,
         wait_for_ready: bool | None = None,
         compression: "grpc.Compression | None" = None,
-    ) -> UnaryUnaryCall:
-        stream = self._stream(UnaryResponse, timeout, metadata, credentials, wait_for_ready, compression)
+    ) -> Any:
+        stream = self._stream(timeout, metadata, credentials, wait_for_ready, compression)
         stream.body = stream.framed(request)
         if stream.body is not None:
             stream.start()
-        return UnaryUnaryCall(stream)
+        return self._call_type(stream)
+
+
+@final
+class UnaryUnary(UnaryRequest):
+    __slots__ = ()
 
     def begin(self, request: Any, timeout: float, wake_seconds: float, metadata: Metadata, key: str) -> UnaryResponse:
         """Start a call on a ready channel, and return its bare stream. This is an extension of grpc.aio.
@@ -113,28 +123,9 @@ class UnaryUnary(_MultiCallable):
 
 
 @final
-class UnaryStream(_MultiCallable):
-    __slots__ = ()
+class StreamRequest(_MultiCallable):
+    """A method that takes a stream of requests."""
 
-    def __call__(
-        self,
-        request: Any,
-        *,
-        timeout: float | None = None,
-        metadata: Metadata = None,
-        credentials: object | None = None,
-        wait_for_ready: bool | None = None,
-        compression: "grpc.Compression | None" = None,
-    ) -> UnaryStreamCall:
-        stream = self._stream(ResponseStream, timeout, metadata, credentials, wait_for_ready, compression)
-        stream.body = stream.framed(request)
-        if stream.body is not None:
-            stream.start()
-        return UnaryStreamCall(stream)
-
-
-@final
-class StreamUnary(_MultiCallable):
     __slots__ = ()
 
     def __call__(
@@ -145,28 +136,10 @@ class StreamUnary(_MultiCallable):
         credentials: object | None = None,
         wait_for_ready: bool | None = None,
         compression: "grpc.Compression | None" = None,
-    ) -> StreamUnaryCall:
-        stream = self._stream(UnaryResponse, timeout, metadata, credentials, wait_for_ready, compression)
+    ) -> Any:
+        stream = self._stream(timeout, metadata, credentials, wait_for_ready, compression)
         stream.start()
-        return StreamUnaryCall(stream, request_iterator)
-
-
-@final
-class StreamStream(_MultiCallable):
-    __slots__ = ()
-
-    def __call__(
-        self,
-        request_iterator: Requests | None = None,
-        timeout: float | None = None,
-        metadata: Metadata = None,
-        credentials: object | None = None,
-        wait_for_ready: bool | None = None,
-        compression: "grpc.Compression | None" = None,
-    ) -> StreamStreamCall:
-        stream = self._stream(ResponseStream, timeout, metadata, credentials, wait_for_ready, compression)
-        stream.start()
-        return StreamStreamCall(stream, request_iterator)
+        return self._call_type(stream, request_iterator)
 
 
 @final
@@ -194,7 +167,8 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> UnaryUnary:
-        return UnaryUnary(self._connector, method, request_serializer, response_deserializer)
+        described = self._connector.method(method, request_serializer, response_deserializer)
+        return UnaryUnary(self._connector, described, UnaryResponse, UnaryUnaryCall)
 
     def unary_stream(
         self,
@@ -202,8 +176,9 @@ class Channel:
         request_serializer: Serializer = None,
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
-    ) -> UnaryStream:
-        return UnaryStream(self._connector, method, request_serializer, response_deserializer)
+    ) -> UnaryRequest:
+        described = self._connector.method(method, request_serializer, response_deserializer)
+        return UnaryRequest(self._connector, described, ResponseStream, UnaryStreamCall)
 
     def stream_unary(
         self,
@@ -211,8 +186,9 @@ class Channel:
         request_serializer: Serializer = None,
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
-    ) -> StreamUnary:
-        return StreamUnary(self._connector, method, request_serializer, response_deserializer)
+    ) -> StreamRequest:
+        described = self._connector.method(method, request_serializer, response_deserializer)
+        return StreamRequest(self._connector, described, UnaryResponse, StreamUnaryCall)
 
     def stream_stream(
         self,
@@ -220,8 +196,9 @@ class Channel:
         request_serializer: Serializer = None,
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
-    ) -> StreamStream:
-        return StreamStream(self._connector, method, request_serializer, response_deserializer)
+    ) -> StreamRequest:
+        described = self._connector.method(method, request_serializer, response_deserializer)
+        return StreamRequest(self._connector, described, ResponseStream, StreamStreamCall)
 
     def open_direct(self, method: str) -> DirectConnection | None:
         """Return a blocking connection for a unary method if the channel is ready. This is an extension of grpc.aio."""

@@ -30,8 +30,7 @@ from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.tls import RELOAD_SECONDS, ChannelTls, LiveTls, tls_for
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.framing import ACCEPTED
-from kvstore.rpc.wire.headers import size_of
-from kvstore.rpc.wire.metadata import CONTENT_TYPE
+from kvstore.rpc.wire.metadata import CONTENT_TYPE, size_of
 from kvstore.rpc.wire.session import Flusher
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off

@@ -32,7 +32,7 @@ from ngh2 import (
 )
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
-from kvstore.rpc.wire.headers import Headers
+from kvstore.rpc.wire.metadata import Headers
 
 __all__ = [
     "Connection",

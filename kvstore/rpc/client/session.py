@@ -26,11 +26,11 @@ from kvstore.rpc.client.nghttp2 import (
     TrailersReceived,
 )
 from kvstore.rpc.client.sending import ClientSending
-from kvstore.rpc.client.status import NO_TRAILERS, STATUS, Ending, of_head, of_reset, of_trailers
+from kvstore.rpc.client.status import DEADLINE, NO_TRAILERS, Ending, of_head, of_reset, of_trailers
 from kvstore.rpc.client.stream import Stream
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire.framing import ENCODINGS, IDENTITY
-from kvstore.rpc.wire.headers import size_of
+from kvstore.rpc.wire.metadata import size_of
 from kvstore.rpc.wire.session import Flusher
 
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
@@ -281,7 +281,8 @@ class ClientSession(ClientSending[Stream]):
 
     def _closed(self, stream: Stream, event: StreamClosed) -> None:
         """Handle a stream that was closed without a status."""
-        is_retried = event.error_code == ErrorCode.REFUSED_STREAM and self._can_send(event) and stream.may_retry
+        can_send = event.local_error is None or isinstance(event.local_error, nghttp2.ConnectionClosingError)
+        is_retried = event.error_code == ErrorCode.REFUSED_STREAM and can_send and stream.may_retry
         self._forget(stream.stream_id)
         if is_retried:
             stream.retry()
@@ -292,12 +293,8 @@ class ClientSession(ClientSending[Stream]):
             if "header" in details and "exceeds" in details:
                 code = grpc.StatusCode.RESOURCE_EXHAUSTED
         if code is grpc.StatusCode.CANCELLED and stream.grain and stream.deadline <= self._loop.time():
-            code, details = STATUS[4], "Deadline Exceeded"
+            code, details = DEADLINE
         stream.end(code, details)
-
-    @staticmethod
-    def _can_send(event: StreamClosed) -> bool:
-        return event.local_error is None or isinstance(event.local_error, nghttp2.ConnectionClosingError)
 
     def _on_settings(self, event: SettingsReceived) -> None:
         limit = event.settings.get(HEADER_LIST_SETTING, HEADER_BYTES_MAX)

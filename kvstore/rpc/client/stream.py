@@ -26,7 +26,7 @@ from kvstore.rpc.client.status import DEADLINE, NO_MESSAGE, STATUS, TWO_MESSAGES
 from kvstore.rpc.wire import framing, metadata
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.framing import HEAD_BYTES, IDENTITY, Deframer
-from kvstore.rpc.wire.headers import ENTRY_BYTES, size_of
+from kvstore.rpc.wire.metadata import ENTRY_BYTES, size_of
 
 log = structlog.get_logger(__name__)
 
@@ -246,12 +246,8 @@ class Stream(ABC):
     @property
     def may_retry(self) -> bool:
         """Whether the caller has seen no response yet and the whole request can be replayed."""
-        return not self.has_retried and self.head is None and (self.body is not None or not self.is_started)
-
-    @property
-    def is_started(self) -> bool:
-        """Whether messages have been sent that cannot be replayed."""
-        return self.body is None and self.session is not None and self.session.has_sent(self.stream_id)
+        has_sent_stream = self.body is None and self.session is not None and self.session.has_sent(self.stream_id)
+        return not self.has_retried and self.head is None and not has_sent_stream
 
     def on_head(self, headers: Headers, encoding: str) -> None:
         self.head = headers

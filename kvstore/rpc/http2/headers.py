@@ -13,7 +13,7 @@ from typing import Final, final
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX
 from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.http2.hpack import Decoder, decode_huffman
-from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers, size_of
+from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers, size_of
 
 BYTES_MAX: Final = 1024 * 1024  # larger headers close the connection, so this is far above the per-call limit
 REMEMBERED_BYTES: Final = 8 * 1024  # the cache size of a connection

@@ -10,7 +10,7 @@ from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_EMIT_SYMBOL, HUFFMAN_F
 from hpack.table import HeaderTable
 
 from kvstore.rpc.http2.frames import Reason, Violation
-from kvstore.rpc.wire.headers import ENTRY_BYTES, Header, Headers
+from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers
 
 TABLE_BYTES_MAX: Final = 4096  # the default, which we do not change
 

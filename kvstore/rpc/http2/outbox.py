@@ -29,7 +29,7 @@ from kvstore.rpc.http2.frames import (
     frame,
 )
 from kvstore.rpc.http2.hpack import NO_TABLE, encode
-from kvstore.rpc.wire.headers import Headers
+from kvstore.rpc.wire.metadata import Headers
 
 FRAMED_BYTES_MAX: Final = 256 * 1024  # beyond this, data waits in queues
 RESPONSE: Final[Headers] = ((b":status", b"200"), (b"content-type", b"application/grpc"))

@@ -22,7 +22,7 @@ from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEO
 from kvstore.rpc.server.session import Method, ServerSession, ServerStream
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import Deframer, frame, head_of
-from kvstore.rpc.wire.headers import Headers
+from kvstore.rpc.wire.metadata import Headers
 
 log = structlog.get_logger(__name__)
 

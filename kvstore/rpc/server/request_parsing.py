@@ -19,7 +19,7 @@ from kvstore.rpc.http2.headers import KEY, Fields
 from kvstore.rpc.http2.outbox import RESPONSE
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import ACCEPTED, ENCODINGS, IDENTITY
-from kvstore.rpc.wire.headers import Headers
+from kvstore.rpc.wire.metadata import Headers
 
 NO_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client ended the call without a message")
 CUT_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: the client ended the call in the middle of a message")

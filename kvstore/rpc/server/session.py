@@ -25,7 +25,7 @@ from kvstore.rpc.server.request_parsing import API_VERSION, Request, failure, is
 from kvstore.rpc.server.slow_reading import SlowReader, Turns
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.wire.deadlines import Deadlines
-from kvstore.rpc.wire.headers import Headers
+from kvstore.rpc.wire.metadata import Headers
 from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 
 FLUSH_BYTES_MAX: Final = 1 << 20  # without a limit, a client that reads fast would hold the event loop

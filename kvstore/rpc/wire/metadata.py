@@ -1,4 +1,4 @@
-"""gRPC's metadata, timeouts and status messages as HTTP/2 headers, and back.
+"""HTTP/2 header lists, and the encoding of gRPC's metadata, timeouts and status messages in them.
 
 Names are lower case. A name that ends in -bin has bytes as its value, in base64 on the wire; other values are printable
 ASCII. A status message is UTF-8, with % and everything that is not printable ASCII written as %XX.
@@ -7,15 +7,18 @@ ASCII. A status message is UTF-8, with % and everything that is not printable AS
 import binascii
 import functools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 from urllib.parse import unquote_to_bytes
 
 from kvstore.errors import Code, KvError
 
+Header: TypeAlias = tuple[bytes, bytes]
+Headers: TypeAlias = Sequence[Header]
 Value: TypeAlias = str | bytes
 Metadata: TypeAlias = tuple[tuple[str, Value], ...]
 
+ENTRY_BYTES: Final = 32  # the overhead that HPACK counts for each header (RFC 7541 section 4.1)
 CONTENT_TYPE: Final = b"application/grpc"
 
 # Protocol headers, which are not metadata.
@@ -35,6 +38,11 @@ _UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e
 _UNIT_BYTES: Final = {ord(unit): seconds for unit, seconds in _UNITS.items()}
 _PLAIN: Final = frozenset(range(0x20, 0x7F)) - {0x25}
 _TIMEOUT_DIGITS: Final = 8
+
+
+def size_of(headers: Headers) -> int:
+    """Return the size of a header list as SETTINGS_MAX_HEADER_LIST_SIZE defines it."""
+    return sum([len(name) + len(value) + ENTRY_BYTES for name, value in headers])
 
 
 @functools.lru_cache(maxsize=256)

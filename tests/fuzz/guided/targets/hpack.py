@@ -8,7 +8,7 @@ import hpack
 from kvstore.rpc.http2.frames import Violation
 from kvstore.rpc.http2.headers import KEY, Head, Heads
 from kvstore.rpc.http2.hpack import Decoder, encode
-from kvstore.rpc.wire.headers import ENTRY_BYTES, Header
+from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header
 from tests.fuzz.guided.support import CUT
 
 MODULES = ("kvstore.rpc.http2.hpack", "kvstore.rpc.http2.headers")
