@@ -27,7 +27,7 @@ class CommittedQueue:
     def __init__(self, gather_seconds: float) -> None:
         self._gather_seconds = gather_seconds
         self._is_gathering = False
-        self.bytes_ahead = 0  # of entries that are not applied yet
+        self.bytes_ahead = 0  # the size of the entries that are not applied yet
         self._entries_ahead = 0
         self._entries: list[Entry] = []
         self._waiter: asyncio.Future[None] | None = None

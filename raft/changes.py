@@ -24,7 +24,7 @@ class Changes:
         self._asked: list[tuple[ConfigurationChange, asyncio.Future[None]]] = []
         self._begun: list[tuple[tuple[Index, Configuration, bytes], asyncio.Future[None]]] = []
         self._notified: Configurations = []
-        self._settled = False  # nobody waits, and the newest configuration is applied
+        self._settled = False  # no caller is waiting, and the newest configuration is applied
         self._was_member = False
         self._removed = False
 
@@ -69,7 +69,9 @@ class Changes:
         self._detect_removal(configurations, applied)
 
     def _detect_removal(self, configurations: Configurations, applied: Index) -> None:
-        """Detect this node's removal. It must have been a member: a joining node also sees older configurations."""
+        """Detect this node's removal. The node must have been a member, since a joining node also sees older
+        configurations.
+        """
         ours = [
             self._node_id in configuration.members() for index, configuration, _ in configurations if index <= applied
         ]
@@ -97,7 +99,10 @@ def _resolve(
     configurations: Configurations,
     applied: Index,
 ) -> None:
-    """Recognize the change by its content, because a snapshot covers its index whether or not it was committed."""
+    """Resolve the caller's future if its change is complete or was overwritten.
+
+    The change is recognized by its content, because a snapshot covers its index whether or not it was committed.
+    """
     if future.done():
         return
     index, wanted, wanted_context = first

@@ -32,10 +32,10 @@ from raft.pb import peer_pb2 as pb
 from raft.types import INDEX_MAX, NO_NODE, Entry, EntryKind, NodeId, Term
 from raft.varint import varint
 
-FORMAT: Final = 1  # of the peer protocol
+FORMAT: Final = 1  # the version of the peer protocol
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
-MESSAGES_MAX: Final = 65_536  # in one frame
-ENTRIES_MAX: Final = 1_048_576  # in one AppendEntries
+MESSAGES_MAX: Final = 65_536  # the most messages in one frame
+ENTRIES_MAX: Final = 1_048_576  # the most entries in one AppendEntries
 MESSAGE_OVERHEAD: Final = 128  # the most bytes that a message takes besides its data
 ENTRY_OVERHEAD: Final = 40
 
@@ -58,7 +58,7 @@ def size_of(message: Message) -> int:
 def encode_batch(messages: list[Message]) -> bytes:
     """Encode one frame. The caller uses `size_of` to keep it below FRAME_BYTES_MAX."""
     pieces: list[bytes] = []
-    small = pb.MessageBatch()  # messages without entries that follow each other
+    small = pb.MessageBatch()  # collects consecutive messages that have no entries
     for message in messages:
         if isinstance(message, AppendEntries) and message.entries:
             pieces.append(small.SerializeToString())

@@ -15,7 +15,7 @@ from typing import Final, final
 from raft.messages import AppendEntries, Heartbeat, Message
 from raft.types import NodeId
 
-DELAY_SECONDS: Final = 0.002  # up to twice as long while new commits keep coming
+DELAY_SECONDS: Final = 0.002  # the delay is up to twice as long while new commits keep coming
 
 
 @final
@@ -25,9 +25,9 @@ class CommitNotifier:
         self._wake = wake
         self._waiting: dict[NodeId, Message] = {}
         self._forwarded: dict[NodeId, int] = {}  # the tick at which each member last forwarded requests
-        self._since = 0  # the tick at which the oldest began to wait
-        self._is_old = False  # the oldest has waited for DELAY_SECONDS
-        self._is_new = False  # it began to wait after the timer
+        self._since = 0  # the tick at which the oldest heartbeat began to wait
+        self._is_old = False  # the oldest heartbeat has waited for DELAY_SECONDS
+        self._is_new = False  # the oldest heartbeat began to wait after the timer was started
         self._timer: TimerHandle | None = None
 
     def forwarded(self, node_id: NodeId, tick: int) -> None:

@@ -68,9 +68,9 @@ class Compactions:
         return index
 
     def _before_window(self, index: Index) -> Index:
-        """The highest index, up to `index`, that is followed by catch_up_bytes or catch_up_entries of log.
+        """Return the highest index, up to `index`, that is followed by catch_up_bytes or catch_up_entries of log.
 
-        It is first_index - 1 when the log is shorter than that.
+        Return first_index - 1 if the log is shorter than that.
         """
         low = max(self._storage.first_index - 1, min(index, self._storage.last_index - self._config.catch_up_entries))
         high = index

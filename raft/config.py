@@ -24,13 +24,13 @@ class Config:
     heartbeat_ticks: int = 1
     pre_vote: bool = True  # check that an election can be won before starting a new term (thesis 9.6)
     check_quorum: bool = True  # a leader without contact to a quorum for an election timeout steps down (6.2)
-    lease_reads: bool = False  # see above; how it works is in raft/core/reads.py (6.4.1)
+    lease_reads: bool = False  # see the docstring above; raft/core/reads.py explains how it works (6.4.1)
     lease_read_drift: float = 0.1  # d: no clock may run faster than 1 / (1 - d) times the leader's
-    append_bytes_max: int = 1024 * 1024  # of entries in one AppendEntries; a larger entry is sent alone
+    append_bytes_max: int = 1024 * 1024  # the limit on the entries in one AppendEntries; a larger entry is sent alone
     inflight_appends_max: int = 256  # unacknowledged appends per follower
     inflight_bytes_max: int = 32 * 1024 * 1024  # unacknowledged bytes per follower
     uncommitted_bytes_max: int = 64 * 1024 * 1024  # a leader that cannot commit refuses proposals beyond this
-    apply_bytes_max: int = 4 * 1024 * 1024  # of committed entries that the state machine has not applied yet
+    apply_bytes_max: int = 4 * 1024 * 1024  # the limit on committed entries that were delivered but not applied yet
 
     def __post_init__(self) -> None:
         convert_fields(self)
@@ -68,14 +68,15 @@ class NodeConfig:
     # batches, delayed by at most this long. Followers may also batch entries for this long before they apply them
     # (raft/apply.py). 0 disables both.
     thrift_seconds: float = 0.0
-    proposal_bytes_max: int = 512 * 1024  # of proposals per iteration; a larger proposal is taken alone
-    inbox_bytes_max: int = 64 * MIB  # of messages that wait to be handled; more are dropped, and Raft sends them again
+    # The limit on the proposals of one iteration; a larger proposal is taken alone
+    proposal_bytes_max: int = 512 * 1024
+    inbox_bytes_max: int = 64 * MIB  # the limit on unhandled messages; more are dropped, and Raft sends them again
     # A compaction keeps this much of the log (whichever is less) for slightly lagging members, because sending entries
     # is cheaper than sending a snapshot.
     catch_up_bytes: int = 64 * MIB
     catch_up_entries: int = 10_000
     snapshot_pin_bytes: int = 1024 * MIB  # at most this much of the log is kept for a member that gets a snapshot
-    snapshot_bytes_per_second: int = 0  # for each transfer, sent or received; 0: 32 MiB
+    snapshot_bytes_per_second: int = 0  # the speed limit of each transfer, sent or received; 0 means 32 MiB
     snapshots_at_once: int = 1
 
     def __post_init__(self) -> None:

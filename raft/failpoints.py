@@ -52,7 +52,7 @@ class _Term:
 
     action: str  # off, panic, error, sleep
     milliseconds: int
-    left: int | None  # how many times more; None: always
+    left: int | None  # how many more times the action applies; None means always
     chance: float  # 0..1
 
 
@@ -83,13 +83,13 @@ _armed: dict[str, _Armed] | None = None  # None while no failpoint is armed
 
 
 def fail(name: str) -> None:
-    """A failpoint. Raises InjectedError when it is armed with `error`."""
+    """Pass a failpoint. Raises InjectedError if it is armed with `error`."""
     if _armed is not None:
         _meet(name)
 
 
 async def fail_async(name: str) -> None:
-    """A failpoint in a coroutine: a sleep delays this task only."""
+    """Pass a failpoint in a coroutine, where a sleep delays only this task."""
     if _armed is not None:
         seconds = _decide(name)
         if seconds:
@@ -97,7 +97,7 @@ async def fail_async(name: str) -> None:
 
 
 def is_armed(name: str) -> bool:
-    """Whether the failpoint is armed, for code that would otherwise take a path without it."""
+    """Whether the failpoint is armed. This is for shortcuts that would bypass the failpoint."""
     return _armed is not None and name in _armed
 
 
@@ -141,7 +141,9 @@ def arm(name: str, actions: str) -> None:
 
 
 def arm_all(text: str) -> None:
-    """Arm several: `name=actions;name=actions`. If one is wrong, none is armed. Raises FailpointError."""
+    """Arm several failpoints, given as `name=actions;name=actions`. Raises FailpointError and arms none if one is
+    invalid.
+    """
     found = []
     for part in filter(None, [part.strip() for part in text.split(";")]):
         name, equals, actions = part.partition("=")
@@ -166,8 +168,8 @@ class PointState:
 
     name: str
     when: str
-    actions: str  # "" when it is off
-    hits: int  # how often it was passed since it was armed
+    actions: str  # "" if the failpoint is not armed
+    hits: int  # how often the failpoint was passed since it was armed
     fired: int  # how many of those hits triggered an action
 
 

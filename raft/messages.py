@@ -11,7 +11,9 @@ from raft.types import Configuration, Entry, Index, NodeId, Term
 
 @final
 class RequestVote:
-    """Thesis 3.4, or 9.6 with `pre_vote`: then `term` is the one that the sender would campaign in."""
+    """Requests a vote (thesis 3.4) or a pre-vote (9.6). In a pre-vote, `term` is the term that the sender would
+    campaign in.
+    """
 
     __slots__ = ("last_index", "last_term", "pre_vote", "sender", "term", "to", "transfer")
 
@@ -34,7 +36,7 @@ class RequestVote:
 
 @final
 class RequestVoteResponse:
-    """`term` is that of the request if the vote is granted, else the voter's own."""
+    """Grants or refuses a vote. `term` is that of the request if the vote is granted, and otherwise the voter's own."""
 
     __slots__ = ("granted", "pre_vote", "sender", "term", "to")
 
@@ -46,7 +48,9 @@ class RequestVoteResponse:
 
 @final
 class AppendEntries:
-    """Thesis 3.5. `entries` follow prev_index@prev_term without a gap. Without entries it is a probe."""
+    """Replicates `entries`, which follow prev_index@prev_term without a gap (thesis 3.5). Without entries it is a
+    probe.
+    """
 
     __slots__ = (
         "commit",
@@ -76,8 +80,8 @@ class AppendEntries:
         self.prev_index = prev_index
         self.prev_term = prev_term
         self.entries = entries
-        self.commit = commit  # the leader's; may lie beyond the entries
-        self.read_round = read_round  # its echo confirms the leader for the reads of this round and of older ones
+        self.commit = commit  # the leader's commit index, which may lie beyond the entries
+        self.read_round = read_round  # echoing this number confirms the leader for this read round and older ones
         self.replicated_index = replicated_index  # every member has stored the log up to here, so it may be compacted
 
 
@@ -124,7 +128,7 @@ class Heartbeat:
         self.commit = commit  # at most the receiver's match_index, up to which its log is known to agree
         self.read_round = read_round
         self.replicated_index = replicated_index
-        self.quiet = quiet  # it only carries a new commit index and needs no response
+        self.quiet = quiet  # the heartbeat only carries a new commit index, and needs no response
 
 
 @final
@@ -200,7 +204,7 @@ class InstallSnapshot:
         self.to, self.sender, self.term = to, sender, term
         self.index = index  # the last entry that the snapshot contains
         self.snapshot_term = snapshot_term  # that entry's term
-        self.configuration = configuration  # in force at `index`
+        self.configuration = configuration  # the configuration in force at `index`
         self.context = context
 
 

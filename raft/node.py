@@ -55,8 +55,8 @@ __all__ = ["Node", "NodeConfig", "ProposalQueue", "ProposalSource", "StateMachin
 
 logger = logging.getLogger("raft.node")
 
-READ_RETRY_HEARTBEATS: Final = 5  # an unanswered read round is retried after this many heartbeat intervals ...
-READ_RETRY_SECONDS: Final = 0.1  # ... but not sooner than this
+READ_RETRY_HEARTBEATS: Final = 5  # an unconfirmed read round is retried after this many heartbeat intervals
+READ_RETRY_SECONDS: Final = 0.1  # the minimum time before a read round is retried
 
 
 class Node(Copyable):
@@ -119,7 +119,7 @@ class Node(Copyable):
         self._seen: tuple[Role, Term, NodeId] = (Role.FOLLOWER, 0, NO_NODE)  # as last reported to on_change
 
         self._woken = False
-        self._waiter: asyncio.Future[None] | None = None  # the driver sleeps on it
+        self._waiter: asyncio.Future[None] | None = None  # the driver sleeps on this future
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
         self._ended: asyncio.Future[BaseException | None] | None = None  # the error, or None after stop()
@@ -167,8 +167,8 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            # After a vote for itself, a last commit index marks the log of a leader that committed nothing more
-            # (`_notify`). A follower that lost this term's election cannot promise that.
+            # A log that has a vote for its own node and ends with a commit index is taken for that of a leader that
+            # committed nothing more (see `_notify`). A follower that lost this term's election cannot promise that.
             is_own_vote = self._unsaved.vote == self._config.core.node_id
             if self._raw.role is Role.LEADER or not is_own_vote:
                 self._storage.save(self._unsaved, [], False)
@@ -343,7 +343,7 @@ class Node(Copyable):
                 heartbeats = self._commit_notifier.due(self._applier.queue.idle, self._ticker.count)
                 if heartbeats:
                     self._transport.send(heartbeats)
-                if self._router.forwards:  # after the save: they name a term
+                if self._router.forwards:  # forwarded proposals carry a term, so they are sent only after the save
                     self._transport.send(self._router.forwards)
                     self._router.forwards = []
                 if self._compactions:
@@ -390,7 +390,7 @@ class Node(Copyable):
                 self._reads.began(context, ticker.count)
 
     def _feed_messages(self, raw: RawNode) -> None:
-        """Raises LostEntries, before any response to these messages can leave."""
+        """Pass the received messages to the core. Raises LostEntries before any response to them can be sent."""
         ticks = self._ticker.count
         inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
         for message in inbox:
@@ -462,7 +462,8 @@ class Node(Copyable):
         if seen != self._seen:
             status = raw.status()
             if self._seen == (Role.LEADER, raw.term, self._config.core.node_id):
-                # It has lost its quorum. Whoever rescues this log can now tell which entries it never committed.
+                # The leader has lost its quorum. With the commit index saved, a recovery from this log can tell which
+                # entries were never committed.
                 self._storage.save(HardState(raw.term, self._config.core.node_id, status.commit), [], False)
             self._seen = seen
             for listener in list(self.on_change):
@@ -505,7 +506,10 @@ class Node(Copyable):
 
 
 def _successor(status: Status, connected: frozenset[NodeId]) -> NodeId:
-    """The connected voter with the longest log, or NO_NODE. To the core, a voter that has just stopped looks alive."""
+    """Return the connected voter with the longest log, or NO_NODE.
+
+    The core cannot choose as well, because a voter that has just stopped still looks alive to it.
+    """
     ranks = {
         node_id: (peer.match_index, peer.recent_active)
         for node_id, peer in status.progress.items()

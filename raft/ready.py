@@ -38,13 +38,13 @@ class Ready(Copyable):
         snapshots_to_send: list[NodeId],
     ) -> None:
         self.hard_state = hard_state  # None when unchanged
-        self.entries = entries  # to append, after removing whatever the log holds from the first of them on
+        self.entries = entries  # to be appended, after truncating the log before the first of them
         self.messages = messages  # may be sent before the local fsync
         self.messages_after_save = messages_after_save  # votes and acknowledgements: they promise what is on our disk
-        self.committed = committed  # to apply, in order; each is stored on a quorum, which need not include us
-        self.reads = reads  # confirmed; need no fsync
+        self.committed = committed  # to be applied in order; each is stored on a quorum, which need not include us
+        self.reads = reads  # the confirmed read rounds, which need no fsync
         self.must_sync = must_sync  # term, vote or entries have changed; a new commit index alone needs no fsync
-        self.snapshot = snapshot  # to install; then `entries` and `committed` are empty
+        self.snapshot = snapshot  # a snapshot to install; then `entries` and `committed` are empty
         # Send each of these members a snapshot: they need entries that the log no longer has. A member is named again
         # only after `RawNode.snapshot_failed`, or when it has caught up and fallen behind once more.
         self.snapshots_to_send = snapshots_to_send

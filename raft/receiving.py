@@ -47,7 +47,7 @@ class SnapshotInstaller(SnapshotReceiver):
         bytes_per_second: int = 0,
     ) -> None:
         """`receive` puts messages into the node's inbox."""
-        self.whole: PendingSnapshot | None = None  # received completely, but not installed yet
+        self.whole: PendingSnapshot | None = None  # a snapshot that is received completely, but not installed yet
         self._node_id = node_id
         self._state_machine = state_machine
         self._runtime = runtime
@@ -114,7 +114,8 @@ class SnapshotInstaller(SnapshotReceiver):
                 await fail_async("snapshotBeforeFinish")
                 await self._runtime.run_aside(writer.finish)
             except asyncio.CancelledError:
-                await self._discard_unclaimed(writer)  # the thread may still complete it, so this is queued after that
+                # The thread may still be finishing the snapshot, so the discard is queued behind it
+                await self._discard_unclaimed(writer)
                 raise
             except (OSError, SnapshotFailed) as error:
                 # Corrupt data cannot be fixed by resuming, and after a failed fsync the disk's content is unknown.
@@ -194,11 +195,11 @@ class PendingSnapshot:
     def __init__(self, message: InstallSnapshot, received: ReceivedSnapshot, done: "asyncio.Future[None]") -> None:
         self.message = message
         self.received = received
-        self.done = done  # what `finish` waits for
+        self.done = done  # the future that `finish` waits for
 
     def fail(self, reason: str) -> None:
         self.done.set_exception(SnapshotFailed(reason))
-        self.done.exception()  # mark it as seen, in case nobody waits any more
+        self.done.exception()  # mark the exception as retrieved, in case nobody waits any more
 
 
 @final

@@ -35,8 +35,8 @@ logger = logging.getLogger("raft.node")
 Deputy: TypeAlias = Callable[[NodeId, Term], Awaitable[bool]]
 
 KEEP_SECONDS: Final = 60.0  # how long a snapshot is kept for resuming, and the log for an unreachable receiver
-RETRY_SECONDS: Final = 0.1  # the wait after a first failure; it doubles with each further one ...
-RETRY_SECONDS_MAX: Final = 30.0  # ... up to this, since causes such as a full disk do not go away quickly
+RETRY_SECONDS: Final = 0.1  # the wait after a first failure; it doubles with each further failure
+RETRY_SECONDS_MAX: Final = 30.0  # the longest wait; causes such as a full disk do not go away quickly
 
 
 @final
@@ -56,15 +56,16 @@ class SnapshotSender:
         self._runtime = runtime
         self._wake = wake
         self._term = 0  # the term in which this node is the leader
-        self._waiting: dict[NodeId, None] = {}  # a dict, because it keeps its order
+        self._waiting: dict[NodeId, None] = {}  # the members that wait for a transfer; a dict keeps their order
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._ended: list[NodeId] = []
         self._retry_seconds: dict[NodeId, float] = {}  # for members whose last transfer failed
         self._kept: _Kept | None = None
         self._taking: asyncio.Task[_Kept] | None = None
-        self._pin: Index | None = None  # the index from which the log stays while a snapshot is being taken
+        self._pin: Index | None = None  # while a snapshot is being taken, the log after this index is kept
         self._deputed: list[Index] = []  # lower bounds on the indexes of snapshots that other members send
-        # After a snapshot: the match index, and since when (ns).
+        # For each member that is catching up after a snapshot: its match index, and the time (ns) at which it reached
+        # that.
         self._catching_up: dict[NodeId, tuple[Index, int]] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -154,7 +155,7 @@ class SnapshotSender:
             header = SnapshotHeader(kept.meta, own, term, kept.reader.files)
             logger.info("%x is sending %x the snapshot at %s, %d bytes", own, peer, kept.meta, header.size)
             await self._transport.send_snapshot(peer, header, kept.reader)
-            kept.wanted = False  # unless another transfer fails
+            kept.wanted = False  # the snapshot is no longer needed, unless another transfer fails
             self._retry_seconds.pop(peer, None)
             await self._until_it_says_so(raw, peer)
             self._catching_up[peer] = kept.meta.index, self._runtime.clock()
@@ -173,7 +174,7 @@ class SnapshotSender:
                 del self._tasks[peer]
                 if kept is not None:
                     kept.used_ns = self._runtime.clock()
-                # Before `_end` has run, the core does not name this peer again.
+                # The core does not request another transfer to this peer until `_end` has run.
                 wait = self._retry_seconds.get(peer, 0.0)
                 asyncio.get_running_loop().call_later(wait, self._end, peer, term)
 
@@ -198,7 +199,9 @@ class SnapshotSender:
         self._wake()
 
     async def _take(self, raw: RawNode) -> "_Kept":
-        """Return the shared snapshot, taking it if necessary. Cancelling this transfer does not cancel that."""
+        """Return the shared snapshot, and take it first if necessary. Cancelling a transfer does not cancel
+        taking it.
+        """
         if self._kept is not None:
             return self._kept
         if self._taking is None:
@@ -238,5 +241,5 @@ class _Kept:
 
     def is_useless(self, raw: RawNode, now_ns: int, busy: bool) -> bool:
         if self.meta.index < raw.raft.log.first_index - 1:
-            return True  # the log no longer continues it, so its receiver would need another snapshot
+            return True  # the entries after the snapshot are compacted, so its receiver would need another one
         return not busy and (not self.wanted or now_ns - self.used_ns > KEEP_SECONDS * 1e9)

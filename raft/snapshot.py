@@ -25,7 +25,7 @@ from raft.errors import RaftError
 from raft.storage.base import Loaded, LogStorage, state_after_reset
 from raft.types import Index, NodeId, SnapshotMeta, Term
 
-PIECE_BYTES: Final = 64 * 1024  # read, sent, checked and written at a time: half a millisecond of the event loop
+PIECE_BYTES: Final = 64 * 1024  # the unit of reading, sending and writing; it costs the event loop half a millisecond
 
 
 class SnapshotFailed(RaftError):
@@ -38,7 +38,7 @@ class SnapshotFile:
 
     name: str  # letters, digits, "-", "_" and "." (not as the first), so it is never a path
     size: int  # bytes
-    sha256: str  # of its content, in hex
+    sha256: str  # the hash of the file's content, in hex
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class SnapshotHeader:
 
     meta: SnapshotMeta
     sender: NodeId
-    term: Term  # in which the sender leads
+    term: Term  # the term in which the sender is the leader
     files: list[SnapshotFile]
 
     @property
@@ -106,7 +106,7 @@ class ReceivedSnapshot:
     """A complete and verified snapshot, for StateMachine.install_snapshot."""
 
     meta: SnapshotMeta
-    writer: SnapshotWriter  # the one that StateMachine.incoming returned
+    writer: SnapshotWriter  # the writer that StateMachine.incoming returned
 
 
 class SnapshotArrival(ABC):
@@ -197,7 +197,7 @@ def repair_log(storage: LogStorage, loaded: Loaded, installed: SnapshotMeta) -> 
     """
     index = installed.index
     if index < storage.first_index - 1:
-        return loaded  # the log has been compacted beyond it, so it was reset
+        return loaded  # the log has been compacted beyond the snapshot, so the reset did happen
     if index <= storage.last_index and storage.term_at(index) == installed.term:
         return loaded
     storage.reset(index, installed.term, installed.configuration, installed.context)

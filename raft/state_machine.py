@@ -14,7 +14,8 @@ from raft.types import Entry, EntryKind, Index, SnapshotMeta, Term
 
 MAGIC: Final = b"raftstat"
 FORMAT: Final = 1
-# magic, format, bytes of the configuration; applied index and term; index and term of the last installed snapshot
+# The file's header: magic, format, size of the configuration, applied index and term, and index and term of the last
+# installed snapshot.
 _HEAD: Final = Struct("<8sIIQQQQ")
 _DIGEST: Final = hashlib.sha256
 
@@ -95,7 +96,7 @@ class SmallStateMachine(StateMachine):
         self._file_system = file_system if file_system is not None else OsFileSystem()
         self._writer = MemoryWriter(state_bytes_max)
         self._applied: Index = 0
-        self._term: Term = 0  # of the entry at _applied
+        self._term: Term = 0  # the term of the entry at _applied
         self._installed: SnapshotMeta | None = None
         self._load()
 

@@ -17,7 +17,7 @@ Index: TypeAlias = int
 
 NO_NODE: Final = 0  # "no vote", "no leader"
 INDEX_MAX: Final = 2**63 - 1
-MEMBERS_MAX: Final = 100_000  # of voters, or of learners; a larger count indicates corruption
+MEMBERS_MAX: Final = 100_000  # the most voters, or learners; a larger count indicates corruption
 
 _COUNTS: Final = Struct("<III")  # voters, learners, outgoing voters of a Configuration
 
@@ -167,9 +167,9 @@ class ConfigurationChange(Copyable):
         removed: Iterable[NodeId] = (),
         context: Bytes = b"",
     ) -> None:
-        self.voters = tuple(voters)  # become voters: new members, or learners that are promoted
-        self.learners = tuple(learners)  # become learners: new members, or voters that lose their vote
-        self.removed = tuple(removed)  # leave, voters and learners alike
+        self.voters = tuple(voters)  # nodes that become voters: new members, or promoted learners
+        self.learners = tuple(learners)  # nodes that become learners: new members, or demoted voters
+        self.removed = tuple(removed)  # voters and learners that leave
         self.context = as_bytes(context)  # application data stored with the entry, such as peer addresses
 
     def __repr__(self) -> str:
@@ -185,7 +185,7 @@ class SnapshotMeta(Copyable):
         self.index = index
         self.term = term
         self.configuration = configuration  # in force at `index`
-        self.context = as_bytes(context)  # of the entry with that configuration
+        self.context = as_bytes(context)  # the context of the entry with that configuration
 
     def __eq__(self, other: object) -> bool:
         return (

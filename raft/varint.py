@@ -2,7 +2,7 @@
 
 from typing import Final
 
-# For lengths, versions and small revisions: a list is four times as fast as the loop.
+# Precomputed varints for lengths, versions and small revisions. A list lookup is four times as fast as the loop.
 SHORT_VARINTS: Final = [bytes([n]) for n in range(128)] + [bytes([n & 127 | 128, n >> 7]) for n in range(128, 1 << 14)]
 _SHORT_END: Final = len(SHORT_VARINTS)
 # The low 14 bits of larger numbers, so that a revision or an index takes two look-ups.

@@ -22,9 +22,9 @@ class ReadWaiters:
     """
 
     def __init__(self) -> None:
-        self._arrived: dict[IndexFuture, None] = {}  # not in a round yet; a dict, as its order is fixed
-        self._asked: dict[IndexFuture, int] = {}  # the first round that each joined
-        self._asked_tick = 0  # when the newest round began
+        self._arrived: dict[IndexFuture, None] = {}  # callers that are not in a round yet; a dict keeps their order
+        self._asked: dict[IndexFuture, int] = {}  # the context of the first round that each caller joined
+        self._asked_tick = 0  # the tick at which the newest round began
 
     def __len__(self) -> int:
         return len(self._arrived) + len(self._asked)
@@ -66,7 +66,7 @@ class ReadWaiters:
 
 
 class AppliedWaiters:
-    """Callers of Node.wait_applied, by index, as many of them wait for the same one."""
+    """The callers of Node.wait_applied, grouped by index, since many of them wait for the same index."""
 
     def __init__(self) -> None:
         self._by_index: dict[Index, dict[IndexFuture, None]] = {}

@@ -63,7 +63,7 @@ def message(m: Message) -> str:
 
 
 def body(m: Message) -> str:
-    """A message without sender and receiver. Fields that are 0 or false are left out."""
+    """Describe a message without its sender and receiver. Fields that are 0 or false are left out."""
     words = [type(m).__name__, f"term={m.term}"]
     if isinstance(m, (RequestVote, RequestVoteResponse)):
         if m.pre_vote:

@@ -26,7 +26,7 @@ from raft.types import NO_NODE, NodeId, Role
 
 
 def start(r: Raft) -> None:
-    """The election timeout has passed."""
+    """Start a pre-vote or an election, because the election timeout has passed."""
     if r.config.pre_vote:
         become_pre_candidate(r)
         _ask(r, pre_vote=True, transfer=False)
@@ -43,10 +43,11 @@ def campaign(r: Raft, transfer: bool) -> None:
 
 
 def promotable(r: Raft) -> bool:
-    """Whether we may campaign. Not as a learner or a removed member (S-11), nor while we install a snapshot (S-09).
+    """Whether this node may campaign. A learner or removed member may not (S-11), nor a node that is installing a
+    snapshot (S-09).
 
-    A voter that is not in C_new may still have to, as perhaps nobody else holds C_new and can be elected. So it may
-    campaign until C_new is committed, and does not count its own vote (4.2.2, Figure 4.6).
+    A voter that is not in C_new may have to campaign, since it may be the only electable node that holds C_new. So it
+    may campaign until C_new is committed, and does not count its own vote (4.2.2, Figure 4.6).
     """
     if r.role is Role.LEADER or r.snapshot is not None:
         return False
@@ -73,7 +74,9 @@ def protects_leader(r: Raft, m: RequestVote) -> bool:
 
 
 def promised(r: Raft, candidate: NodeId) -> bool:
-    """With lease reads: whether a leader may still rely on our having heard it, even after its term."""
+    """Whether, with lease reads, a leader other than `candidate` may still rely on this node not voting, even after its
+    term.
+    """
     return r.config.lease_reads and r.clock < r.promised_until and r.promised_to != candidate
 
 
@@ -106,7 +109,7 @@ def handle_request_vote(r: Raft, m: RequestVote) -> None:
         free = m.term > r.term or r.vote == m.sender
     else:
         free = r.vote == m.sender or (r.vote == NO_NODE and r.leader_id == NO_NODE)
-    # Up to date: the later last term, or the longer log at the same one (3.6.1).
+    # A log is more up to date if its last term is later, or if it is longer with the same last term (3.6.1).
     log = r.log
     up_to_date = m.last_term > log.last_term or (m.last_term == log.last_term and m.last_index >= log.last_index)
     granted = free and up_to_date
@@ -118,7 +121,7 @@ def handle_request_vote(r: Raft, m: RequestVote) -> None:
 
 
 def refuse(r: Raft, m: RequestVote) -> None:
-    """Tell a candidate of an older term what the term is (3.3)."""
+    """Refuse a candidate of an older term, which tells it the current term (3.3)."""
     send(r, RequestVoteResponse(m.sender, r.node_id, r.term, False, m.pre_vote))
 
 
@@ -133,7 +136,7 @@ def record_vote(r: Raft, voter: NodeId, granted: bool) -> None:
     if voter in r.votes:
         return  # a response that arrives twice counts once (S-03)
     r.votes[voter] = granted
-    # Wait for our own vote to be on disk: else we could lead a term that a crash makes us forget.
+    # Wait until our own vote is on disk. Otherwise we could lead a term that a crash makes us forget.
     if r.node_id not in r.votes:
         return
     result = quorum.vote_result(r.configuration, r.votes)
@@ -147,7 +150,7 @@ def record_vote(r: Raft, voter: NodeId, granted: bool) -> None:
 
 
 def check_quorum(r: Raft) -> None:
-    """A leader that no quorum has answered for an election timeout gives up, so that clients go elsewhere (6.2)."""
+    """Step down if no quorum has responded for an election timeout, so that clients go to another member (6.2)."""
     votes = {peer.node_id: peer.recent_active or peer.node_id == r.node_id for peer in r.progress.values()}
     for peer in r.progress.values():
         peer.recent_active = False

@@ -56,7 +56,7 @@ def handle_heartbeat(r: Raft, m: Heartbeat) -> None:
 
 
 def _first_new(r: Raft, m: AppendEntries) -> int:
-    """The position in m.entries of the first entry that is not in our log."""
+    """Return the position in m.entries of the first entry that is not in our log."""
     log = r.log
     for position, entry in enumerate(m.entries):
         if entry.index > log.last_index or log.term_at(entry.index) != entry.term:
@@ -70,7 +70,7 @@ def _commit(r: Raft, index: Index) -> None:
 
 
 def _learn_replicated(r: Raft, index: Index) -> None:
-    # Every member has it on disk, and so must we: a number beyond our stable index is an error of the sender.
+    # Every member has the log on disk up to `index`, so a number beyond our stable index is an error of the sender.
     if r.replicated_index < index <= r.log.stable_index:
         r.replicated_index = index
 

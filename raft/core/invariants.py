@@ -82,7 +82,9 @@ def check(r: Raft) -> None:
 
 
 def _check_configurations(r: Raft, name: str) -> None:
-    """The newest configuration is in force, and the quorums of each overlap with those of the one before (4.3)."""
+    """Check that the newest configuration is in force, and that the quorums of successive configurations
+    overlap (4.3).
+    """
     configurations = r.configurations
     assert r.configuration is configurations[-1][1], f"{name}: {r.configuration} is not the newest"
     if r.snapshot is None:
@@ -93,7 +95,7 @@ def _check_configurations(r: Raft, name: str) -> None:
 
 
 def _adjacent(before: Configuration, after: Configuration) -> bool:
-    """Whether every quorum of one shares a voter with every quorum of the other."""
+    """Whether every quorum of `before` shares a voter with every quorum of `after`."""
     if not before.voters:
         return True  # a new member begins without a configuration
     if before.voters_outgoing:
@@ -140,7 +142,7 @@ def _check_leader(r: Raft, name: str) -> None:
 
 
 def check_delta(before: Moment, r: Raft) -> Moment:
-    """Returns the present moment, for the next call."""
+    """Check that nothing has gone back since `before`. Return the present moment, for the next call."""
     now = observe(r)
     name = f"n{r.node_id:x}@{r.term}"
     assert now.term >= before.term, f"{name}: term went back from {before.term}"
@@ -169,13 +171,15 @@ class ClusterChecker:
         self._votes: dict[tuple[NodeId, Term], NodeId] = {}
         self._entries: dict[tuple[Index, Term], tuple[EntryKind, bytes, Term]] = {}  # kind, data, term before
         self._committed: dict[Index, Entry] = {}
-        self._committed_in: dict[Index, Term] = {}  # the term whose leader committed it
-        self.commit_index: Index = 0  # the highest that any node ever committed
-        self._configurations: dict[NodeId, Configuration] = {}  # in force when a node was last looked at
-        self._checked: dict[NodeId, tuple[Index, Index, Term]] = {}  # commit, last, last term seen before
+        self._committed_in: dict[Index, Term] = {}  # by index: the term whose leader committed the entry
+        self.commit_index: Index = 0  # the highest index that any node has ever committed
+        # The configuration in force when each node was last checked
+        self._configurations: dict[NodeId, Configuration] = {}
+        # Each node's commit index, last index and last term at its last check
+        self._checked: dict[NodeId, tuple[Index, Index, Term]] = {}
 
     def check(self, r: Raft, disks: dict[NodeId, LogReader]) -> None:
-        """Call it after each step of `r`. `disks`: the logs on the disks of all nodes, also of crashed ones."""
+        """Check the cluster after a step of `r`. `disks` holds the stored logs of all nodes, including crashed ones."""
         if r.role is Role.LEADER:
             if r.term not in self._leaders:
                 self._leaders[r.term] = r.node_id
@@ -187,7 +191,7 @@ class ClusterChecker:
         self._configurations[r.node_id] = r.configuration
 
     def promised(self, message: Message, hard_state: HardState, disk: LogReader) -> None:
-        """`message` leaves a node, and what it says must be on the disk of that node."""
+        """Check that what an outgoing message promises is on its sender's disk."""
         if isinstance(message, RequestVoteResponse) and message.granted and not message.pre_vote:
             self.voted(message.sender, message.term, message.to)
             kept = hard_state.term > message.term or (hard_state.term, hard_state.vote) == (message.term, message.to)
@@ -202,7 +206,7 @@ class ClusterChecker:
             assert message.last_index <= disk.last_index, f"n{message.sender:x}: claims a log that is not saved"
 
     def voted(self, voter: NodeId, term: Term, candidate: NodeId) -> None:
-        """`voter` has voted, perhaps for itself."""
+        """Record a vote, which may be for the voter itself, and check that it is the voter's only vote in the term."""
         first = self._votes.setdefault((voter, term), candidate)
         assert first == candidate, f"n{voter:x} voted for n{first:x} and n{candidate:x} in term {term}"
 
@@ -211,7 +215,7 @@ class ClusterChecker:
         assert known == entry, f"State Machine Safety: n{node_id:x} applied {entry}, committed was {known}"
 
     def installed(self, node_id: NodeId, snapshot: SnapshotMeta) -> None:
-        """A node has installed a snapshot: it must stand for what was committed, with the right configuration."""
+        """Check that an installed snapshot matches what was committed, including its configuration."""
         known = self._committed.get(snapshot.index)
         assert known is not None, f"n{node_id:x} installs {snapshot}, which nobody has committed"
         assert known.term == snapshot.term, f"n{node_id:x} installs {snapshot}, committed was {known}"
@@ -225,7 +229,7 @@ class ClusterChecker:
     def _check_leader_completeness(self, r: Raft) -> None:
         for index in range(r.log.first_index, self.commit_index + 1):
             if self._committed_in[index] >= r.term:
-                break  # a newer leader has committed it: this one was elected late
+                break  # a newer leader has committed this entry, so this leader was elected late
             committed = self._committed[index]
             term = r.log.term_at(index) if index <= r.log.last_index else None
             assert term == committed.term, f"Leader Completeness: n{r.node_id:x}@{r.term} lacks {committed}"
@@ -263,7 +267,7 @@ class ClusterChecker:
         self._checked[r.node_id] = (log.commit_index, log.last_index, log.last_term)
 
     def restarted(self, node_id: NodeId, commit_index: Index) -> None:
-        """The process has restarted, and may have forgotten how far it had committed."""
+        """Record that a node has restarted, and so may have forgotten how far it had committed."""
         self._checked[node_id] = (commit_index, 0, 0)
 
     def _check_quorum(self, r: Raft, disks: dict[NodeId, LogReader]) -> None:

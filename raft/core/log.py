@@ -45,9 +45,9 @@ class RaftLog:
         # The commit index is saved without an fsync of its own: it may be too old, and after a crash even beyond the
         # log (S-49).
         self.commit_index = min(max(commit_index, applied_index), self.last_index)
-        self.applying_index = applied_index  # delivered to the state machine
-        self.applied_index = applied_index  # in the state machine
-        self.applying_bytes = 0  # of applied_index + 1 .. applying_index
+        self.applying_index = applied_index  # the last index that was delivered to the state machine
+        self.applied_index = applied_index  # the last index that the state machine has applied
+        self.applying_bytes = 0  # the size of the entries applied_index + 1 .. applying_index
         self._applying: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each delivered batch
 
     @property
@@ -55,7 +55,7 @@ class RaftLog:
         return self._reader.first_index
 
     def term_at(self, index: Index) -> Term:
-        """The term at first_index - 1 .. last_index. Raises Compacted below."""
+        """Return the term of an index in first_index - 1 .. last_index. Raises Compacted for a lower index."""
         if index == self.last_index:
             return self.last_term
         assert 0 <= index < self.last_index, f"term at {index}: the log ends at {self.last_index}"
@@ -68,7 +68,7 @@ class RaftLog:
         return index <= self.last_index and self.term_at(index) == term
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """Entries low..high, at least one, and no more than `bytes_max` of data. Raises Compacted."""
+        """Return entries from low..high: at least one, and otherwise at most `bytes_max` of data. Raises Compacted."""
         assert low <= high <= self.last_index, f"entries {low}..{high}: the log ends at {self.last_index}"
         stable = self.stable_index
         if low > stable:
@@ -105,9 +105,9 @@ class RaftLog:
         self.last_index = index
 
     def saved(self, entries: list[Entry]) -> None:
-        """`entries` are on disk. Those that are still part of the log are stable now (S-10, S-20)."""
+        """Record that `entries` are on disk. Those that are still part of the log become stable (S-10, S-20)."""
         if not entries or entries[0].index != self.stable_index + 1:
-            return  # the log was cut before them meanwhile
+            return  # the log was truncated before these entries during the save
         same = min(len(entries), len(self._tail))
         # Equal terms at an index mean equal entries up to it, so the highest match decides.
         while same and self._tail[same - 1].term != entries[same - 1].term:
@@ -116,7 +116,7 @@ class RaftLog:
         self.stable_index += same
 
     def restore(self, index: Index, term: Term) -> None:
-        """A snapshot has replaced the whole log, which now starts after index@term (5.3)."""
+        """Restart the log after index@term, because a snapshot has replaced all of it (5.3)."""
         reader = self._reader
         assert (reader.first_index, reader.last_index) == (index + 1, index), (
             f"the stored log ends at {reader.last_index}"

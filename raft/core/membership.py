@@ -38,7 +38,7 @@ def encode_configuration(configuration: Configuration, context: bytes) -> bytes:
 
 
 def decode_configuration(data: bytes) -> tuple[Configuration, bytes]:
-    """The configuration and its context. Raises MalformedMessage, as the bytes may come from a peer."""
+    """Return the configuration and its context. Raises MalformedMessage, as the bytes may come from a peer."""
     if data[:1] != bytes([FORMAT]):
         raise MalformedMessage(f"a configuration of format {data[:1].hex() or 'none'}")
     try:
@@ -60,11 +60,13 @@ def is_valid(entry: Entry) -> bool:
     return True
 
 
-# A change
+# Making a change
 
 
 def propose(r: Raft, change: ConfigurationChange) -> Index:
-    """Begin a change; returns the index of its first entry. Raises NotLeader, ChangeRefused: nothing was appended."""
+    """Begin a change and return the index of its first entry. After NotLeader or ChangeRefused, nothing was
+    appended.
+    """
     if r.role is not Role.LEADER:
         raise NotLeader(f"n{r.node_id:x} is not the leader; leader: n{r.leader_id:x}")
     if r.transfer_target != NO_NODE:
@@ -78,7 +80,9 @@ def propose(r: Raft, change: ConfigurationChange) -> Index:
 
 
 def changed(old: Configuration, change: ConfigurationChange) -> Configuration:
-    """The configuration of the first entry of `change`: a joint one if the voters differ. Raises ChangeRefused."""
+    """Return the configuration of the first entry of `change`, which is joint if the voters differ. Raises
+    ChangeRefused.
+    """
     named = (*change.voters, *change.learners, *change.removed)
     if not named or len(set(named)) < len(named) or not all(0 < node_id < 2**64 for node_id in named):
         raise ChangeRefused(f"{change}: has no valid node IDs, or a duplicate")
@@ -106,7 +110,7 @@ def is_pending(r: Raft) -> bool:
 
 
 def committed(r: Raft) -> None:
-    """The commit index of a leader has moved: if it has committed a step of a change, do the next one."""
+    """Take the next step of a change if the last one is committed. Called when the leader's commit index has moved."""
     index, configuration, context = r.configurations[-1]
     if index > r.log.commit_index:
         return
@@ -118,7 +122,7 @@ def committed(r: Raft) -> None:
 
 
 def tick(r: Raft) -> None:
-    """A leader forgets removed members once they know, or after an election timeout."""
+    """Stop replicating to removed members once they know of their removal, or after an election timeout."""
     index = r.configurations[-1][0]
     for node_id, deadline in list(r.leaving.items()):
         if r.clock >= deadline or r.progress[node_id].commit_told >= index:
@@ -126,17 +130,17 @@ def tick(r: Raft) -> None:
             del r.progress[node_id]
 
 
-# What the log says
+# Following the configurations in the log
 
 
 def appended(r: Raft, entry: Entry) -> None:
-    """A CONFIGURATION entry was appended to our log: it is in force (4.1)."""
+    """Put the configuration of a newly appended entry in force (4.1)."""
     configuration, context = decode_configuration(entry.data)  # `is_valid` has checked it
     _enter(r, entry.index, configuration, context)
 
 
 def truncated(r: Raft, index: Index) -> None:
-    """Our log was cut after `index`: return to the configuration from before."""
+    """Return to the earlier configuration, if necessary, after the log was truncated after `index`."""
     configurations = r.configurations
     if configurations[-1][0] <= index:
         return
@@ -185,7 +189,10 @@ def _enter(r: Raft, index: Index, configuration: Configuration, context: bytes) 
 
 
 def _change_progress(r: Raft, before: Configuration) -> None:
-    """Give new members a progress. Removed ones keep theirs until they know, and we keep ours while we lead."""
+    """Create a Progress for each new member.
+
+    A removed member keeps its Progress until it knows of its removal, and the leader keeps its own while it leads.
+    """
     members = r.configuration.members()
     known = before.members()
     for node_id in known:
@@ -195,10 +202,10 @@ def _change_progress(r: Raft, before: Configuration) -> None:
     for node_id in sorted({*members, *r.leaving, r.node_id}):
         if node_id in r.progress and (node_id in known or node_id not in members):
             progress[node_id] = r.progress[node_id]
-        else:  # it may have been a member before, but nobody knows what it still has
+        else:  # the node may have been a member before, but its log is unknown
             r.leaving.pop(node_id, None)
             progress[node_id] = Progress(node_id, r.log.last_index)
-            progress[node_id].recent_active = True  # give it time to answer before the next check for a quorum
+            progress[node_id].recent_active = True  # give the new member time to respond before the next quorum check
     r.progress = progress
     if r.transfer_target != NO_NODE and not is_voter(r, r.transfer_target):
         trace(r, f"gives up the transfer to n{r.transfer_target:x}: it leaves")

@@ -12,9 +12,9 @@ class Loaded:
     """The stored state that a node starts from."""
 
     hard_state: HardState
-    configuration: Configuration  # as of first_index - 1; CONFIGURATION entries after it change it
-    configuration_entries: list[Entry] = field(default_factory=list)  # all that the log still holds, in order
-    context: bytes = b""  # of the entry that made `configuration`
+    configuration: Configuration  # in force at first_index - 1; later CONFIGURATION entries change it
+    configuration_entries: list[Entry] = field(default_factory=list)  # all such entries that the log holds, in order
+    context: bytes = b""  # the context of the entry that created `configuration`
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "configuration_entries", list(self.configuration_entries))

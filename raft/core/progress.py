@@ -48,21 +48,22 @@ class Progress:
 
     def __init__(self, node_id: NodeId, next_index: Index) -> None:
         self.node_id = node_id
-        self.match_index = 0  # up to here its log equals ours and is on its disk; only grows in a term
+        self.match_index = 0  # the member's log equals ours and is on its disk up to here; only grows in a term
         self.next_index = next_index  # first index not yet sent; always > match_index
         self.state = ProgressState.PROBE
-        self.snapshot_index = 0  # SNAPSHOT: it needs a snapshot of this index at least; else 0
-        self.snapshot_term = 0  # the term there
+        self.snapshot_index = 0  # SNAPSHOT: the member needs a snapshot of at least this index; otherwise 0
+        self.snapshot_term = 0  # the term of the entry at snapshot_index
         self.probe_sent = False  # PROBE: an append is under way
         self.probe_due = False  # REPLICATE: an append may have been lost; send one to find out, even if it is empty
-        self.overdue = False  # an append was unanswered when the heartbeat interval began, and none was answered since
-        self.recent_active = False  # it was heard since the last check for a quorum
-        self.commit_told = 0  # the highest commit index that it was sent and could use
-        self.round_sent = 0  # the newest read round that it was sent
-        self.echoed_round = 0  # the newest read round that it has echoed
-        self.lease_clock = -INDEX_MAX  # for lease reads: our clock when the newest round began that it has echoed
+        # An append was unacknowledged when the heartbeat interval began, and none has been acknowledged since
+        self.overdue = False
+        self.recent_active = False  # the member has responded since the last quorum check
+        self.commit_told = 0  # the highest commit index that the member was sent and could use
+        self.round_sent = 0  # the newest read round that the member was sent
+        self.echoed_round = 0  # the newest read round that the member has echoed
+        self.lease_clock = -INDEX_MAX  # for lease reads: our clock at the start of the newest echoed round
         self.inflight_bytes = 0
-        self._inflight: deque[tuple[Index, int]] = deque()  # (last index, bytes) of appends not yet answered
+        self._inflight: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each unacknowledged append
 
     @property
     def unanswered(self) -> bool:
@@ -113,6 +114,6 @@ class Progress:
         self.snapshot_term = snapshot_term
 
     def snapshot_failed(self) -> None:
-        """Find out again what it needs once it has answered a heartbeat: it may be down."""
+        """Go back to probing, but only after the member has responded to a heartbeat, since it may be down."""
         self.become_probe(self.match_index + 1)
         self.probe_sent = True

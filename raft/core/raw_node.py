@@ -68,7 +68,10 @@ class RawNode(Copyable):
 
     @property
     def configurations(self) -> list[tuple[Index, Configuration, bytes]]:
-        """(index, configuration, context), oldest first: the one in force at first_index - 1, then each entry's."""
+        """The configurations as (index, configuration, context), oldest first.
+
+        The first is in force at first_index - 1, and each of the others comes from an entry of the log.
+        """
         membership.compacted(self._raft)
         return list(self._raft.configurations)
 
@@ -178,7 +181,7 @@ class RawNode(Copyable):
             entries = log.unstable_entries()
             if log.can_apply(apply_bytes_max):
                 committed = log.take_committed(apply_bytes_max)
-        else:  # it replaces log and state, so there is nothing else to store or to apply
+        else:  # the snapshot replaces the log and the state, so there is nothing else to store or apply
             hard_state = self._given = HardState(r.term, r.vote, snapshot.index)
             must_sync = True
         ready = self._in_flight = Ready(

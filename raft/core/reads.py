@@ -33,7 +33,9 @@ from raft.types import INDEX_MAX, NO_NODE, Index, NodeId, ReadState, Role
 
 
 def read_index(r: Raft) -> int | None:
-    """Ask for a round. All reads before the next Ready share it. Returns None when no leader is known."""
+    """Request a read round, which all reads before the next Ready share. Return its context, or None without
+    a leader.
+    """
     if r.leader_id == NO_NODE:
         return None
     if r.read_context is None:
@@ -55,7 +57,7 @@ def handle_read_index_response(r: Raft, m: ReadIndexResponse) -> None:
 
 
 def can_begin(r: Raft) -> bool:
-    """Whether reads wait and may be answered.
+    """Whether reads are waiting and a round may begin for them.
 
     A new leader does not know everything that its predecessor has committed until an entry of its own term is
     committed. Reads wait for that (6.4, S-37).
@@ -82,7 +84,7 @@ def begin(r: Raft) -> None:
 
 
 def echoed(r: Raft, sender: NodeId, read_round: int) -> None:
-    """`sender` still followed us when it answered."""
+    """Record that `sender` has echoed a round, which shows that it still followed this leader then."""
     if read_round > r.progress[sender].echoed_round:
         r.progress[sender].echoed_round = read_round
         for number, clock in r.round_clocks:  # this is empty without lease reads
@@ -103,7 +105,9 @@ def confirm(r: Raft) -> None:
 
 
 def tick(r: Raft) -> None:
-    """A leader's heartbeat interval begins: with lease reads, begin a round to renew the lease."""
+    """With lease reads, begin a round to renew the lease. Called at the start of each of a leader's heartbeat
+    intervals.
+    """
     if r.config.lease_reads:
         r.read_round += 1
         r.round_clocks.append((r.read_round, r.clock))
@@ -111,7 +115,7 @@ def tick(r: Raft) -> None:
 
 
 def holds_lease(r: Raft) -> bool:
-    """Whether nobody else can have been elected, as far as the clocks can be trusted."""
+    """Whether no other leader can have been elected, as far as the clocks can be trusted."""
     if not r.config.lease_reads or r.role is not Role.LEADER or r.handed_over or r.transfer_target != NO_NODE:
         return False
     clocks = {peer.node_id: peer.lease_clock for peer in r.progress.values()}

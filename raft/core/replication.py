@@ -18,7 +18,7 @@ from raft.types import NO_NODE, Entry, Index, Role
 
 
 def propose(r: Raft, data: Sequence[bytes]) -> None:
-    """Append one COMMAND entry for each item. Raises NotLeader, TooManyProposals: then nothing was appended."""
+    """Append one COMMAND entry for each item. After NotLeader or TooManyProposals, nothing was appended."""
     if r.role is not Role.LEADER:
         raise NotLeader(f"n{r.node_id:x} is not the leader; leader: n{r.leader_id:x}")
     if r.transfer_target != NO_NODE:
@@ -29,7 +29,7 @@ def propose(r: Raft, data: Sequence[bytes]) -> None:
     size = 0
     for item in data:
         size += len(item)
-    # When nothing waits, a proposal of any size is taken: otherwise a very large one could never be stored.
+    # With nothing uncommitted, a proposal of any size is accepted. Otherwise a very large one could never be stored.
     if r.uncommitted and r.uncommitted_bytes + size > r.config.uncommitted_bytes_max:
         raise TooManyProposals(f"{r.uncommitted_bytes} bytes are waiting for a quorum")
     index = r.log.last_index
@@ -44,7 +44,7 @@ def propose(r: Raft, data: Sequence[bytes]) -> None:
 
 
 def flush(r: Raft) -> None:
-    """Send every member what it has not been told yet, by id."""
+    """Send each member, in the order of their IDs, whatever it has not been sent yet."""
     assert r.role is Role.LEADER, "only a leader replicates"
     r.send_due = False
     for peer in r.progress.values():
@@ -64,7 +64,7 @@ def flush(r: Raft) -> None:
 
 
 def handle_append_entries_response(r: Raft, m: AppendEntriesResponse) -> bool:
-    """A member says how far its log is. Returns whether the commit index moved."""
+    """Record how far a member's log matches. Return whether the commit index moved."""
     peer = r.progress[m.sender]
     peer.recent_active = True
     peer.overdue = False
@@ -72,14 +72,14 @@ def handle_append_entries_response(r: Raft, m: AppendEntriesResponse) -> bool:
         _handle_rejection(r, peer, m)
         return False
     peer.accept(m.match_index)
-    # If others have committed the entry already, this member can be told now that it has it too.
+    # If a quorum has committed the entries without this member, it can be sent the commit index now that it has them.
     if peer.next_index <= r.log.last_index or peer.commit_told < min(r.log.commit_index, peer.match_index):
         r.send_due = True
     return _advance(r, m.match_index)
 
 
 def handle_heartbeat_response(r: Raft, m: HeartbeatResponse) -> None:
-    """The member is there. If it has left an append unanswered for long, that may be lost: ask again with a new one."""
+    """Record that the member is alive. An overdue append may have been lost, so probe the member with a new one."""
     peer = r.progress[m.sender]
     peer.recent_active = True
     if peer.overdue:
@@ -90,7 +90,7 @@ def handle_heartbeat_response(r: Raft, m: HeartbeatResponse) -> None:
 
 
 def handle_saved(r: Raft) -> bool:
-    """Our own disk counts like that of any member (10.2.1). Returns whether the commit index moved."""
+    """Count the leader's own disk like that of any member (10.2.1). Return whether the commit index moved."""
     r.progress[r.node_id].accept(r.log.stable_index)
     return _advance(r, r.log.stable_index)
 
@@ -132,7 +132,7 @@ def _handle_rejection(r: Raft, peer: Progress, m: AppendEntriesResponse) -> None
 
 
 def _maybe_send_append(r: Raft, peer: Progress) -> bool:
-    """Send entries that the member needs, unless it must answer first. If more are left, the next flush sends them."""
+    """Send the entries that the member needs, unless it must respond first. The next flush sends any that are left."""
     last_index = r.log.last_index
     wanted = peer.next_index <= last_index
     if peer.state is ProgressState.REPLICATE:
@@ -178,7 +178,9 @@ def _maybe_send_append(r: Raft, peer: Progress) -> bool:
 
 
 def _probe_snapshot(r: Raft, peer: Progress) -> None:
-    """Ask whether the member has installed the snapshot, as its acknowledgement may be lost. A refusal is ignored."""
+    """Probe whether the member has installed the snapshot, as its acknowledgement may be lost. A rejection is
+    ignored.
+    """
     prev_index, prev_term = peer.snapshot_index, peer.snapshot_term
     send(r, AppendEntries(peer.node_id, r.node_id, r.term, prev_index, prev_term, [], r.log.commit_index))
 

@@ -28,7 +28,7 @@ def become_follower(r: Raft, term: Term, leader_id: NodeId) -> None:
 
 
 def become_pre_candidate(r: Raft) -> None:
-    """Ask whether an election could be won. Term and vote stay as they are (9.6)."""
+    """Become a pre-candidate, which checks whether it could win an election. Term and vote do not change (9.6)."""
     assert r.role is not Role.LEADER, "a leader does not campaign"
     _reset(r, r.term)  # forget the old leader and the votes of an earlier campaign (S-06)
     r.role = Role.PRE_CANDIDATE
@@ -62,7 +62,9 @@ def become_leader(r: Raft) -> None:
 
 
 def reset_election_timer(r: Raft) -> None:
-    """The timeout is random, so that split votes are rare and do not repeat for ever (3.4)."""
+    """Restart the election timer. Its timeout is random, so that split votes are rare and do not repeat
+    forever (3.4).
+    """
     election_ticks = r.config.election_ticks
     r.election_elapsed = 0
     r.election_timeout = election_ticks + r.rng.below(election_ticks)

@@ -37,7 +37,7 @@ def handle_install_snapshot(r: Raft, m: InstallSnapshot) -> None:
 
 
 def installed(r: Raft, snapshot: SnapshotMeta) -> None:
-    """`snapshot` is installed: it has replaced the state and the log."""
+    """Record that `snapshot` is installed, and has replaced the state and the log."""
     assert snapshot is r.snapshot, f"installed {snapshot}, not {r.snapshot}"
     assert snapshot.index > r.log.commit_index, f"{snapshot} takes back commit {r.log.commit_index}"
     r.snapshot = None
@@ -48,7 +48,7 @@ def installed(r: Raft, snapshot: SnapshotMeta) -> None:
 
 
 def failed(r: Raft, node_id: NodeId) -> None:
-    """The transfer to `node_id` has ended, and the member has not acknowledged the snapshot."""
+    """Record that the transfer to `node_id` has finished without the member acknowledging the snapshot."""
     peer = r.progress.get(node_id)
     if peer is not None and peer.snapshot_index:
         trace(r, f"n{node_id:x} has got no snapshot")

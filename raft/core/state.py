@@ -15,8 +15,8 @@ from raft.core.progress import Progress
 from raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
 from raft.types import NO_NODE, Configuration, Entry, HardState, Index, NodeId, ReadState, Role, SnapshotMeta, Term
 
-READS_WAITING_MAX = 4096  # reads without a round; beyond this the oldest is dropped, and its caller retries
-READ_ROUNDS_MAX = 1024  # rounds that are not confirmed yet; likewise
+READS_WAITING_MAX = 4096  # the limit on reads without a round; beyond it the oldest is dropped, and its caller retries
+READ_ROUNDS_MAX = 1024  # the limit on unconfirmed rounds; beyond it the oldest is dropped
 
 
 @final
@@ -96,35 +96,36 @@ class Raft:
         self.rng = rng
         self.tracer = tracer
         self.log = log
-        # Each with the index of its entry and its context. The last one is in force, committed or not (4.1). The older
-        # ones are kept for a truncation or a snapshot; the first is that of first_index - 1.
+        # The configurations, each with the index of its entry and its context. The last one is in force, committed or
+        # not (4.1). The older ones are kept for a truncation or a snapshot; the first is in force at first_index - 1.
         self.configurations = configurations
         self.configuration = configurations[-1][1]
-        self.snapshot: SnapshotMeta | None = None  # it has arrived and is about to replace our log
+        self.snapshot: SnapshotMeta | None = None  # a received snapshot that is about to replace our log
 
-        self.term: Term = state.term  # the latest that we have seen
-        self.vote: NodeId = state.vote  # in this term; never changed once it is given
+        self.term: Term = state.term  # the latest term that we have seen
+        self.vote: NodeId = state.vote  # our vote in this term; it never changes once it is given
         self.saved_state = state  # what is on our disk
         self.role = Role.FOLLOWER
-        self.leader_id: NodeId = NO_NODE  # of this term, if we know it
+        self.leader_id: NodeId = NO_NODE  # the leader of this term, if we know it
         self.lost_index: Index = 0  # a leader has our acknowledgement of this entry, but our log ends before it
         self.replicated_index: Index = 0  # every member has the log up to here on its disk; only grows in a term
 
         self.clock = 0  # ticks since the start, including those of a stall
         self.election_elapsed = 0  # ticks since contact with a leader; on a leader, since its last quorum check
-        self.election_timeout = 0  # ticks; a new random number each time
+        self.election_timeout = 0  # in ticks; drawn at random at each reset of the timer
         self.heartbeat_elapsed = 0
-        self.leader_lost = False  # its process is gone, so elections need not be held off any more (6.2)
+        self.leader_lost = False  # the leader's process has exited, so elections need not be held off (6.2)
         # With lease reads: until `promised_until` we vote for nobody but `promised_to`. After a start we do not know
         # what we have promised, so we vote for nobody for an election timeout.
         self.promised_until = config.election_ticks
         self.promised_to: NodeId = NO_NODE
-        self.votes: dict[NodeId, bool] = {}  # of a candidate: the first answer of each voter (S-03)
+        self.votes: dict[NodeId, bool] = {}  # on a candidate: the first response of each voter (S-03)
 
-        # Only a leader uses what follows, and begins each term with it empty.
-        self.progress: dict[NodeId, Progress] = {}  # of every member by id, including ourselves
-        self.leaving: dict[NodeId, int] = {}  # removed members that do not know yet -> when to give up (`clock`)
-        self.snapshots_to_send: list[NodeId] = []  # for the next Ready
+        # Only a leader uses the following fields, which are reset for each term.
+        self.progress: dict[NodeId, Progress] = {}  # by ID, for every member including the leader
+        # Removed members that do not know it yet, with the `clock` at which to give up
+        self.leaving: dict[NodeId, int] = {}
+        self.snapshots_to_send: list[NodeId] = []  # the members that the next Ready names as needing a snapshot
         self.noop_index: Index = 0  # the first entry of our term
         self.uncommitted: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each uncommitted batch
         self.uncommitted_bytes = 0
@@ -138,14 +139,15 @@ class Raft:
         # For lease reads: how old a quorum's echo may be, and when each of the last rounds began (number, clock).
         self.lease_ticks = int((config.election_ticks - 1) * (1 - config.lease_read_drift) - 1)
         self.round_clocks: deque[tuple[int, int]] = deque(maxlen=config.election_ticks)
-        self.read_rounds: deque[ReadRound] = deque(maxlen=READ_ROUNDS_MAX)  # not confirmed yet, oldest first
-        self.reads_waiting: deque[tuple[NodeId, int]] = deque(maxlen=READS_WAITING_MAX)  # for the next round
+        self.read_rounds: deque[ReadRound] = deque(maxlen=READ_ROUNDS_MAX)  # the unconfirmed rounds, oldest first
+        # The reads that wait for the next round
+        self.reads_waiting: deque[tuple[NodeId, int]] = deque(maxlen=READS_WAITING_MAX)
 
         # A late response must not confirm a newer read (S-38). So a context is never reused, not even after a restart,
         # and responses to contexts that this process has not requested are dropped.
         self.first_context = rng.below(2**62)
         self.next_context = self.first_context
-        self.read_context: int | None = None  # of the reads requested since the last Ready
+        self.read_context: int | None = None  # the context of the reads requested since the last Ready
 
         # For the next Ready.
         self.messages: list[Message] = []
@@ -154,7 +156,7 @@ class Raft:
 
 
 def send(r: Raft, message: Message) -> None:
-    """Put a message into the next Ready: before or after its save."""
+    """Put a message into the next Ready, to be sent either before or after the save."""
     assert message.to != r.node_id, "a message to ourselves"
     if (
         isinstance(message, (AppendEntriesResponse, RequestVote, RequestVoteResponse))

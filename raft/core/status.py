@@ -15,8 +15,8 @@ class ProgressStatus:
     state: ProgressState
     recent_active: bool
     inflight_count: int  # unacknowledged appends
-    inflight_bytes: int  # the data of their entries
-    snapshot_index: Index  # it needs a snapshot of at least this index; 0: it needs none
+    inflight_bytes: int  # the size of the entries in the unacknowledged appends
+    snapshot_index: Index  # the member needs a snapshot of at least this index; 0 if it needs none
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,8 @@ class Status:
     last_index: Index
     last_term: Term
     replicated_index: Index  # every member is known to have the log up to here on its disk
-    progress: dict[NodeId, ProgressStatus]  # of all members, if this node leads; else empty
+    # The progress of all members if this node is the leader, and otherwise empty
+    progress: dict[NodeId, ProgressStatus]
     read_pending: int  # read rounds that wait for a quorum, and reads that wait for a round
     uncommitted_bytes: int
     configuration: Configuration  # the newest in the log, committed or not

@@ -72,14 +72,14 @@ def tick(r: Raft, passed: int) -> None:
 
 
 def flush(r: Raft) -> None:
-    """Messages are about to leave: begin a read round, so that they carry it."""
+    """Build the outgoing messages. A read round begins first, so that they carry its number."""
     reads.begin(r)
     if r.send_due or r.heartbeat_due:
         replication.flush(r)
 
 
 def saved(r: Raft, hard_state: HardState | None, entries: list[Entry], snapshot: SnapshotMeta | None) -> None:
-    """All of this is on our disk."""
+    """Record that the hard state, the entries and the snapshot are on our disk."""
     if hard_state is not None:
         r.saved_state = hard_state
     if snapshot is not None:
@@ -111,7 +111,9 @@ def _step_leader(r: Raft, m: Message) -> None:
 
 
 def _step_follower(r: Raft, m: Message) -> None:
-    """For followers and both kinds of candidates: they differ only in the responses they wait for."""
+    """Handle a message on a follower, pre-candidate or candidate. These differ only in the responses that they wait
+    for.
+    """
     if isinstance(m, FROM_LEADER):
         if r.leader_id != m.sender:
             if r.leader_id != NO_NODE:
@@ -137,8 +139,10 @@ def _step_follower(r: Raft, m: Message) -> None:
 
 
 def _answer_old_term(r: Raft, m: Message) -> None:
-    """Tell a sender in an older term what ours is (3.3). If it leads, it steps down, which also frees a candidate
-    that everybody else ignores (S-06). Responses of an older term are late and are dropped."""
+    """Tell a sender in an older term the current term (3.3). Late responses from an older term are dropped.
+
+    A sender that is a leader then steps down, which also frees a candidate that all others ignore (S-06).
+    """
     if isinstance(m, RequestVote):
         election.refuse(r, m)
     elif isinstance(m, AppendEntries):
@@ -181,7 +185,7 @@ def _fault_in_rare(r: Raft, m: Message) -> str:
     if isinstance(m, RequestVote):
         return "negative index" if m.last_index < 0 or m.last_term < 0 else ""
     if isinstance(m, ReadIndexResponse):
-        # A round from before our last restart confirms no read of now, even if its number is higher.
+        # A round from before our last restart cannot confirm a current read, even if its context is higher.
         asked = r.first_context <= m.context < r.next_context
         return "" if asked and m.index >= 0 else f"context {m.context} was never asked for"
     if isinstance(m, InstallSnapshot):

@@ -31,7 +31,7 @@ def transfer_leadership(r: Raft, to: NodeId) -> None:
 
 
 def acknowledged(r: Raft, sender: NodeId) -> None:
-    """`sender` has acknowledged entries. If it is the target, its log may be up to date now."""
+    """Tell the transfer's target to campaign, if it is `sender` and its acknowledgement shows that it has caught up."""
     if sender == r.transfer_target:
         _maybe_time_out_target(r)
 
@@ -44,7 +44,7 @@ def tick(r: Raft) -> None:
         trace(r, f"gives up the transfer to n{r.transfer_target:x}")
         r.transfer_target = NO_NODE
         if not is_voter(r, r.node_id) and r.configurations[-1][0] <= r.log.commit_index:
-            become_follower(r, r.term, NO_NODE)  # we are no voter any more, so we must not go on leading (4.2.2)
+            become_follower(r, r.term, NO_NODE)  # we are no longer a voter, so we must not go on leading (4.2.2)
 
 
 def handle_timeout_now(r: Raft, m: TimeoutNow) -> None:
@@ -64,7 +64,9 @@ def _maybe_time_out_target(r: Raft) -> bool:
 
 
 def _best_target(r: Raft) -> NodeId:
-    """The voter with the longest log. Among equals, one that was heard lately, as others may be dead."""
+    """Return the voter with the longest log. Among equals, prefer one that has responded lately, as others
+    may be down.
+    """
     best = NO_NODE
     best_rank = (-1, False)
     for peer in r.progress.values():

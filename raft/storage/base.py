@@ -20,7 +20,7 @@ __all__ = ["Loaded", "LogStorage", "state_after_reset"]
 class LogStorage(LogReader):
     """A LogReader that can be written to. tests/raft/test_storage.py tests all implementations."""
 
-    written_bytes = 0  # of records since it was opened, for a log on disk
+    written_bytes = 0  # the size of the records written since the log was opened; only a log on disk counts it
 
     @abstractmethod
     def load(self) -> Loaded:

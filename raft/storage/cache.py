@@ -1,4 +1,4 @@
-"""A size-bounded cache of the newest entries, which most reads for followers and for apply request."""
+"""A size-bounded cache of the newest entries. Most reads, for replication and for applying, request these."""
 
 from typing import Final, final
 
@@ -18,7 +18,9 @@ class EntryCache:
         self._entries: dict[Index, Entry] = {}
 
     def run(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """Entries from `low` on, up to `high`, to the first that is missing, or to the one that exceeds `bytes_max`."""
+        """Return consecutive entries from `low` to `high`. Stop before a missing entry, or after one that exceeds
+        `bytes_max`.
+        """
         entries = self._entries
         found: list[Entry] = []
         for index in range(low, high + 1):
@@ -32,7 +34,7 @@ class EntryCache:
         return found
 
     def add(self, entries: list[Entry]) -> None:
-        """`entries` must follow the newest one that is here."""
+        """Add `entries`, which must follow the newest cached entry."""
         if not self._entries:
             self._low = entries[0].index
         assert entries[0].index == self._low + len(self._entries), f"gap in the cache before {entries[0]}"

@@ -44,14 +44,16 @@ CACHE_BYTES: Final = 16 * 1024 * 1024
 # a thousand small fsyncs also has to store a new file size. That costs less than a thread that fills the next segment
 # and competes for the disk (bench/wal_sync.py measures both).
 _FILL: Final = memoryview(bytes(256 * 1024))
-_LARGE_BYTES: Final = 64 * 1024  # for such a batch, writing it twice costs more than a new file size
-_PAGE: Final = 4096  # zeros end with a page, so the kernel need not read the rest of it from a file that is reused
+# A batch this large gets few zeros: filling its space first costs more than a new file size
+_LARGE_BYTES: Final = 64 * 1024
+_PAGE: Final = 4096  # the zeros end at a page boundary, so the kernel need not read the rest of a reused file's page
 
 
 class DiskLog(Copyable):
     """The implementation of SegmentedStorage.
 
-    It is no LogStorage itself: a compiled class with a plain base takes weak references but never clears them.
+    It does not inherit from LogStorage, because a compiled class with an uncompiled base accepts weak references but
+    never clears them.
     """
 
     def __init__(
@@ -71,11 +73,11 @@ class DiskLog(Copyable):
         self._broken: StorageError | None = None
         self._segments: list[Segment] = []  # oldest first; empty until the first reset
         self._hard_state = HardState(0, NO_NODE, 0)
-        self._compacted: tuple[Index, Term] = (0, 0)  # the log starts after it
+        self._compacted: tuple[Index, Term] = (0, 0)  # the log starts after this index and term
         self._configuration = Configuration(())  # in force at _compacted
         self._context = b""
         self._last_index = 0
-        self._chain = 0  # crc of the last record
+        self._chain = 0  # the CRC of the last record
         self._batch = 0  # the last segment is durable up to here; the batch of the next fsync begins here
         self._sealed_below = 0  # segments with a lower id are deleted instead of being reused
         self._cache = EntryCache(cache_bytes)
@@ -126,7 +128,7 @@ class DiskLog(Copyable):
         except OSError as error:
             raise self._fail(f"read of {segment.path}", error) from error
         except Corrupt as error:
-            if low < self.first_index:  # its file has been reused during the read
+            if low < self.first_index:  # the segment's file was compacted and reused during the read
                 raise Compacted(f"entry {low} has just been compacted") from None
             self._broken = error
             raise
@@ -323,7 +325,10 @@ class DiskLog(Copyable):
             raise self._fail("compact", error) from error
 
     def seal(self) -> None:
-        """Continue in a new file. It is not a spare, whose end would keep old entries. Not during a `compact`."""
+        """Continue the log in a new file, not in a spare, which would keep old entries at its end.
+
+        Do not call this during a `compact`.
+        """
         with self._writing:
             self._check()
             try:
@@ -374,7 +379,7 @@ class DiskLog(Copyable):
 
     def _load(self, recovery: Recovery) -> None:
         self._directory.lock()
-        self._segments = recovery.segments  # now, so that close() finds them if recovery fails
+        self._segments = recovery.segments  # set before the recovery, so that close() finds the segments if it fails
         recovery.run()
         self._hard_state, self._compacted = recovery.hard_state, recovery.compacted
         self._configuration, self._context = recovery.configuration, recovery.context

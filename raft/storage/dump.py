@@ -39,7 +39,7 @@ class Record:
     type: RecordType
     index: Index
     term: Term
-    kind: EntryKind  # of an ENTRY
+    kind: EntryKind  # only meaningful in an ENTRY record
     body: bytes
 
 
@@ -57,7 +57,8 @@ class LogImage:
     context: bytes = b""
     last_index: Index = 0
     last_term: Term = 0
-    _places: dict[Index, tuple[Path, int, int, Term, int]] = field(default_factory=dict)  # in ascending order
+    # Each entry's file, offset, length, term and kind, in ascending order of index
+    _places: dict[Index, tuple[Path, int, int, Term, int]] = field(default_factory=dict)
 
     @property
     def first_index(self) -> Index:
@@ -78,7 +79,7 @@ class LogImage:
             data = path.read_bytes()
             read = decode_origin(data)
             yield _origin_record(path, data, read)
-            with suppress(Malformed):  # it is in `problems`
+            with suppress(Malformed):  # `problems` already reports the malformed record
                 yield from _records(path, data, read)
 
     def _take(self, record: Record) -> None:
@@ -137,7 +138,7 @@ def read_log(path: Path) -> LogImage:
 
 
 def _origins(image: LogImage, files: list[Path]) -> list[tuple[Path, OriginRead]]:
-    """The origins of the segments in use: since the last RESET, without a gap."""
+    """Return the origins of the segments in use: those since the last RESET or gap."""
     found: list[tuple[Path, OriginRead]] = []
     for file in reversed(files):
         try:
@@ -171,7 +172,9 @@ def _origin_record(path: Path, data: bytes, read: OriginRead) -> Record:
 
 
 def _records(path: Path, data: bytes, read: OriginRead) -> Iterator[Record]:
-    """The records up to the first bad one. Raises Malformed at one that is intact, but that recovery would refuse."""
+    """Yield the records up to the first invalid one. Raises Malformed at an intact record that recovery would
+    refuse.
+    """
     offset, chain, tag, last = read.end, read.crc, read.origin.tag, read.origin.base_index
     while offset + HEAD_SIZE <= len(data):
         crc, previous, found_tag, _, length, type_, kind, _, index, term = HEAD.unpack_from(data, offset)

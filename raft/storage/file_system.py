@@ -41,7 +41,7 @@ class File(ABC):
 
     @abstractmethod
     def pread(self, length: int, offset: int) -> bytes:
-        """Up to `length` bytes: fewer only at the end of the file."""
+        """Read `length` bytes, or fewer at the end of the file."""
 
     @abstractmethod
     def fdatasync(self) -> None: ...
@@ -59,7 +59,7 @@ class File(ABC):
 class FileSystem(ABC):
     @abstractmethod
     def make_directory(self, path: Path) -> None:
-        """Create it (0700) and its missing parents, durably. Does nothing if it exists."""
+        """Durably create a directory (0700) and its missing parents. Does nothing if it exists."""
 
     @abstractmethod
     def names(self, path: Path) -> list[str]:
@@ -87,7 +87,7 @@ class FileSystem(ABC):
 
     @abstractmethod
     def random_tag(self) -> int:
-        """64 bits that no client can guess."""
+        """Return 64 random bits that no client can guess."""
 
 
 @final
@@ -112,7 +112,7 @@ class OsFile(File):
             offset += size
 
     def _write_rest(self, rest: memoryview, offset: int) -> None:
-        """A write may be short. If something is wrong, such as a full disk, the next call raises it."""
+        """Complete a short write. If it had a cause such as a full disk, the next write raises that error."""
         while rest:
             written = os.pwrite(self._descriptor, rest, offset)
             rest = rest[written:]

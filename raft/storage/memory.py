@@ -30,7 +30,7 @@ class MemoryStorage(LogStorage):
 
     @property
     def hard_state(self) -> HardState:
-        """The one that was saved last."""
+        """The hard state that was saved last."""
         return self._hard_state
 
     def term_at(self, index: Index) -> Term:
@@ -92,4 +92,4 @@ class MemoryStorage(LogStorage):
         return sum(len(entry.data) for entry in self._entries)
 
     def close(self) -> None:
-        """The content stays for the next `load`."""
+        """Do nothing, so that the content stays for the next `load`."""

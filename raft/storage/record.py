@@ -32,12 +32,12 @@ from zlib import crc32
 from raft.types import Configuration, EntryKind, HardState, Index, Term
 
 FORMAT: Final = 2
-FORMATS: Final = (1, FORMAT)  # that can be read; in format 1 every context is empty
+FORMATS: Final = (1, FORMAT)  # the formats that can be read; in format 1 every context is empty
 MAGIC: Final = b"raft-log"
 PREFIX: Final = Struct("<8sII")
 HEAD: Final = Struct("<IIQIIBBHQQ")
 HEAD_CRC: Final = Struct("<I")
-HEAD_REST: Final = Struct("<IQIIBBHQQ")  # what the crc covers of the head
+HEAD_REST: Final = Struct("<IQIIBBHQQ")  # the part of the head that the CRC covers
 VOTE: Final = Struct("<Q")
 _ORIGIN: Final = Struct("<QQQQQQ")
 
@@ -55,7 +55,7 @@ class RecordType(IntEnum):
     COMPACT = 6
 
 
-ENTRY: Final = int(RecordType.ENTRY)  # plain int: compared once per record
+ENTRY: Final = int(RecordType.ENTRY)  # a plain int, because it is compared for every record
 KINDS: Final = frozenset(int(kind) for kind in EntryKind)
 
 
@@ -82,14 +82,14 @@ class Origin:
 def encode_head(
     previous: int, tag: int, batch: int, type_: int, index: Index, term: Term, body: bytes = b"", kind: int = 0
 ) -> tuple[int, bytes]:
-    """The crc and the head of a record. On disk the body follows the head."""
+    """Return the CRC and the head of a record. On disk the body follows the head."""
     rest = HEAD_REST.pack(previous, tag, batch, len(body), type_, kind, 0, index, term)
     crc = crc32(body, crc32(rest))
     return crc, HEAD_CRC.pack(crc) + rest
 
 
 def decode_configuration(body: bytes) -> tuple[Configuration, bytes]:
-    """The configuration, and the context that follows it."""
+    """Return the configuration and the context that follows it. Raises Malformed."""
     try:
         return Configuration.unpack(body)
     except ValueError as error:
@@ -97,7 +97,7 @@ def decode_configuration(body: bytes) -> tuple[Configuration, bytes]:
 
 
 def encode_origin(origin: Origin, previous: int) -> tuple[int, bytes]:
-    """The crc of the first record, which the next one repeats, and the first bytes of a segment."""
+    """Return the CRC of the origin record, which the next record repeats, and the first bytes of the segment."""
     state = origin.hard_state
     body = (
         _ORIGIN.pack(
@@ -113,7 +113,7 @@ def encode_origin(origin: Origin, previous: int) -> tuple[int, bytes]:
 
 
 def decode_format(data: bytes) -> int:
-    """The format number of a segment. Its place is the same in all formats."""
+    """Return the format number of a segment, which is at the same position in all formats."""
     if len(data) < PREFIX.size:
         raise Malformed("the file is too short")
     magic, format_, crc = PREFIX.unpack_from(data)
@@ -125,13 +125,13 @@ def decode_format(data: bytes) -> int:
 @dataclass(frozen=True, slots=True)
 class OriginRead:
     origin: Origin
-    previous: int  # must be the last crc of the segment before
-    crc: int  # the first record continues from it
-    end: int  # where that record starts
+    previous: int  # must equal the last CRC of the previous segment
+    crc: int  # the origin's CRC, which the next record repeats
+    end: int  # the offset of the next record
 
 
 def origin_size(data: bytes) -> int:
-    """How many bytes the origin of a segment takes, from the first PREFIX.size + HEAD_SIZE bytes of the segment."""
+    """Return the size of a segment's origin, given the first PREFIX.size + HEAD_SIZE bytes of the segment."""
     if len(data) < PREFIX.size + HEAD_SIZE:
         raise Malformed("the file is too short")
     length = HEAD.unpack_from(data, PREFIX.size)[4]
@@ -168,7 +168,7 @@ def decode_origin(data: bytes) -> OriginRead:
 
 
 def find_later_batch(data: bytes, offset: int, tag: int) -> int | None:
-    """The offset of a good record whose batch begins after `offset`, if there is one."""
+    """Return the offset of a valid record whose batch begins after `offset`, or None."""
     needle = tag.to_bytes(8, "little")
     view = memoryview(data)
     found = data.find(needle, offset + _TAG_OFFSET)

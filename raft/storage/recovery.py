@@ -34,7 +34,7 @@ from raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, Inde
 
 @final
 class Recovery:
-    """After `run`, the attributes describe the log as it is on disk."""
+    """Recovers a log directory. After `run`, the attributes describe the log as it is on disk."""
 
     def __init__(self, directory: LogDirectory) -> None:
         self._directory = directory
@@ -49,7 +49,7 @@ class Recovery:
         self.batch = 0  # the offset up to which the last segment is durable
 
     def run(self) -> None:
-        """Raises Corrupt, UnknownFormat or OSError."""
+        """Replay the segments and repair a torn write. Raises Corrupt, UnknownFormat or OSError."""
         data = b""
         for segment, read in self._open_needed():
             data = self._replay(segment, read)

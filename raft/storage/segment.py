@@ -15,7 +15,7 @@ from raft.storage.file_system import File
 from raft.storage.record import ENTRY, HEAD, HEAD_SIZE
 from raft.types import Entry, EntryKind, Index
 
-_GAP_MAX: Final = 4096  # dead bytes between two entries that are read along, to save a second read
+_GAP_MAX: Final = 4096  # up to this many unused bytes between two entries are read too, to save a second read
 
 
 def corrupt_log(path: Path, offset: int, what: str) -> Corrupt:
@@ -36,10 +36,10 @@ class Segment:
         self.path = path
         self.file = file
         self.start = start  # the index of its first entry, or of the next one to come when it has none
-        self.begin = end  # where its first record goes
-        self.end = end  # where the next record goes
-        self.filled = filled  # there are zeros from `end` to here; a reused file has its old content behind them
-        self.terms = array("Q")  # of entry start + i
+        self.begin = end  # the offset of the first record after the origin
+        self.end = end  # the offset for the next record
+        self.filled = filled  # there are zeros from `end` to here; a reused file has its old content after them
+        self.terms = array("Q")  # item i of each array describes entry start + i
         self.offsets = array("I")
         self.lengths = array("I")
 
@@ -54,7 +54,7 @@ class Segment:
         self.start = min(self.start, index + 1)
 
     def bytes_after(self, index: Index) -> int:
-        """How many bytes of the file follow entry `index`: all of them when index < start."""
+        """Return how many bytes of the file follow entry `index`, which is all of them if index < start."""
         following = index + 1 - self.start
         if following >= len(self.offsets) or not self.offsets:
             return 0

@@ -27,7 +27,7 @@ from raft.ready import Ready
 from raft.storage.memory import MemoryStorage
 from raft.types import Configuration, ConfigurationChange, Entry, EntryKind, Index, NodeId, Role
 
-SETTLE_STEPS_MAX = 10_000  # after so many the nodes will probably never stop
+SETTLE_STEPS_MAX = 10_000  # a cluster that has not settled after this many rounds probably never will
 
 
 @final
@@ -50,16 +50,16 @@ class SplitMixRng(Rng):
 
 @final
 class Member:
-    """One node with its disk and its state machine. `raw` is None while it is down."""
+    """One node with its disk and its state machine. `raw` is None while the node is down."""
 
     def __init__(self, config: Config, storage: MemoryStorage) -> None:
         self.config = config
         self.storage = storage
         self.raw: RawNode | None = None
-        self.in_flight: Ready | None = None  # sent but not saved
+        self.in_flight: Ready | None = None  # a Ready whose messages are sent, but which is not saved yet
         self.applied: list[Entry] = []  # the state machine: all COMMAND entries since the beginning
         self.applied_index: Index = 0
-        self.flushed_index: Index = 0  # up to here it survives a crash
+        self.flushed_index: Index = 0  # the state up to this index survives a crash
         self.reads: dict[int, Index] = {}  # confirmed rounds: context -> index
         self.arrived: dict[Index, list[Entry]] = {}  # snapshots that have arrived, by index
         self.moment: Moment | None = None
@@ -87,11 +87,12 @@ class Cluster:
         self.configuration = configuration or Configuration(tuple(range(1, size + 1)))
         self.tracer = tracer
         self.rng = SplitMixRng(seed)
-        self.network: list[Message] = []  # under way, oldest first
-        self.transfers: list[Transfer] = []  # likewise
+        self.network: list[Message] = []  # the messages in transit, oldest first
+        self.transfers: list[Transfer] = []  # the snapshots in transit, oldest first
         self.cut: set[tuple[NodeId, NodeId]] = set()  # (sender, to): messages on these links are lost
         self.checker = ClusterChecker()
-        self.on_message: Callable[[Message, bool], None] | None = None  # called when one is sent; True: it is lost
+        # Called with each sent message, and whether it is lost
+        self.on_message: Callable[[Message, bool], None] | None = None
         self.on_save: Callable[[NodeId, Ready], None] | None = None
         self.config = config or Config(node_id=1)
         self.members: dict[NodeId, Member] = {}
@@ -99,7 +100,7 @@ class Cluster:
         for node_id in self.configuration.members():
             self.add(node_id, self.configuration)
 
-    # What happens to a node.
+    # Events at a node
 
     def node(self, node_id: NodeId) -> RawNode:
         raw = self.members[node_id].raw
@@ -127,7 +128,7 @@ class Cluster:
             self._check(node_id)
 
     def campaign(self, node_id: NodeId) -> None:
-        """Its election timeout passes."""
+        """Make the node campaign, as if its election timeout had passed."""
         election.start(self.node(node_id).raft)
         self._check(node_id)
 
@@ -136,7 +137,7 @@ class Cluster:
         self._check(node_id)
 
     def change(self, node_id: NodeId, change: ConfigurationChange) -> Index:
-        """Ask `node_id` for a change of members. Call `add` for new ones before messages reach them."""
+        """Propose a membership change at `node_id`. Call `add` for new members before messages reach them."""
         index = self.node(node_id).propose_configuration(change)
         self._check(node_id)
         return index
@@ -151,13 +152,13 @@ class Cluster:
         self._check(node_id)
 
     def step(self, message: Message) -> None:
-        """`message` arrives. Lost when its receiver is down."""
+        """Deliver `message`. It is lost if its receiver is down."""
         if message.to in self.members and self.members[message.to].raw is not None:
             self.node(message.to).step(message)
             self._check(message.to)
 
     def crash(self, node_id: NodeId) -> None:
-        """Everything that is not saved is lost, except for messages under way."""
+        """Crash a node. Everything that it has not saved is lost, except for messages in transit."""
         member = self.members[node_id]
         member.raw = None
         member.in_flight = None
@@ -174,7 +175,7 @@ class Cluster:
         member.raw = RawNode(member.config, member.storage, loaded, member.applied_index, rng, self.tracer)
         member.moment = None
         self.checker.restarted(node_id, member.raw.commit_index)
-        # A transfer ends when its sender does.
+        # A transfer does not survive its sender's crash.
         self.transfers = [transfer for transfer in self.transfers if transfer.message.sender != node_id]
         self._check(node_id)
 
@@ -243,11 +244,11 @@ class Cluster:
             self._check(node_id)
 
     def deliver(self, position: int = 0) -> None:
-        """The message at `position` of the network arrives."""
+        """Deliver the message at `position` in `network`."""
         self.step(self.network.pop(position))
 
     def arrive(self, position: int = 0, broken: bool = False) -> None:
-        """A transfer ends: the snapshot has arrived or, if `broken`, the sender learns that it has not."""
+        """Finish a transfer: the snapshot arrives or, if `broken`, the sender learns that the transfer has failed."""
         transfer = self.transfers.pop(position)
         message = transfer.message
         member = self.members.get(message.to)
@@ -278,7 +279,7 @@ class Cluster:
         raise AssertionError(f"not settled after {SETTLE_STEPS_MAX} rounds")
 
     def advance(self, ticks: int) -> None:
-        """Time passes for all; after each tick everything settles."""
+        """Tick all nodes `ticks` times, and settle after each tick."""
         for _ in range(ticks):
             for node_id in self.up():
                 self.tick(node_id)
@@ -287,7 +288,9 @@ class Cluster:
     # The network.
 
     def partition(self, *groups: Iterable[NodeId]) -> None:
-        """Only members of the same group hear each other. A member in no group is alone."""
+        """Partition the network, so that only members of the same group reach each other. A member in no group is
+        isolated.
+        """
         side = {node_id: number for number, group in enumerate(groups) for node_id in group}
         self.cut = {
             (sender, to)
@@ -316,7 +319,7 @@ class Cluster:
                 self.network.append(message)
 
     def _send_snapshot(self, node_id: NodeId, to: NodeId) -> None:
-        """A snapshot of the present state."""
+        """Start transferring a snapshot of the node's present state."""
         member = self.members[node_id]
         raw = self.node(node_id)
         index = member.applied_index

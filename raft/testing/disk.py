@@ -31,11 +31,12 @@ from raft.storage.file_system import Buffer, File, FileSystem
 
 _SECTOR: Final = 512
 
-_Change: TypeAlias = tuple[int, bytes | None]  # write at an offset, or None: truncate to it
+# An offset and the bytes to write there; None means a truncation to the offset
+_Change: TypeAlias = tuple[int, bytes | None]
 
 
 class PowerCut(Exception):
-    """This is no OSError, so that the code under test does not catch it."""
+    """The simulated machine has lost power. This is not an OSError, so that the code under test does not catch it."""
 
 
 class Fate(Enum):
@@ -52,7 +53,7 @@ class _Inode:
         self.seen = bytearray()
         self.durable = bytearray()
         self.unsynced: list[_Change] = []
-        self.edges: list[int] = []  # of the last write: where its buffers end
+        self.edges: list[int] = []  # the positions at which the buffers of the last write end
 
 
 class _Directory:
@@ -87,16 +88,16 @@ def _apply(content: bytearray, change: _Change) -> None:
 @final
 class SimFileSystem(FileSystem):
     def __init__(self, rng: Rng) -> None:
-        self.calls = 0  # so far, of those that change something
+        self.calls = 0  # the number of calls so far that change something
         self.crash_at: int | None = None
         self.failures: dict[int, OSError] = {}
-        self.capacity: int | None = None  # bytes of all files
+        self.capacity: int | None = None  # the limit on the total size of all files, in bytes
         self._rng = rng
         self._off = False
         self._directories: dict[Path, _Directory] = {}
         self._locked: set[Path] = set()
 
-    # What a test does to it
+    # Faults that a test injects
 
     def kill(self) -> None:
         self._locked.clear()
@@ -157,7 +158,7 @@ class SimFileSystem(FileSystem):
         """The content that programs see."""
         return bytes(self._inode(path).seen)
 
-    # What the log calls
+    # The FileSystem interface
 
     def make_directory(self, path: Path) -> None:
         self._directories.setdefault(path, _Directory())
@@ -203,7 +204,7 @@ class SimFileSystem(FileSystem):
     def random_tag(self) -> int:
         return self._rng.below(2**64)
 
-    # What its files call
+    # Called by SimFile
 
     def release(self, path: Path) -> None:
         self._locked.discard(path)

@@ -15,12 +15,14 @@ from raft.types import NodeId
 
 Receive = Callable[[list[Message]], None]
 
-# The speed of a snapshot transfer in bytes per second. It takes at most a quarter of the event loop's time.
+# The bounds on the speed of a snapshot transfer, in bytes per second. A transfer takes at most a quarter of the event
+# loop's time.
 SPEED_MIN: Final = 8 << 20
 SPEED_MAX: Final = 32 << 20
 LATE_SECONDS: Final = 0.005
 BEHIND_SECONDS: Final = 0.25  # time lost to a late loop is made up, so that SPEED_MIN holds on a busy machine
-FASTER: Final = 1.01  # per punctual piece; one in 70 may be late, which clients see in their 99th percentile
+# The speed-up after each punctual piece; one piece in 70 may be late, which clients see in their 99th percentile
+FASTER: Final = 1.01
 
 
 class Transport(ABC):
@@ -74,7 +76,7 @@ class Pace:
         self._least = min(self._most, SPEED_MIN)
         self._speed: float = self._least
         self._due = 0.0  # when the next piece may leave, on the loop's clock
-        self._slowed = 0.0  # when the loop was late
+        self._slowed = 0.0  # the time at which the loop was last late
 
     async def spend(self, size: int) -> None:
         clock = asyncio.get_running_loop().time

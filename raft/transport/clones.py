@@ -12,7 +12,7 @@ from raft.types import NodeId
 
 logger = logging.getLogger("raft.transport")
 
-PROCESS_KEY: Final = "raft-process"  # in the metadata of a stream; older versions neither send nor read it
+PROCESS_KEY: Final = "raft-process"  # the name of a stream's metadata entry; older versions neither send nor read it
 
 
 class _Caller(NamedTuple):

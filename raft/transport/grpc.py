@@ -48,8 +48,9 @@ SERVICE: Final = "raft.v1.Peer"
 METHOD: Final = "/raft.v1.Peer/Stream"
 QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024  # per peer: twice as much as the core keeps in flight
 FRAME_BYTES_WANTED: Final = 4 * 1024 * 1024  # larger frames are split, so that a heartbeat does not wait for long
-HELLO_SECONDS: Final = 2.0  # from the connection attempt to the Hello
-BACKOFF_SECONDS_MIN: Final = 0.05  # before the first retry, as a restarted process is soon back
+HELLO_SECONDS: Final = 2.0  # the timeout from the connection attempt to the Hello
+# The wait before the first retry; it is short because a restarted process is soon back
+BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 1.0  # bounds the time to reconnect after a partition
 BACKOFF_GRAIN: Final = 1024  # how many values the random part of a wait can have
 SCHEMES: Final = ("http", "https")
@@ -83,8 +84,8 @@ SERVER_OPTIONS: Final[Arguments] = [
 ]
 
 
-# These return an object with the methods of a grpc.aio Server that is not started, or of a Channel to a peer's URL.
-# They also know the certificates that an https:// URL needs. A server speaks TLS on all of its ports, or on none.
+# The factories return an object with the interface of an unstarted grpc.aio Server, or of a Channel to a peer's URL.
+# They also supply the certificates that an https:// URL needs. A server uses TLS on all of its ports, or on none.
 ServerFactory: TypeAlias = Callable[[Arguments], Any]
 ChannelFactory: TypeAlias = Callable[[str, Arguments], Any]
 Traffic: TypeAlias = Callable[[NodeId, list[Message], int], None]  # the peer, the messages of a frame, and its size
@@ -171,7 +172,7 @@ class GrpcTransport(Transport):
         self.unsent: Counter[NodeId] = Counter()  # messages dropped because there was no stream or the queue was full
 
     async def start(self, receive: Receive, receive_snapshot: SnapshotReceiver | None = None) -> None:
-        """Raises OSError when an address is not available."""
+        """Begin to listen and to connect. Raises OSError if an address is not available."""
         self._receive = receive
         self._receive_snapshot = receive_snapshot
         server = self._server_factory(SERVER_OPTIONS)
@@ -215,7 +216,7 @@ class GrpcTransport(Transport):
             await channel.close()
 
     def set_peers(self, peers: dict[NodeId, list[str]]) -> None:
-        """Raises ConfigError for a malformed URL."""
+        """Set the URLs of the other members. Raises ConfigError for a malformed URL."""
         for urls in peers.values():
             for url in urls:
                 address_of(url)
@@ -245,7 +246,7 @@ class GrpcTransport(Transport):
             if self._peers.get(node_id) != link.urls:
                 link.close()
                 del self._links[node_id]
-        # Forget streams of former peers. They have to call again, and are then told why they are refused.
+        # Forget the streams of former peers. Those peers have to call again, and are then told why they are refused.
         self._inbound = {node_id: stream for node_id, stream in self._inbound.items() if node_id in self._peers}
         for node_id, urls in self._peers.items():
             if node_id not in self._links:
@@ -270,7 +271,7 @@ class GrpcTransport(Transport):
         self._inbound[peer.node_id] = stream
         link = self._links.get(peer.node_id)
         if link is not None:
-            link.retry()  # it can reach us, so we can probably reach it
+            link.retry()  # the peer can reach us, so we can probably reach the peer
         if hasattr(context, "offer_to"):
             context.offer_to(partial(self._take_at_once, peer.node_id, stream))
         try:
@@ -334,14 +335,14 @@ class _Link:
 
     def __init__(self, transport: GrpcTransport, node_id: NodeId, urls: list[str]) -> None:
         self.urls = urls
-        self.url = urls[0]  # the one in use
+        self.url = urls[0]  # the URL in use
         self.up = False  # the peer has accepted the stream
         self._transport = transport
         self._node_id = node_id
         self._queue: deque[Message] = deque()
         self._queue_bytes = 0
         self._wakeup = asyncio.Event()  # something is queued, or the stream has ended
-        self._retry = asyncio.Event()  # try again now
+        self._retry = asyncio.Event()  # set to skip the backoff and reconnect now
         self._trouble = ""  # the last reason that was reported, as each is reported once
         self._call: Any = None  # the open stream, if this gRPC implementation can write without waiting
         self._closed = False
@@ -471,7 +472,7 @@ class _Link:
 
     def _on_ended(self, ended: asyncio.Task[object]) -> None:
         if not ended.cancelled():
-            ended.exception()  # mark it as seen; _converse raises it
+            ended.exception()  # mark the exception as retrieved; _converse raises it
         self._wakeup.set()
 
     def _next_frame(self) -> bytes:

@@ -60,7 +60,7 @@ logger = logging.getLogger("raft.transport")
 Watch: TypeAlias = Callable[[str, NodeId], AbstractContextManager[None]]
 
 METHOD: Final = "/raft.v1.Peer/Snapshot"
-WINDOW_BYTES: Final = 16 * PIECE_BYTES  # sent and not yet stored
+WINDOW_BYTES: Final = 16 * PIECE_BYTES  # the most bytes that may be sent but not yet stored by the receiver
 TIMEOUT_SECONDS: Final = 60.0  # the transfer fails after this long without a message from the other side
 BEAT_SECONDS: Final = 2.0  # how often the receiver sends a keepalive during the installation
 
@@ -172,7 +172,7 @@ async def serve(
     chunks: AsyncIterator[bytes],
     context: Any,
 ) -> AsyncIterator[bytes]:
-    """Serve one call of a peer that was identified. This is a generator: what it yields is sent."""
+    """Serve one call of an identified peer. This is a generator: what it yields is sent."""
     arrival: SnapshotArrival | None = None
     failure: SnapshotFailed | None = None
     try:
@@ -237,7 +237,7 @@ class _Order:
         return self._position < len(self._files)
 
     def check(self, piece: Piece) -> None:
-        """Raises MalformedMessage."""
+        """Check and count the next piece. Raises MalformedMessage."""
         position, offset = self._position, self._offsets[self._position]
         if (piece.file, piece.offset) != (position, offset) or offset + len(piece.data) > self._files[position].size:
             raise MalformedMessage(f"a piece of file {piece.file} at {piece.offset}, not of {position} at {offset}")

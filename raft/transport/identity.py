@@ -13,7 +13,8 @@ from raft.codec import FORMAT, decode_hello
 from raft.errors import MalformedMessage
 from raft.types import NodeId
 
-# The start of the reason when the caller has an outdated address for another node. The caller itself is not refused.
+# The prefix of the refusal for a caller that meant another node and has an outdated address. It does not mean that the
+# caller itself is unwelcome.
 SOMEBODY_ELSE: Final = "this node is"
 METADATA_KEYS: Final = ("raft-format", "raft-cluster", "raft-from", "raft-to", "raft-instance")
 

@@ -23,8 +23,9 @@ class MemoryNetwork:
     """The nodes of a network and the faults on the links between them."""
 
     def __init__(self) -> None:
-        self.delay: Callable[[Message], float | None] | None = None  # seconds until it arrives; None: it is lost
-        self.piece_bytes = PIECE_BYTES  # of a snapshot
+        # Returns a message's delay in seconds, or None to lose it
+        self.delay: Callable[[Message], float | None] | None = None
+        self.piece_bytes = PIECE_BYTES  # the size of a snapshot's pieces
         self._nodes: dict[NodeId, MemoryTransport] = {}
         self._cut: set[Link] = set()
         self._held: dict[Link, list[Message]] = {}
@@ -170,11 +171,11 @@ class MemoryTransport(Transport):
             self._network.leave(self)
 
     def unreachable(self, node_id: NodeId) -> None:
-        """Called by the network."""
+        """Report that a peer's process has exited. The network calls this."""
         if self._receive is not None and self.on_unreachable is not None and node_id in self._peers:
             self.on_unreachable(node_id)
 
     def receive(self, messages: list[Message]) -> None:
-        """Called by the network."""
+        """Deliver messages to the node. The network calls this."""
         if self._receive is not None:
             self._receive(messages)

@@ -20,7 +20,8 @@ from raft.types import INDEX_MAX, NodeId, SnapshotMeta
 
 FILES_MAX: Final = 16_384
 HEADER_BYTES_MAX: Final = 4 * 1024 * 1024
-PIECE_BYTES_MAX: Final = 256 * 1024  # of older leaders, and where each piece costs a call of its own
+# The size that older leaders send, and that is used where each piece costs a call of its own
+PIECE_BYTES_MAX: Final = 256 * 1024
 CHUNK_BYTES_MAX: Final = PIECE_BYTES_MAX + 256  # a piece with its other fields
 SNAPSHOT_BYTES_MAX: Final = 2**46
 _NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
@@ -32,7 +33,7 @@ Body = TypeVar("Body", pb.SnapshotChunk, pb.SnapshotAck)
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    file: int  # position in the header's list
+    file: int  # the file's position in the header's list
     offset: int
     data: bytes
 
@@ -41,9 +42,9 @@ class Piece:
 class Ack:
     hello: bytes  # in the first response: the receiver's identity
     offsets: list[int]  # in the first response: how much of each file the receiver has
-    taken: int  # bytes that it has stored
+    taken: int  # the bytes that the receiver has stored
     installed: bool
-    failed: str  # the reason if it has failed, else ""
+    failed: str  # the reason if the transfer has failed, and otherwise ""
 
 
 def encode_header(header: SnapshotHeader) -> bytes:
@@ -61,7 +62,7 @@ def encode_header(header: SnapshotHeader) -> bytes:
 
 
 def decode_header(data: bytes, sender: NodeId) -> SnapshotHeader:
-    """Raises MalformedMessage."""
+    """Decode and validate the first message of a transfer. Raises MalformedMessage."""
     if len(data) > HEADER_BYTES_MAX:
         raise MalformedMessage(f"a snapshot's header of {len(data)} bytes is too large")
     chunk = _parse(pb.SnapshotChunk, data)
@@ -92,7 +93,7 @@ def encode_piece(piece: Piece) -> bytes:
 
 
 def decode_piece(data: bytes) -> Piece:
-    """Raises MalformedMessage, also for a wrong checksum."""
+    """Decode a piece. Raises MalformedMessage, also for a wrong checksum."""
     if len(data) > CHUNK_BYTES_MAX:
         raise MalformedMessage(f"a snapshot's piece of {len(data)} bytes is too large")
     chunk = _parse(pb.SnapshotChunk, data)
@@ -118,7 +119,7 @@ def encode_failure(reason: str) -> bytes:
 
 
 def decode_ack(data: object) -> Ack:
-    """Raises MalformedMessage, also at the end of the stream."""
+    """Decode a receiver's response. Raises MalformedMessage, also at the end of the stream."""
     if not isinstance(data, bytes) or len(data) > HEADER_BYTES_MAX:
         raise MalformedMessage("the receiver closed the stream without a response")
     ack = _parse(pb.SnapshotAck, data)

@@ -8,12 +8,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Protocol, final
 
-_TWICE_EVERY: Final = 50  # one in so many seeds is run twice, and must do the same
+_TWICE_EVERY: Final = 50  # one in this many seeds is run twice, and must have the same result both times
 INTERRUPTED: Final = 130
 
 
 class Outcome(Protocol):
-    """The result of one seed, as both levels have it."""
+    """The result of one seed, at either level of the simulator."""
 
     @property
     def seed(self) -> int: ...
@@ -40,7 +40,7 @@ class Totals:
     """The sums of a campaign."""
 
     def __init__(self, marks: Iterable[str], counted: Mapping[str, str]) -> None:
-        """`counted`: more attributes of an outcome to add up, each with what it counts."""
+        """`counted` names further attributes of an outcome to add up, each with its unit for the report."""
         self._marks = list(marks)
         self._counted = counted
         self._numbers: Counter[str] = Counter()

@@ -24,7 +24,7 @@ def _voters(configuration: Configuration) -> tuple[NodeId, ...]:
 
 
 def is_quorum(configuration: Configuration, nodes: set[NodeId]) -> bool:
-    """Does not use raft/core/quorum.py, as that is being checked."""
+    """Whether `nodes` contain a quorum. This does not use raft/core/quorum.py, which is under test."""
     for voters in (configuration.voters, configuration.voters_outgoing):
         if voters and 2 * len(nodes.intersection(voters)) <= len(voters):
             return False
@@ -48,10 +48,11 @@ class SimChecker(ClusterChecker):
         self._proposal_bytes_max = proposal_bytes_max
         self._hashes: dict[Index, int] = {}
         self._overlapping: set[tuple[Configuration, Configuration]] = set()
-        self.configuration: tuple[Index, Configuration] = (0, configuration)  # the newest that any node has applied
+        # The newest configuration that any node has applied
+        self.configuration: tuple[Index, Configuration] = (0, configuration)
 
     def applied_state(self, node_id: NodeId, machine: Registers) -> None:
-        """Call it after each entry that a state machine applies."""
+        """Check that the state matches that of other nodes at the same index. Call this after each applied entry."""
         index = machine.applied_index
         first = self._hashes.setdefault(index, machine.state_hash)
         assert first == machine.state_hash, (

@@ -11,16 +11,16 @@ from typing import Any, TypeAlias, TypeVar, final
 SECOND = 1_000_000
 MILLISECOND = 1_000
 
-Handler = Callable[[Any], None]  # its argument is given with the event
+Handler = Callable[[Any], None]  # called with the argument that was scheduled with the event
 Result = TypeVar("Result")
-Script: TypeAlias = Generator[int, None, Result]  # does something, and yields how many microseconds to wait
+Script: TypeAlias = Generator[int, None, Result]  # a generator that acts, and yields how many microseconds to wait
 
 
 @final
 class SimClock:
     def __init__(self) -> None:
         self.now = 0  # microseconds
-        self.events = 0  # how many have happened
+        self.events = 0  # the number of events that have happened
         self._heap: list[tuple[int, int, Handler, Any]] = []
         self._made = 0
 

@@ -26,7 +26,7 @@ from raft.types import Role
 
 
 def usurp(world: World, rng: SimRng) -> Script[None]:
-    """A leader hears nothing, or is paused, until another one has committed something; then it is asked to read."""
+    """Cut off or pause a leader until another leader has committed something, and then send the old leader a read."""
     old = _leader(world)
     if old is None or old.raw is None:
         return
@@ -56,7 +56,8 @@ def usurp(world: World, rng: SimRng) -> Script[None]:
     if old.boot == boot and old.raw is not None and old.raw.role is Role.LEADER:
         world.marks.hit("read_of_replaced_leader")
         world.ask(old, READ)
-        for _ in range(world.options.election_ticks):  # until its driver asks again, for all waiting reads
+        # Wait until the driver has requested a new round for all waiting reads
+        for _ in range(world.options.election_ticks):
             if not old.reads_arrived:
                 break
             yield world.options.tick
@@ -68,7 +69,7 @@ def usurp(world: World, rng: SimRng) -> Script[None]:
 
 
 def late_answer(world: World, rng: SimRng) -> Script[None]:
-    """The first read of one life is answered in the next, which must not take that for the answer to its own read."""
+    """Deliver the response to a read after its node has restarted. The node must not take it for that of a new read."""
     followers = [p for p in world.processes.values() if p.raw is not None and p.raw.role is Role.FOLLOWER]
     if not followers:
         return
@@ -137,7 +138,7 @@ def _others_write(world: World, rng: SimRng, old: Process) -> Script[bool]:
 
 
 def fork(world: World, rng: SimRng) -> Script[None]:
-    """Entries that only the old leader has are replaced by committed ones, and the power fails during that save."""
+    """Cut the power during the save in which committed entries replace those that only the old leader has."""
     old = _leader(world)
     if old is None:
         return
@@ -161,7 +162,7 @@ def fork(world: World, rng: SimRng) -> Script[None]:
 
 def _interrupt(world: World, rng: SimRng, victim: Process, kind: str) -> Script[None]:
     """Disturb the transfer of a snapshot, or its installation."""
-    if kind == "between":  # the state machine has installed it, the log has not (S-25)
+    if kind == "between":  # the state machine has installed the snapshot, but the log is not reset yet (S-25)
         end = world.clock.now + 2 * world.options.election_timeout
         while not victim.resetting and world.clock.now < end:
             yield max(world.options.sync_delay // 4, 50)
@@ -186,7 +187,7 @@ def _around(world: World, process: Process) -> list[tuple[int, int]]:
 
 
 def late_appends(world: World, rng: SimRng) -> Script[None]:
-    """An append overtakes the earlier ones and is refused. By then the leader has compacted their entries."""
+    """Let an append overtake earlier ones and be rejected, after the leader has compacted the earlier entries."""
     options = world.options
     leader = _leader(world)
     others = [process for process in world.processes.values() if process is not leader and process.raw is not None]
@@ -210,7 +211,7 @@ def late_appends(world: World, rng: SimRng) -> Script[None]:
 
 
 def late_handover(world: World, rng: SimRng) -> Script[None]:
-    """The target of a handover restarts, and gets the request to campaign before it has heard its leader."""
+    """Restart the target of a leadership transfer, and deliver its TimeoutNow before it has heard from its leader."""
     leader = _leader(world)
     if leader is None:
         return
@@ -236,7 +237,7 @@ def late_handover(world: World, rng: SimRng) -> Script[None]:
 
 
 def _overtake(world: World, rng: SimRng, old: Process, handover: Hold) -> Script[None]:
-    """The target gets the request when the leader has given up the transfer, and must not use its lease (S-40)."""
+    """Deliver the TimeoutNow after the leader has given up the transfer. The leader must not use its lease (S-40)."""
     yield int((world.options.election_ticks + 2) * world.options.tick / old.clock_rate)
     hold = world.network.hold(old.node_id)
     world.network.release(handover)
@@ -245,7 +246,7 @@ def _overtake(world: World, rng: SimRng, old: Process, handover: Hold) -> Script
 
 
 def amnesia(world: World, rng: SimRng) -> Script[None]:
-    """One node is cut off and asks for votes. The others have heard the leader, but a restart makes them forget."""
+    """Cut one node off so that it requests votes, and restart the other voters so that they forget their leader."""
     old = _leader(world)
     others = [process for process in world.processes.values() if process is not old and process.raw is not None]
     if old is None or len(others) < 2:
@@ -279,7 +280,7 @@ def amnesia(world: World, rng: SimRng) -> Script[None]:
 
 
 def _read_of_replaced(world: World, rng: SimRng, old: Process) -> Script[None]:
-    """Once another leader has committed something, ask the old one for a read."""
+    """Send the old leader a read once another leader has committed something."""
     options = world.options
     term = old.raw.term if old.raw is not None else 0
     for _ in range(4 * options.election_ticks):

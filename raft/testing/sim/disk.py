@@ -27,17 +27,17 @@ from raft.testing.sim.rng import SimRng
 from raft.types import Configuration, Entry, HardState, Index, SnapshotMeta
 
 _PATH: Final = Path("log")
-_Part: TypeAlias = Index | HardState | Entry  # truncate to, save, append
+_Part: TypeAlias = Index | HardState | Entry  # a part of a save: an index to truncate to, a hard state, or an entry
 
 
 class SimDisk(ABC):
-    """`storage` is the log that the node reads, and `durable` what must be there after a crash."""
+    """A simulated disk. `storage` is the log that the node reads, and `durable` is what must be there after a crash."""
 
     def __init__(self, configuration: Configuration, rng: SimRng, marks: Marks) -> None:
         self.durable = MemoryStorage(configuration)
         self.flushed = Registers(configuration)  # the state that survives a crash
         self.incoming: Incoming | None = None  # the part of a snapshot that has arrived
-        self.slow_until = 0  # virtual time
+        self.slow_until = 0  # fsyncs are slow until this virtual time
         self.fail_next = False  # the next save fails
         self.cut_next = False  # the next power cut during a save keeps some of its records, each as a whole
         self._rng = rng
@@ -53,7 +53,9 @@ class SimDisk(ABC):
 
     @abstractmethod
     def crash(self, hard_state: HardState | None, entries: list[Entry], power: bool) -> None:
-        """The process has died during this save (None and [] if there was none); with `power`, the machine has."""
+        """Crash the process during this save (None and [] if there is none). With `power`, the machine loses
+        power too.
+        """
 
     @abstractmethod
     def compact(self, index: Index, configuration: Configuration, context: bytes, crash: bool) -> bool:
@@ -61,7 +63,7 @@ class SimDisk(ABC):
 
     @abstractmethod
     def reset(self, snapshot: SnapshotMeta) -> None:
-        """The log starts after the snapshot."""
+        """Reset the log to start after the snapshot."""
 
     @abstractmethod
     def crash_in_reset(self, snapshot: SnapshotMeta, power: bool) -> None: ...
@@ -82,7 +84,7 @@ class SimDisk(ABC):
         return self.durable.load()
 
     def _keep(self, parts: list[_Part]) -> None:
-        """The crash has kept these parts of a save."""
+        """Add to the durable model the parts of a save that have survived a crash."""
         for part in parts:
             if isinstance(part, Entry):
                 self.durable.save(None, [part], True)
@@ -200,7 +202,8 @@ class SegmentedDisk(SimDisk):
         files = self._files
         parts = self._parts(hard_state, entries)
         if parts:
-            files.crash_at = files.calls + (2 if self.cut_next else self._rng.between(1, 3))  # 2: before the fsync
+            # 2 crashes just before the fsync
+            files.crash_at = files.calls + (2 if self.cut_next else self._rng.between(1, 3))
             # The crash comes in the middle of the save. A StorageError means that an fsync has failed before.
             with contextlib.suppress(PowerCut, StorageError):
                 self._log.save(hard_state, entries, True)
@@ -299,7 +302,9 @@ class SegmentedDisk(SimDisk):
         )
 
     def _follow_compaction(self) -> None:
-        """After a crash a compaction may be done or not. Compact the model likewise, and compare the configurations."""
+        """Compact the model as far as the log, since a crash may or may not keep a compaction. Compare the
+        configurations.
+        """
         index = self._log.first_index - 1
         if index >= self.durable.first_index:
             configuration, context = _configuration_at(self.durable.load(), index)

@@ -22,7 +22,7 @@ from raft.testing.sim.options import Options
 from raft.testing.sim.trace import Trace
 from raft.types import NO_NODE, NodeId
 
-PROPOSAL_BYTES_MAX: Final = 4096  # that a process takes in one turn
+PROPOSAL_BYTES_MAX: Final = 4096  # the limit on the proposals that a process takes in one turn
 _HASH_MASK: Final = 2**64 - 1
 
 
@@ -39,12 +39,12 @@ class Environment:
         self.injected: Counter[str] = Counter()
         self.history = History()
         self.checker = SimChecker(PROPOSAL_BYTES_MAX, options.configuration)
-        self.hash = options.seed  # of all that happened
+        self.hash = options.seed  # a hash of everything that has happened in the run
         self.leader_id: NodeId = NO_NODE  # the node that became leader last
         self.network = SimNetwork(options, self.clock, self.injected, deliver)
         self.timing = options.stream("timing")
         self.disks: dict[NodeId, LogReader] = {}  # the durable log of each process
-        self.calm = False  # faults are over
+        self.calm = False  # no more faults are injected
 
     def sync_time(self, disk: SimDisk) -> int:
         delay = self.options.sync_delay

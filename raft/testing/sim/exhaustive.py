@@ -29,13 +29,13 @@ NODES: Final = (1, 2, 3)
 _MAJORITY: Final = 2
 _ELECTION_TICKS: Final = 2
 
-LocalId = int  # of a local state of any node
+LocalId = int  # identifies a local state of any node
 MessageId = int
 Position = tuple[Index, Term, bytes]
 
 
 class Bounds(NamedTuple):
-    """What may still happen."""
+    """How many events of each kind may still happen."""
 
     deliveries: int
     timeouts: int
@@ -47,12 +47,12 @@ class Bounds(NamedTuple):
 class Event(NamedTuple):
     kind: str  # timeout, heartbeat, propose, restart, deliver
     message: MessageId = -1
-    dies: bool = False  # after sending, before saving
+    dies: bool = False  # the node crashes after sending, and before saving
 
 
 class Global(NamedTuple):
     locals: tuple[LocalId, ...]
-    sent: int  # bit i: message i
+    sent: int  # bit i is set if message i has been sent
     left: Bounds
 
 
@@ -66,7 +66,7 @@ _COSTS: Final = {
 
 
 class Violation(AssertionError):
-    """The message tells the moves that lead to it."""
+    """An invariant is violated. The message lists the moves that lead to the violation."""
 
 
 @dataclass(frozen=True)
@@ -78,8 +78,9 @@ class Local:
     term: Term
     disk: tuple[Position, ...]
     log: tuple[Position, ...]
-    committed: dict[Index, tuple[Position, Term]]  # in all lives: the entry, and the term of the node at that time
-    led: frozenset[Term]  # in all lives
+    # Kept across restarts: each entry, and the node's term when it committed the entry
+    committed: dict[Index, tuple[Position, Term]]
+    led: frozenset[Term]  # the terms that the node has led, kept across restarts
 
 
 @dataclass(frozen=True)
@@ -87,7 +88,7 @@ class Report:
     states: int
     moves: int
     local_states: int
-    elections: int  # local states that lead
+    elections: int  # the number of local states in which a node is the leader
     commits: int  # the highest index committed anywhere
 
 
@@ -192,7 +193,7 @@ _UNSEEN: Final = (Config, Rng)  # these never change
 
 
 def _plain(value: Any) -> object:
-    """A value that is equal for equal states."""
+    """Convert `value` to a plain value that is equal for equal states."""
     if isinstance(value, (int, bytes, str)) or value is None:
         return value
     if isinstance(value, (set, frozenset)):
@@ -210,7 +211,7 @@ def _plain(value: Any) -> object:
 
 @final
 class Search:
-    """Searches breadth first, so that no violation needs fewer moves than the first one."""
+    """A breadth-first search, so that the first violation it finds has the fewest moves."""
 
     def __init__(self, bounds: Bounds, *, pre_vote: bool, opening: tuple[tuple[NodeId, str], ...] = ()) -> None:
         self._configs = {
@@ -219,10 +220,10 @@ class Search:
         }
         self._messages: list[Message] = []
         self._message_ids: dict[object, MessageId] = {}
-        self._to: dict[NodeId, int] = dict.fromkeys(NODES, 0)  # bits of the messages to each
+        self._to: dict[NodeId, int] = dict.fromkeys(NODES, 0)  # by node: a bit for each message that is addressed to it
         self._locals: list[Local] = []
         self._local_ids: dict[object, LocalId] = {}
-        self._histories: list[tuple[Event, ...]] = []  # of each local state, one way to get there
+        self._histories: list[tuple[Event, ...]] = []  # for each local state, one sequence of events that leads to it
         self._steps: dict[tuple[LocalId, Event], tuple[LocalId, int]] = {}
         self._checked: set[tuple[LocalId, ...]] = set()
         self._moves = 0
@@ -388,7 +389,7 @@ def _check_logs(nodes: list[Local]) -> None:
 
 
 _LED: Final = ((1, "timeout"), (2, "deliver"), (1, "deliver"))  # n1 leads term 1, n2 voted
-_COMMITTED: Final = (*_LED, (2, "deliver"), (1, "deliver"))  # ... and its no-op is committed with n2
+_COMMITTED: Final = (*_LED, (2, "deliver"), (1, "deliver"))  # as _LED, and n1 has committed its no-op with n2
 
 SEARCHES: Final[dict[str, tuple[Bounds, bool, tuple[tuple[NodeId, str], ...]]]] = {
     "two elections": (Bounds(8, 2, 0, 0, 1), False, ()),
@@ -399,7 +400,7 @@ SEARCHES: Final[dict[str, tuple[Bounds, bool, tuple[tuple[NodeId, str], ...]]]] 
 
 
 def run_all() -> Iterator[str]:
-    """A line for each search. Raises Violation."""
+    """Run all searches and yield a summary line for each. Raises Violation."""
     for name, (bounds, pre_vote, opening) in SEARCHES.items():
         report = Search(bounds, pre_vote=pre_vote, opening=opening).run()
         yield (

@@ -25,12 +25,12 @@ class Operation:
         self.number = number
         self.kind = kind
         self.register = register
-        self.value = value  # to write; unique
+        self.value = value  # the value to write, which is unique
         self.expected = expected
-        self.started = 0  # its place among all calls and answers, which is never shared, as a time may be
-        self.returned = _NEVER  # never: it is not known whether it took effect
-        self.needed: Index = 0  # the index that was committed or acknowledged when it began
-        self.index: Index = 0  # at which a write took effect, or a read was confirmed
+        self.started = 0  # the position among all calls and responses; unlike a time, it is unique
+        self.returned = _NEVER  # _NEVER means that it is unknown whether the operation took effect
+        self.needed: Index = 0  # the index that was committed or acknowledged when the operation began
+        self.index: Index = 0  # the index at which a write took effect, or a read was confirmed
         self.result = 0  # what the register held before
 
     def __repr__(self) -> str:
@@ -50,18 +50,20 @@ class History:
         self._registers: dict[int, list[Operation]] = {}
 
     def begin(self, operation: Operation, committed: Index) -> None:
-        """A client asks. `committed`: the highest index that any node has committed."""
+        """Record the start of an operation. `committed` is the highest index that any node has committed."""
         operation.started = self._next()
         operation.needed = committed if operation.kind == READ else self.acknowledged
         self._registers.setdefault(operation.register, []).append(operation)
 
     def refused(self, operation: Operation) -> None:
-        """The operation has certainly had no effect."""
+        """Record that the operation has certainly had no effect."""
         self.refused_count += 1
         self._registers[operation.register].remove(operation)
 
     def lost(self, operation: Operation) -> None:
-        """It will never be answered. A write may have had an effect, or may still have one."""
+        """Record that the operation will never get a response. A write may have had an effect, or may still
+        have one.
+        """
         self.unknown += 1
         if operation.kind == READ:
             self._registers[operation.register].remove(operation)
@@ -86,7 +88,7 @@ class History:
         self.answered_count += 1
 
     def check(self) -> None:
-        """Every register is linearizable."""
+        """Check that the history of every register is linearizable."""
         for register, operations in self._registers.items():
             assert linearizable(operations), f"register {register} is not linearizable: {operations}"
 
@@ -120,7 +122,9 @@ def _relevant(operations: list[Operation]) -> list[Operation]:
 
 
 def _due(operations: list[Operation]) -> list[int]:
-    """By when each operation must have taken effect: when it was answered, or when its value was first returned."""
+    """Return by when each operation must have taken effect: its response, or the first response that returned its
+    value.
+    """
     told: dict[int, int] = {}
     for operation in operations:
         told[operation.result] = min(told.get(operation.result, _NEVER), operation.returned)
@@ -169,7 +173,7 @@ def _next_states(operations: list[Operation], due: list[int], done: int, value: 
     """The states after one more operation, for each that can be next."""
     found = []
     deadline = _NEVER
-    position = ((done + 1) & ~done).bit_length() - 1  # of the first operation that is not done
+    position = ((done + 1) & ~done).bit_length() - 1  # the position of the first operation that is not done
     for i in range(position, len(operations)):
         operation = operations[i]
         if operation.started > deadline:
@@ -179,7 +183,7 @@ def _next_states(operations: list[Operation], due: list[int], done: int, value: 
         deadline = min(deadline, due[i])
         after = _effect(operation, value)
         if after == value and operation.returned != _NEVER:
-            # It fits and changes nothing. If it can come later in an order, it can come here as well.
+            # The operation fits and changes nothing. If an order has it later, an order with it here works as well.
             return [(done | 1 << i, value)]
         if after is not None and after != value:
             found.append((done | 1 << i, after))
@@ -187,7 +191,7 @@ def _next_states(operations: list[Operation], due: list[int], done: int, value: 
 
 
 def _effect(operation: Operation, value: int) -> int | None:
-    """The register after `operation` on `value`; None when its answer would have been another."""
+    """Return the register's value after `operation` on `value`, or None if its response would have been different."""
     known = operation.returned != _NEVER
     if known and operation.result != value:
         return None

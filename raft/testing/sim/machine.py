@@ -13,11 +13,11 @@ from raft.core.membership import decode_configuration
 from raft.types import Configuration, Entry, EntryKind, Index, SnapshotMeta, Term
 
 _COMMAND: Final = Struct("<IIIi")  # operation, register, value, expected
-_ANY: Final = -1  # expected: write whatever it holds
+_ANY: Final = -1  # as the expected value: write whatever the register holds
 
 
 def encode_command(operation: int, register: int, value: int, expected: int | None, size: int) -> bytes:
-    """Padded with zeros to `size` bytes."""
+    """Encode a command, padded with zeros to `size` bytes."""
     return _COMMAND.pack(operation, register, value, _ANY if expected is None else expected).ljust(size, b"\0")
 
 
@@ -27,7 +27,7 @@ def operation_of(data: bytes) -> int:
 
 @final
 class Registers:
-    """All fields change together, also on the disk."""
+    """The state machine's state. All fields change together, also on the disk."""
 
     __slots__ = (
         "applied_index",
@@ -44,8 +44,8 @@ class Registers:
     def __init__(self, configuration: Configuration) -> None:
         self.applied_index: Index = 0
         self.applied_term: Term = 0
-        self.configuration = configuration  # the newest that was applied
-        self.context = b""  # of its entry
+        self.configuration = configuration  # the newest configuration that was applied
+        self.context = b""  # the context of that configuration's entry
         self.installed: SnapshotMeta | None = None  # the last snapshot that was installed
         self.state_hash = 0
         self.values: dict[int, int] = {}  # register -> value; 0 where nothing was written

@@ -15,7 +15,7 @@ from raft.messages import AppendEntries, Message, ReadIndex, RequestVote
 from raft.types import NO_NODE, Configuration, NodeId, Role
 
 MARKS: Final = {
-    # of elections
+    # Elections
     "pre_vote": "a follower asked whether it could win",
     "pre_vote_refused": "a pre-candidate was refused by a quorum, or heard a leader",
     "election_lost": "a candidate was refused by a quorum, or heard the winner",
@@ -27,7 +27,7 @@ MARKS: Final = {
     "vote_protected": "a request for a vote was ignored because a leader had been heard",
     "vote_lost_in_crash": "a node crashed before the save of a vote that it had decided on",
     "term_jump": "a node learned of a term that was newer by two or more",
-    # of replication
+    # Replication
     "truncated": "a follower cut entries that another leader's log does not have",
     "truncated_stable": "... that were on its disk",
     "truncated_in_save": "... that were on their way to the disk",
@@ -42,7 +42,7 @@ MARKS: Final = {
     "duplicate_command": "a command was in the log twice and took effect once",
     "apply_backlog": "the state machine was so far behind that nothing more was handed out",
     "dropped_untrue": "a message that cannot be true was dropped",
-    # of reads
+    # Reads
     "read_waited_for_noop": "a new leader had to commit before it could answer a read",
     "read_shared": "several reads shared a round",
     "read_by_follower": "a follower answered a read",
@@ -51,7 +51,7 @@ MARKS: Final = {
     "read_of_replaced_leader": "a leader was asked for a read when another one had been elected",
     "read_answered_in_next_life": "a reader restarted and asked again before its first answer came",
     "lease_read": "a leader answered a read without a round",
-    # of members
+    # Membership
     "changed_learners": "a configuration with other learners was entered",
     "joint": "a joint configuration was entered",
     "joint_of_several": "... that adds or removes more than one voter",
@@ -67,7 +67,7 @@ MARKS: Final = {
     "removed_campaigns": "a process that is no member of the newest configuration asked for votes",
     "unknown_leader": "an append came from a node that is not in the receiver's configuration",
     "vote_of_unknown": "a vote was asked for by a node that is not in the voter's configuration",
-    # of snapshots
+    # Snapshots
     "snapshot_needed": "a member lacked what a leader had compacted",
     "snapshot_taken": "a snapshot was taken for a transfer",
     "snapshot_installed": "a state machine took a snapshot over",
@@ -79,7 +79,7 @@ MARKS: Final = {
     "snapshot_outdated": "a snapshot became useless while it was kept: the log went on without it",
     "crash_in_install": "a node crashed while it installed a snapshot",
     "reset_at_start": "a start finished an installation that a crash had cut off",
-    # of disk and process
+    # Disks and processes
     "crash_in_save": "a node crashed during a save",
     "crash_kept_part": "... of which a part, but not all, was kept",
     "cut_in_truncation": "the power went during a save that replaced entries",
@@ -91,14 +91,14 @@ MARKS: Final = {
     "applied_again": "a restarted node applied entries that it had applied before",
     "paused_leader": "a leader was paused",
     "leader_unreachable": "a node noticed the death of its leader at once",
-    # of leadership transfer
+    # Leadership transfer
     "transfer": "a leader began to hand over",
     "transfer_done": "... and the target led the next term",
     "transfer_given_up": "... and gave up",
     "timeout_now_dropped": "a request to campaign at once was ignored",
 }
 
-# How the core's facts begin -> the mark.
+# Maps the first words of a fact that the core traces to its mark.
 _FACTS: Final = {
     "became pre-candidate": "pre_vote",
     "became leader": "became_leader",
@@ -122,14 +122,14 @@ _VERBS: Final = {
 class Marks:
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        self._joint_of: NodeId = NO_NODE  # who led when the newest joint configuration began
+        self._joint_of: NodeId = NO_NODE  # the leader when the newest joint configuration began
 
     def hit(self, name: str) -> None:
         assert name in MARKS, f"no such mark: {name}"
         self.counts[name] += 1
 
     def fact(self, fact: str) -> None:
-        """A fact that the core traced."""
+        """Count the mark of a fact that the core has traced."""
         words = fact.split(" ", 2)
         mark = _FACTS.get(" ".join(words[:2]))
         if mark is not None:
@@ -142,7 +142,7 @@ class Marks:
             self.counts["snapshot_needed"] += 1
 
     def turned(self, before: Moment | None, r: Raft) -> None:
-        """A node has had a turn. `before`: its state before that, or None after a start."""
+        """Count the marks of a node's turn. `before` is its state before the turn, or None after a start."""
         log = r.log
         if r.role is Role.LEADER:
             if log.commit_index > log.stable_index:

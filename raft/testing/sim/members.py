@@ -20,11 +20,11 @@ _VOTERS_MAX = 5
 class Members:
     def __init__(self, world: World) -> None:
         self._world = world
-        self._left = world.options.joiners  # who may still join
+        self._left = world.options.joiners  # how many more members may join
         self._next: NodeId = max(world.options.nodes) + 1
 
     def change(self, rng: SimRng, span: int, number: int) -> Process | None:
-        """Ask for some change. Returns the process that was asked."""
+        """Request a random membership change. Return the process that got the request."""
         world = self._world
         leaders = [p for p in world.processes.values() if p.raw is not None and p.raw.role is Role.LEADER]
         running = [p for p in world.processes.values() if p.raw is not None]
@@ -83,7 +83,7 @@ class Members:
         removed = rng.sample(voters, rng.between(0, len(voters) - 1 if voters else 0))
         if not (new or promoted or removed):
             return None
-        demoted = tuple([one for one in removed if one % 2])  # they stay as learners
+        demoted = tuple([one for one in removed if one % 2])  # these voters stay as learners
         return ConfigurationChange((*new, *promoted), demoted, tuple([one for one in removed if one not in demoted]))
 
     def _join(self, rng: SimRng, span: int, count: int) -> tuple[NodeId, ...]:

@@ -19,7 +19,7 @@ from raft.types import NodeId, Role
 
 class Fault(NamedTuple):
     at: int
-    number: int  # names it on the command line
+    number: int  # identifies the fault on the command line
     kind: str  # a key of options.FAULT_RATES
 
 
@@ -74,7 +74,7 @@ class Nemesis:
             ending[0](ending[1])
 
     def _victim(self, rng: SimRng) -> Process:
-        """Often the leader, as its faults have the most effect."""
+        """Choose a process, often the leader, as its faults have the most effect."""
         world = self._world
         leaders = [process for process in world.processes.values() if process.raw and process.raw.role is Role.LEADER]
         if leaders and rng.chance(0.4):
@@ -182,7 +182,7 @@ class Nemesis:
         self._world.network.reconnect(links)
 
     def _both_ways(self, rng: SimRng) -> list[Link]:
-        """A partition of some shape: one node, two sides, a bridge, a ring or one pair."""
+        """Return the links that a random partition cuts: one node, two sides, a bridge, a ring or one pair."""
         nodes = rng.sample(list(self._world.processes), len(self._world.processes))
         count = len(nodes)
         shape = rng.choice(["one", "sides", "bridge", "ring", "pair"])

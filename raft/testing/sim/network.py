@@ -22,7 +22,7 @@ from raft.types import NodeId
 
 Link: TypeAlias = tuple[NodeId, NodeId]  # sender, to
 
-_REMEMBERED: Final = 256  # old messages that may come again
+_REMEMBERED: Final = 256  # how many old messages are kept for a replay
 
 
 @final
@@ -33,7 +33,7 @@ class Hold:
 
     def __init__(self, to: NodeId, kinds: tuple[type, ...]) -> None:
         self.to = to
-        self.kinds = kinds  # of messages; (): all
+        self.kinds = kinds  # the message types to hold; empty means all
         self.held: list[Message] = []
 
     def takes(self, message: Message) -> bool:
@@ -45,8 +45,8 @@ class SimNetwork:
     def __init__(
         self, options: Options, clock: SimClock, injected: Counter[str], deliver: Callable[[Message], None]
     ) -> None:
-        self.clogged: dict[Link, int] = {}  # until this time
-        self.messages = 0  # sent so far
+        self.clogged: dict[Link, int] = {}  # the time until which each link holds its messages
+        self.messages = 0  # the number of messages sent so far
         self._cuts: Counter[Link] = Counter()  # how many faults cut each link
         self._isolated: list[NodeId] = []
         self._holds: list[Hold] = []
@@ -88,7 +88,7 @@ class SimNetwork:
             self._clock.after(0, self._deliver, hold.held.pop())
 
     def calm(self, isolated: list[NodeId]) -> None:
-        """No more faults, except that nothing leaves or reaches `isolated`."""
+        """End all faults, except that no message leaves or reaches the nodes in `isolated`."""
         self._loss = self._duplicate = self._replay = 0.0
         self._fifo = True
         self._cuts.clear()
@@ -103,12 +103,14 @@ class SimNetwork:
         )
 
     def time_for(self, link: Link) -> int:
-        """How long something takes that is not sent as a message."""
+        """Return the transit time on a link for data that is not a message, such as a chunk of a snapshot."""
         clear = self.clogged.get(link, 0) - self._clock.now if self.clogged else 0
         return max(clear, 0) + (self._delay >> 1) + int(self._rng.random() * self._delay)
 
     def breaks(self) -> bool:
-        """Whether a stream breaks now. It repeats what is lost, so that happens less often than a loss."""
+        """Whether a stream breaks now. A stream retransmits lost data, so it breaks less often than a message
+        is lost.
+        """
         return bool(self._loss) and self._rng.random() < self._loss / 4
 
     def send(self, messages: list[Message]) -> None:

@@ -28,7 +28,7 @@ FAULT_RATES: Final = {
     "compact": (0.1, 5),
     "transfer": (0.05, 1),
     "member": (0.05, 1),  # a change of members
-    # directed.py
+    # The directed faults of directed.py
     "usurp": (0.02, 0.2),
     "late_answer": (0.02, 0.2),
     "late_handover": (0.02, 0.2),
@@ -50,7 +50,7 @@ class Options:
     seed: int
     voters: int
     learners: int
-    tick: int  # its length, if the clock of the node is right
+    tick: int  # the length of a tick on a node whose clock is accurate
     election_ticks: int
     heartbeat_ticks: int
     pre_vote: bool
@@ -64,10 +64,10 @@ class Options:
 
     joiners: int  # processes that may join
     zombies: bool  # removed members go on as if they did not know
-    catch_up_entries: int | None  # kept by a compaction; None: all that some member needs
-    pinned: bool  # a compaction keeps the log behind a snapshot that is being sent
+    catch_up_entries: int | None  # the entries that a compaction keeps; None keeps all that some member needs
+    pinned: bool  # a compaction keeps the log after a snapshot that is being sent
     snapshot_chunks: int
-    chunk_time: int  # for each chunk, in addition to the delay of the network
+    chunk_time: int  # the time for each chunk, in addition to the network's delay
     streams_reset: bool  # peers notice at once when a process dies
 
     segmented: bool  # use the real log over a simulated file system, and not a log in memory
@@ -77,7 +77,7 @@ class Options:
     sync_delay: int  # the mean time of an fsync
     apply_delay: int  # the mean time to apply a batch
 
-    network_delay: int  # the mean
+    network_delay: int  # the mean delay of a message
     fifo: bool  # the messages of a link stay in order
     message_faults: dict[str, float]  # probability per message
     fault_rates: dict[str, float]  # per second
@@ -86,12 +86,12 @@ class Options:
     writes: float  # per second
     reads: float
     payload: int  # bytes of a command
-    safety: int  # how long there are faults
+    safety: int  # the duration of the phase with faults
     salt: int  # gives other random numbers for messages and delays, with the same schedule
     eager: bool  # handle messages during a save, and not after it as raft/node.py does
 
     def stream(self, concern: str) -> SimRng:
-        """Random numbers that depend on `salt`."""
+        """Return the random numbers for one purpose, which depend on `salt`."""
         return SimRng(self.seed, f"{concern} {self.salt}")
 
     @property
@@ -129,7 +129,7 @@ class Options:
         return 2 * self.network_delay + self.sync_delay
 
     def without(self, name: str) -> "Options":
-        """The same with one of SWITCHES off, to make a failure smaller."""
+        """Return these options with one of SWITCHES off, to make a failure smaller."""
         assert name in SWITCHES, f"no such switch: {name}"
         if name == "reorder":
             return replace(self, fifo=True)
@@ -143,7 +143,7 @@ class Options:
 
 
 def draw(seed: int, seconds: float = 40) -> Options:
-    """The options of a seed. `seconds`: how long there are faults."""
+    """Return the options of a seed. `seconds` is the duration of the phase with faults."""
     rng = SimRng(seed, "options")
     election_ticks = rng.choice([3, 5, 10, 10])
     tick = rng.choice([30, 60, 100]) * MILLISECOND

@@ -14,7 +14,7 @@ from raft.testing.sim.trace import Trace
 from raft.testing.sim.workload import Request, draw_requests
 from raft.testing.sim.world import World
 
-SECONDS: Final = 40.0  # of virtual time under faults
+SECONDS: Final = 40.0  # the virtual time during which there are faults
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class Plan:
         return cls(options, draw_faults(options), draw_requests(options))
 
     def until(self, time: int) -> "Plan":
-        """Faults and requests stop at `time`."""
+        """Return this plan without the faults and requests after `time`."""
         return replace(
             self,
             options=replace(self.options, safety=time),
@@ -55,11 +55,11 @@ class Outcome:
     commits: int
     answered: int
     unknown: int
-    hash: int  # of all that happened
+    hash: int  # a hash of everything that has happened in the run
     injected: Counter[str]
     marks: Counter[str]
     violation: str  # "" when there is none
-    signature: str  # where it was noticed; failures with the same one count as the same
+    signature: str  # where the violation was detected; failures with equal signatures count as the same
     at: int  # virtual time of the end
 
     @property

@@ -49,13 +49,13 @@ class PendingSnapshot:
 
     message: InstallSnapshot
     machine: Registers
-    settled: bool = False  # it is installed, or was not wanted
+    settled: bool = False  # the snapshot is installed, or was not needed
     installed: bool = False
 
 
 @final
 class Process:
-    """`raw` is None while it is down."""
+    """One node and its driver. `raw` is None while the process is down."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Process:
         configuration: Configuration,
         send_snapshots: "Callable[[Process, RawNode], None]",
     ) -> None:
-        """`configuration`: of a new cluster; without voters, of a process that joins one.
+        """`configuration` is that of a new cluster, or has no voters if the process joins a running one.
 
         `send_snapshots` is called once in each turn, and takes the members in `snapshots_to_send`.
         """
@@ -74,13 +74,13 @@ class Process:
         self.config = options.config(node_id)
         self.disk: SimDisk = make_disk(options, configuration, options.stream(f"disk {node_id}"), env.marks)
         self.raw: RawNode | None = None
-        self.boot = 0  # how often it has started, so that events of an earlier life can be ignored
+        self.boot = 0  # the number of starts, so that events from before a restart can be ignored
         self.paused = False
-        self.removed = False  # it was removed from the cluster and has stopped for good
+        self.removed = False  # the node was removed from the cluster and has stopped for good
         self.clock_rate = 1.0
         self.machine = Registers(configuration)
         self.moment: Moment | None = None
-        self.applied_max = 0  # the highest applied index of all its lives
+        self.applied_max = 0  # the highest applied index, kept across restarts
         self.rng = options.stream(f"process {node_id}")
         self._tick = options.tick
         self._read_retry_ticks = max(READ_RETRY_HEARTBEATS * options.heartbeat_ticks, 100_000 // options.tick)
@@ -93,7 +93,7 @@ class Process:
         self.inbox: list[Message] = []
         self.saving: Ready | None = None
         self.saving_state: HardState | None = None
-        self.snapshots_to_send: list[NodeId] = []  # members that need one
+        self.snapshots_to_send: list[NodeId] = []  # the members that need a snapshot
         self.arrival: Incoming | None = None  # the snapshot that is being received
         self.whole: PendingSnapshot | None = None
         self.resetting = False  # the state machine has installed a snapshot, the log has not begun anew yet
@@ -101,23 +101,23 @@ class Process:
         self.apply_queue: list[Entry] = []
         self.applying: list[Entry] = []
         self.own: deque[bytes] = deque()  # proposals of our own clients
-        self.received: deque[bytes] = deque()  # ... and those that other nodes have forwarded
+        self.received: deque[bytes] = deque()  # proposals that other nodes have forwarded
         self.forwards: list[Message] = []
         self.transfers: list[NodeId] = []
         self.changes: list[ConfigurationChange] = []
         self.unreachable: set[NodeId] = set()  # nodes whose processes are gone
         self.was_member = False
-        self.settled: Index = -1  # the index of the last configuration in which we have looked for ourselves
+        self.settled: Index = -1  # the index of the last configuration that was checked for this node's removal
         self.waiting: dict[int, Operation] = {}  # writes that are not answered yet, by number
         self.reads_arrived: list[Operation] = []
         self.reads_asked: list[tuple[int, Operation]] = []  # context, read
-        self.reads_confirmed: list[Operation] = []  # their index is known, but not applied yet
+        self.reads_confirmed: list[Operation] = []  # reads whose index is known, but not applied yet
         self.asked_tick = 0
         self.ticks = 0
         self.ticked = 0  # the node's own time at the last tick
         self.moment = None
 
-    # Life
+    # Lifecycle
 
     def start(self) -> None:
         assert self.raw is None
@@ -141,7 +141,7 @@ class Process:
         self.turn()
 
     def crash(self, power: bool) -> None:
-        """Everything that is not on the disk is lost, except for messages under way."""
+        """Crash the process. Everything that is not on the disk is lost, except for messages in transit."""
         raw = self.raw
         if raw is None:
             return
@@ -159,7 +159,7 @@ class Process:
         self.gone()
 
     def gone(self) -> None:
-        """The process has ended."""
+        """Clean up after the process has exited."""
         self.raw = None
         self.paused = False
         for operation in [*self.waiting.values(), *self.reads_arrived, *self.reads_confirmed]:
@@ -174,14 +174,14 @@ class Process:
             self.note("start", f"life {self.boot}")
 
     def _disk_failed(self) -> None:
-        """An fsync has failed, so the process must end."""
+        """Crash and later restart the process, because an fsync has failed."""
         self.env.marks.hit("disk_failed")
         self.note("disk", "failed: the node dies")
         self.crash(power=self.env.timing.chance(0.5))
         self.env.clock.after(self.env.options.election_timeout // 2, Process.restart, self)
 
     def _leave(self) -> None:
-        """It has learned that it was removed. It stops soon or, in some seeds, goes on as if it did not know."""
+        """Handle the node's removal: it stops soon or, in some seeds, goes on as if it did not know."""
         goes_on = self.env.options.zombies and not self.env.calm
         self.env.marks.hit("removed_told")
         self.note("removed", "goes on" if goes_on else "stops soon")
@@ -189,7 +189,7 @@ class Process:
             self.env.clock.after(self.env.apply_time() + self.env.options.round_trip, self.retire, self.boot)
 
     def retire(self, boot: int) -> None:
-        """Stop for good, unless the process has restarted since life `boot`."""
+        """Stop for good, unless the process has restarted since its start number `boot`."""
         if boot == self.boot and self.raw is not None:
             self.crash(power=False)
             self.removed = True
@@ -225,7 +225,7 @@ class Process:
             r = self.raw.raft if self.raw is not None else None
             trace.line(self.env.clock.now, self.node_id, r, event, detail)
 
-    # What comes in
+    # Inputs
 
     def receive(self, message: Message) -> None:
         if self.raw is not None:
@@ -289,7 +289,9 @@ class Process:
         self._look_for_ourselves(raw)
 
     def _look_for_ourselves(self, raw: RawNode) -> None:
-        """We were removed if we have been a member, and are none in the newest configuration nor in the applied one."""
+        """Detect this node's removal: it has been a member, but is in neither the newest nor the applied
+        configuration.
+        """
         configurations = raw.raft.configurations
         newest = configurations[-1][0]
         applied_index = self.machine.applied_index
@@ -343,7 +345,7 @@ class Process:
         self.changes.clear()
 
     def _live_through_stall(self, raw: RawNode) -> None:
-        """A leader that was away for so long must not mistake old acknowledgements for a quorum of today."""
+        """Replay a long stall as ticks, so that a leader does not mistake old acknowledgements for a current quorum."""
         for _ in range(2 * self.config.election_ticks):
             if raw.role is not Role.LEADER:
                 return
@@ -371,7 +373,7 @@ class Process:
     def _take_proposals(self, raw: RawNode) -> None:
         leading = raw.role is Role.LEADER
         if not leading:
-            self.received.clear()  # forwarded once already
+            self.received.clear()  # proposals are forwarded only once
         queues = (self.received, self.own) if leading else (self.own,)
         if raw.leader_id == NO_NODE or raw.raft.log.applying_bytes >= self.config.apply_bytes_max:
             return
@@ -432,13 +434,13 @@ class Process:
             self.unsaved = ready.hard_state
 
     def _send(self, messages: list[Message]) -> None:
-        """Check that what they say is on our disk, then send them."""
+        """Check that what the messages promise is on our disk, and send them."""
         if not messages:
             return
         raw, checker, disk = self.raw, self.env.checker, self.disk.durable
         hard_state = disk.hard_state
         for message in messages:
-            # A request for votes of a campaign that is over need not be true any more: its answers do not count.
+            # A vote request of a finished campaign need not be true any more, since its responses do not count.
             campaigns = raw is not None and raw.role in {Role.CANDIDATE, Role.PRE_CANDIDATE}
             if not isinstance(message, RequestVote) or campaigns:
                 checker.promised(message, hard_state, disk)
@@ -479,21 +481,22 @@ class Process:
                 self._begin_apply()
 
     def _send_forwards(self, raw: RawNode) -> None:
-        if self.forwards and self.saving is None and raw.raft.saved_state.term == raw.term:  # they contain the term
+        # Forwarded proposals contain the term
+        if self.forwards and self.saving is None and raw.raft.saved_state.term == raw.term:
             self._send(self.forwards)
             self.forwards = []
 
     # A snapshot that has arrived
 
     def _feed_snapshot(self, raw: RawNode) -> bool:
-        """Tell the core of it, once everything that was committed is applied."""
+        """Pass a received snapshot to the core, once all committed entries are applied."""
         if self.whole is None or self.applying or self.apply_queue:
             return False
         raw.step(self.whole.message)
         return True
 
     def _on_installed(self, boot: int) -> None:
-        """The state machine has installed it, durably and in one step. The log is still the old one."""
+        """Let the state machine install the snapshot, durably and in one step. The log is not reset yet."""
         env, whole = self.env, self.whole
         snapshot = self.saving.snapshot if self.saving is not None else None
         if boot != self.boot or snapshot is None or whole is None:
@@ -527,7 +530,7 @@ class Process:
         self.env.clock.after(self.env.sync_time(self.disk), self._on_saved, boot)
 
     def _settle(self, installed: bool) -> None:
-        """The core knows of it: it was installed, or it is not needed."""
+        """Finish a transfer after the core has installed the snapshot or found it unnecessary."""
         whole, self.whole = self.whole, None
         assert whole is not None, "no snapshot has arrived"
         self.disk.incoming = None

@@ -17,7 +17,8 @@ Item = TypeVar("Item")
 @final
 class SimRng(Rng):
     def __init__(self, seed: int, concern: str) -> None:
-        self._random = random.Random(f"{seed}/{concern}")  # hashed by sha512: the same in every process
+        # A str seed is hashed with SHA-512, so it gives the same numbers in every process
+        self._random = random.Random(f"{seed}/{concern}")
         self.random = self._random.random  # uniform in [0, 1)
 
     def below(self, bound: int) -> int:

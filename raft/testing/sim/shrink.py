@@ -95,7 +95,7 @@ def replay_arguments(plan: Plan) -> str:
 
 
 def write_numbers(numbers: list[int]) -> str:
-    """1,2,3,7 -> "1-3,7"; "none" for no number."""
+    """Format numbers as ranges: 1,2,3,7 becomes "1-3,7", and an empty list "none"."""
     ranges: list[list[int]] = []
     for number in numbers:
         if ranges and ranges[-1][1] == number - 1:
@@ -123,7 +123,7 @@ def chosen(
     off: str = "",
     salt: int = 0,
 ) -> Plan:
-    """The plan for the arguments of `replay_arguments`."""
+    """Return the plan that the arguments from `replay_arguments` describe."""
     plan = Plan.of(seed, seconds).salted(salt)
     if until:
         plan = plan.until(round(until * 1e6))

@@ -21,13 +21,13 @@ from raft.types import Index, NodeId, Role, SnapshotMeta, Term
 
 @final
 class Sending:
-    """The transfers of one sender, for one life of its process. There is one at a time, and all use the same copy."""
+    """The transfers of one sender until it restarts. They run one at a time, and all use the same copy of the state."""
 
     def __init__(self, process: Process, processes: dict[NodeId, Process]) -> None:
         self.boot = process.boot
         self._process = process
         self._processes = processes
-        self._term: Term = 0  # the one in which the process leads
+        self._term: Term = 0  # the term in which the process is the leader
         self._waiting: dict[NodeId, None] = {}
         self._transfer: Transfer | None = None
         self._kept: Registers | None = None
@@ -36,7 +36,7 @@ class Sending:
 
     @property
     def pinned(self) -> Index | None:
-        """The log after this index should stay."""
+        """The index after which the log should be kept, or None."""
         return None if self._kept is None else self._kept.applied_index
 
     def turn(self, raw: RawNode) -> None:
@@ -119,7 +119,7 @@ class Transfer:
             sender.turn()
 
     def _stream(self, kept: Registers) -> Script[PendingSnapshot | None]:
-        """Returns None if the transfer has failed."""
+        """Send the chunks and wait for the installation. Return None if the transfer has failed."""
         env, receiver = self._env, self._receiver
         if not (yield from self._passes()) or receiver.raw is None:
             return None
@@ -143,7 +143,7 @@ class Transfer:
         return whole if whole.installed else None
 
     def _begin(self, raw: RawNode, snapshot: SnapshotMeta) -> Incoming | None:
-        """Announce it to the receiver. Returns what the receiver has already, or None if it refuses."""
+        """Announce the snapshot to the receiver. Return what the receiver has already, or None if it refuses."""
         receiver, marks = self._receiver, self._env.marks
         disk = receiver.disk
         receiver.arrival = None
@@ -179,7 +179,7 @@ class Transfer:
         while self._sender.paused and self._lives():
             yield options.tick
         if network.is_cut(there) or network.is_cut(there[::-1]):
-            yield options.election_timeout  # until somebody notices
+            yield options.election_timeout  # the time until a timeout detects the cut
             return False
         return not network.breaks()
 

@@ -12,14 +12,14 @@ from raft.testing.sim.options import Options
 from raft.testing.sim.rng import SimRng
 from raft.types import NodeId
 
-_REGISTERS: Final = 4  # in use at a time
-PERIOD: Final = 3 * SECOND  # how long they are used
+_REGISTERS: Final = 4  # the number of registers in use at a time
+PERIOD: Final = 3 * SECOND  # how long a set of registers is in use
 
 
 class Request(NamedTuple):
     at: int
-    number: int  # also the value that it writes
-    node_id: NodeId  # the node that is asked
+    number: int  # the request's number, which is also the value that it writes
+    node_id: NodeId  # the node that gets the request
     kind: str
     register: int
     expected: int | None

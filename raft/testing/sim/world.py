@@ -25,8 +25,8 @@ from raft.testing.sim.trace import Trace
 from raft.testing.sim.workload import PERIOD, Request
 from raft.types import NO_NODE, Configuration, Index, NodeId, Role, Term
 
-TIMEOUTS_TO_LEADER: Final = 20  # election timeouts in which a core must have a leader
-TIMEOUTS_TO_AGREE: Final = 20  # ... and, from then on, answers and equal states
+TIMEOUTS_TO_LEADER: Final = 20  # the election timeouts within which the recovering members must have a leader
+TIMEOUTS_TO_AGREE: Final = 20  # the election timeouts within which they must then respond and have equal states
 _OWN_REGISTERS: Final = 2**31
 
 
@@ -34,9 +34,9 @@ _OWN_REGISTERS: Final = 2**31
 class World(Environment):
     def __init__(self, options: Options, trace: Trace | None = None) -> None:
         super().__init__(options, trace, FactTracer(self), self._deliver)
-        self.quiet_until = 0  # clients ask nothing
-        self._requests = 0  # the highest number of one
-        self._transfer: tuple[NodeId, Term] = (NO_NODE, 0)  # the last one begun: target, term
+        self.quiet_until = 0  # clients send no requests until this time
+        self._requests = 0  # the highest request number so far
+        self._transfer: tuple[NodeId, Term] = (NO_NODE, 0)  # the target and the term of the latest leadership transfer
         self.processes: dict[NodeId, Process] = {}
         self._sending: dict[NodeId, Sending] = {}
         for node_id in options.nodes:
@@ -45,20 +45,20 @@ class World(Environment):
             process.start()
 
     def schedule(self, requests: list[Request]) -> None:
-        """Let clients ask these, each at its time."""
+        """Schedule the clients' requests, each at its time."""
         self._requests = max([request.number for request in requests], default=0)
         for request in requests:
             self.clock.at(request.at, self._on_request, request)
 
     def recover(self) -> None:
-        """Raises what is violated."""
+        """End the faults and check that the cluster recovers. Raises an error for any violation."""
         rng = SimRng(self.options.seed, "core")
         self._recover(self._core(rng), crash_others=rng.chance(0.5))
         self._recover(list(self.processes), crash_others=False)
         self.history.check()
 
     def _core(self, rng: SimRng) -> list[NodeId]:
-        """Some members that hold a quorum of every configuration that may be in force, and a few more."""
+        """Choose members that form a quorum of every configuration that may be in force, and perhaps a few more."""
         nodes = [process.node_id for process in self.processes.values() if not process.removed]
         core: set[NodeId] = set()
         configurations = self._configurations()
@@ -69,7 +69,7 @@ class World(Environment):
         return sorted(core)
 
     def _configurations(self) -> list[Configuration]:
-        """The newest that any node has applied, and all that follow it in any log."""
+        """Return the newest configuration that any node has applied, and all that follow it in any log."""
         applied_index, configuration = self.checker.configuration
         found = [configuration]
         for process in self.processes.values():
@@ -115,7 +115,7 @@ class World(Environment):
             )
 
     def ask(self, process: Process, kind: str) -> int:
-        """Ask something that is not part of the schedule, for registers of its own. Returns the request's number."""
+        """Send a request that is not part of the schedule, on a separate register. Return the request's number."""
         self._requests += 1
         register = _OWN_REGISTERS + self.clock.now // PERIOD
         self._ask(Request(0, self._requests, process.node_id, kind, register, None))
@@ -142,7 +142,7 @@ class World(Environment):
             self.clock.after(self.options.election_timeout // 2, Process.restart, process)
 
     def _compactable(self, process: Process, raw: RawNode, window: int | None) -> Index:
-        """As raft/compaction.py has it."""
+        """Return the index up to which the log may be compacted, by the rules of raft/compaction.py."""
         applied_index = min(process.machine.applied_index, raw.applied_index)
         index = min(raw.raft.replicated_index, applied_index)
         if window is not None:
@@ -173,7 +173,7 @@ class World(Environment):
         return sending
 
     def streams_reset(self, dead: Process) -> None:
-        """A process has died and its machine has not: all that can reach it notice at once."""
+        """Notify all reachable nodes at once that a process has exited while its machine is still running."""
         if not self.options.streams_reset:
             return
         for process in self.processes.values():
@@ -186,7 +186,7 @@ class World(Environment):
         if process.boot == boot and process.raw is not None and dead.raw is None:
             process.stream_reset(dead.node_id)
 
-    # What the cores tell
+    # Traces of the cores
 
     def fact(self, node_id: NodeId, term: Term, fact: str) -> None:
         """The core has traced a change of state."""
@@ -219,14 +219,14 @@ class World(Environment):
                 self.marks.hit("two_leaders")
 
     def note(self, event: str, detail: str) -> None:
-        """Trace what concerns no single process; `Process.note` is for the rest."""
+        """Trace an event that concerns no single process. `Process.note` traces the others."""
         if self.trace is not None:
             self.trace.line(self.clock.now, NO_NODE, None, event, detail)
 
     # Liveness
 
     def _recover(self, core: list[NodeId], crash_others: bool) -> None:
-        """Faults stop for `core`, and all others stay away."""
+        """End the faults for the members in `core`, keep all others away, and check that `core` makes progress."""
         self.calm = True
         for process in self.processes.values():
             if process.was_member and process.node_id not in self.checker.configuration[1].members():
@@ -252,13 +252,13 @@ class World(Environment):
         self._await(TIMEOUTS_TO_AGREE, "no agreement", _Agree(processes))
 
     def _is_member(self, process: Process) -> bool:
-        """Whether it is a member in the newest configuration of the last leader."""
+        """Whether the process is a member in the newest configuration of the last leader."""
         leader = self.processes[self.leader_id]
         configuration = self.checker.configuration[1] if leader.raw is None else leader.raw.configuration
         return not process.removed and process.node_id in configuration.members()
 
     def _write_until_done(self, process: Process) -> None:
-        """Like a client, try again: a forwarded proposal is sent only once, and may be lost."""
+        """Retry a write as a client would, since a forwarded proposal is sent only once and may be lost."""
         for _ in range(TIMEOUTS_TO_AGREE):
             number = self.ask(process, WRITE)
             deadline = self.clock.now + 2 * self.options.election_timeout
