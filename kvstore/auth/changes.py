@@ -36,28 +36,28 @@ class AuthChanges:
     # permissions.
 
     def put_user(self, user: User) -> None:
-        self._show(users=self._with_users([user]))
+        self._replace_table(users=self._with_users([user]))
 
     def delete_user(self, name: str) -> None:
         self.rows[user_row(name)] = None
-        self._show(users={other: user for other, user in self.table.users.items() if other != name})
+        self._replace_table(users={other: user for other, user in self.table.users.items() if other != name})
 
     def put_role(self, role: Role) -> None:
         self.rows[role_row(role.name.decode())] = role.SerializeToString(deterministic=True)
-        self._show(roles={**self.table.roles, role.name.decode(): role})
+        self._replace_table(roles={**self.table.roles, role.name.decode(): role})
 
     def delete_role(self, name: str, holders: list[User]) -> None:
         """Delete a role. `holders` are the users who had it, with the role already removed."""
         self.rows[role_row(name)] = None
         roles = {other: role for other, role in self.table.roles.items() if other != name}
-        self._show(users=self._with_users(holders), roles=roles)
+        self._replace_table(users=self._with_users(holders), roles=roles)
 
     def enable(self) -> None:
-        self._show(enabled=True, grows=False)
+        self._replace_table(enabled=True, new_revision=False)
 
     def disable(self) -> None:
         self.tokens.append(TokenChange(None))
-        self._show(enabled=False)
+        self._replace_table(enabled=False)
 
     def end_tokens(self, user: str) -> None:
         self.tokens.append(TokenChange(user))
@@ -67,17 +67,17 @@ class AuthChanges:
             self.rows[user_row(user.name.decode())] = user.SerializeToString(deterministic=True)
         return {**self.table.users, **{user.name.decode(): user for user in users}}
 
-    def _show(
+    def _replace_table(
         self,
         users: Mapping[str, User] | None = None,
         roles: Mapping[str, Role] | None = None,
         enabled: bool | None = None,
-        grows: bool = True,
+        new_revision: bool = True,
     ) -> None:
         before = self.table
         self.table = AuthTable(
             before.enabled if enabled is None else enabled,
-            before.revision + grows,
+            before.revision + new_revision,
             before.users if users is None else users,
             before.roles if roles is None else roles,
         )

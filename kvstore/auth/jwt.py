@@ -57,7 +57,7 @@ class JwtTokens:
         """Return the identity that the token proves, or None if the token is not valid."""
         known = self._known.get(token)
         if known is None:
-            known = self._checked(token)
+            known = self._verify(token)
             if known is None:
                 return None
             if len(self._known) >= KNOWN_MAX:
@@ -65,7 +65,7 @@ class JwtTokens:
             self._known[token] = known
         return known.who if known.begins <= now < known.ends else None
 
-    def _checked(self, token: str) -> _Known | None:
+    def _verify(self, token: str) -> _Known | None:
         try:
             # jwt.decode would also check claims that mean nothing here.
             claims = json.loads(_SIGNED.decode(token, self._check_key, algorithms=[self._method]))
@@ -73,7 +73,11 @@ class JwtTokens:
             return None
         if not isinstance(claims, dict) or not isinstance(claims.get("username"), str):
             return None
-        revision, begins, ends = _whole(claims.get("revision")), _whole(claims.get("nbf", 0)), _whole(claims.get("exp"))
+        revision, begins, ends = (
+            _integer(claims.get("revision")),
+            _integer(claims.get("nbf", 0)),
+            _integer(claims.get("exp")),
+        )
         if not revision or revision < 0 or begins is None or ends is None:
             return None
         return _Known(Identity(claims["username"], revision), begins, ends)
@@ -84,11 +88,11 @@ class JwtTokens:
             token = self.issue(Identity("x", 1), 0.0)
         except (jwt.PyJWTError, TypeError, ValueError) as error:
             raise ValueError(f"the private key does not fit {self._method}: {error}") from None
-        if self._checked(token) is None:
+        if self._verify(token) is None:
             raise ValueError("the public key does not match the private key")
 
 
-def _whole(claim: object) -> int | None:
+def _integer(claim: object) -> int | None:
     """Return the claim as an integer, or None if it is not a 64-bit number. Some libraries write 1 as 1.0."""
     if isinstance(claim, bool) or not isinstance(claim, int | float) or not abs(claim) < 2**64:
         return None

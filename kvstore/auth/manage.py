@@ -136,7 +136,7 @@ def role_grant_permission(changes: AuthChanges, request: pb.AuthRoleGrantPermiss
     role = changes.table.roles.get(request.name)
     if role is None:
         return errors.ROLE_NOT_FOUND
-    others = [one for one in role.keyPermission if not _is_of(one, wanted.key, wanted.range_end)]
+    others = [one for one in role.keyPermission if not _has_range(one, wanted.key, wanted.range_end)]
     changes.put_role(Role(name=role.name, keyPermission=sorted([*others, wanted], key=lambda one: one.key)))
     return None
 
@@ -145,7 +145,7 @@ def role_revoke_permission(changes: AuthChanges, request: pb.AuthRoleRevokePermi
     role = changes.table.roles.get(request.role)
     if role is None:
         return errors.ROLE_NOT_FOUND
-    left = [one for one in role.keyPermission if not _is_of(one, request.key, request.range_end)]
+    left = [one for one in role.keyPermission if not _has_range(one, request.key, request.range_end)]
     if len(left) == len(role.keyPermission):
         return errors.PERMISSION_NOT_GRANTED
     changes.put_role(Role(name=role.name, keyPermission=left))
@@ -156,7 +156,7 @@ def is_valid_range(key: bytes, range_end: bytes) -> bool:
     return bool(key) and (not range_end or range_end == OPEN_END or key < range_end)
 
 
-def _is_of(permission: Permission, key: bytes, range_end: bytes) -> bool:
+def _has_range(permission: Permission, key: bytes, range_end: bytes) -> bool:
     return permission.key == key and permission.range_end == range_end
 
 

@@ -41,7 +41,7 @@ _AHEAD: Final = timedelta(minutes=1)  # tolerated clock skew
 EXAMPLES: Final = '1234 (a revision), "2026-12-18 18:00", "yesterday 18:00 UTC", "tuesday 9:30" or "2h ago"'
 
 
-class _Unclear(ValueError):
+class _Ambiguous(ValueError):
     """The text is well formed but does not name exactly one point. The message is shown after the quoted text."""
 
 
@@ -52,7 +52,7 @@ def parse_point(text: str, now: datetime) -> int | datetime:
     """
     try:
         found = _point(" ".join(text.lower().split()), now)
-    except _Unclear as error:
+    except _Ambiguous as error:
         raise ValueError(f"{text!r} {error}") from None
     except (ValueError, OverflowError):
         raise ValueError(f"{text!r} is not a revision or a time; use {EXAMPLES}") from None
@@ -82,7 +82,7 @@ def _number(number: int, now: datetime) -> int | datetime:
     """Tell a revision from a Unix time. JSON output has times in nanoseconds, and no revision gets that large."""
     latest = (now + timedelta(days=366)).timestamp()
     if _UNIX_SECONDS_MIN <= number <= latest:
-        raise _Unclear(f"could be a Unix time or a revision; write @{number} or rev{number}")
+        raise _Ambiguous(f"could be a Unix time or a revision; write @{number} or rev{number}")
     for per_second in (10**3, 10**6, 10**9):
         if _UNIX_SECONDS_MIN <= number // per_second <= latest:
             return (_EPOCH + timedelta(microseconds=number * 10**6 // per_second)).astimezone()
@@ -104,13 +104,13 @@ def _time(parts: re.Match[str], now: datetime) -> datetime:
     if not parts["hour"]:
         found = found[:1] or readings[-1:]  # the start of the day, also where the clocks change at midnight
     if not found:
-        raise _Unclear("does not exist, because the clocks were set forward then; give the time in UTC")
+        raise _Ambiguous("does not exist, because the clocks were set forward then; give the time in UTC")
     if name and zone is None:
         local, found = found[0], [moment for moment in found if _abbreviation(moment) == name]
         if not found:
-            raise _Unclear(f"is ambiguous, because local time was {local:%Z} then; write {local:%Z} or an offset")
+            raise _Ambiguous(f"is ambiguous, because local time was {local:%Z} then; write {local:%Z} or an offset")
     if len(found) > 1:
-        raise _Unclear(f"occurred twice, because the clocks were set back; add {found[0]:%z} or {found[1]:%z}")
+        raise _Ambiguous(f"occurred twice, because the clocks were set back; add {found[0]:%z} or {found[1]:%z}")
     return found[0]
 
 
@@ -128,7 +128,7 @@ def _date(day: str, today: date) -> date:
         return date(third, second, first)
     if second > 12:
         return date(third, first, second)
-    raise _Unclear(f"is ambiguous; write {date(third, first, second)} or {date(third, second, first)}")
+    raise _Ambiguous(f"is ambiguous; write {date(third, first, second)} or {date(third, second, first)}")
 
 
 def _clock(parts: re.Match[str]) -> time:
@@ -138,7 +138,7 @@ def _clock(parts: re.Match[str]) -> time:
             raise ValueError(hour)
         hour = hour % 12 + 12 * (parts["half"] == "pm")
     elif parts["mark"] == "." and not parts["day"] and 1 <= min(hour, minute) <= 12 and minute <= 31:
-        raise _Unclear("could be a date or a time of day; write a date as 2026-12-18 and a time as 18:00")
+        raise _Ambiguous("could be a date or a time of day; write a date as 2026-12-18 and a time as 18:00")
     return time(hour, minute, second, _microseconds(parts["fraction"]))
 
 
@@ -161,7 +161,9 @@ def _zone(name: str) -> tzinfo | None:
     for known in zoneinfo.available_timezones() if "/" in name else ():
         if known.lower() == name:
             return zoneinfo.ZoneInfo(known)
-    raise _Unclear("has an unknown or ambiguous zone; use UTC, an offset such as +01:00, or a name like Europe/Berlin")
+    raise _Ambiguous(
+        "has an unknown or ambiguous zone; use UTC, an offset such as +01:00, or a name like Europe/Berlin"
+    )
 
 
 def _abbreviation(moment: datetime) -> str:
