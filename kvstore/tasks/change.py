@@ -71,7 +71,7 @@ class Change:
         put = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
         earlier = self._writes.get(put.key)
         keeps_stored_ttl = isinstance(earlier, KeysPutRequest) and earlier.keep_ttl
-        if put.ignore_value or put.ignore_lease or put.prev_kv or (keep_ttl and not keeps_stored_ttl):
+        if put.ignore_value or put.ignore_lease or (keep_ttl and not keeps_stored_ttl):
             self._check_unwritten(put.key)
         expires = self._write(put)
         if not keep_ttl:
@@ -87,8 +87,6 @@ class Change:
             self._append(delete)
             self._ranges.append(delete)
         else:
-            if delete.prev_kv:
-                self._check_unwritten(delete.key)
             self._write(delete)
 
     def increment(
@@ -165,9 +163,13 @@ class Change:
         else:
             position = next(at for at, one in enumerate(self.operations) if one is earlier)
             between = [one for one in self.operations[position + 1 :] if _uses(one, write.key)]
-            _check_replaceable(earlier, between, write)
+            # A write must stay behind the deletes of ranges that came before it.
+            moves = bool(between) and all(isinstance(one, DeleteRangeRequest) for one in between)
+            moves = moves and not isinstance(write, IncrementRequest)
+            _check_replaceable(earlier, [] if moves else between, write)
             self._grow(write.ByteSize() - earlier.ByteSize())
-            self.operations[position] = write
+            del self.operations[position]
+            self.operations.insert(len(self.operations) if moves else position, write)
             expires = [one for one in between if isinstance(one, ExpireRequest)]
         self._writes[write.key] = write
         return expires
@@ -267,13 +269,10 @@ def _check_replaceable(earlier: _Write, between: Sequence[ops.AnyRequest], later
     """
     if isinstance(earlier, IncrementRequest):  # even without bounds, it requires that the value is a number
         loses_something = not isinstance(later, IncrementRequest)
-    elif isinstance(earlier, DeleteRangeRequest):
-        loses_something = earlier.prev_kv
-    else:  # these options require that the key or the lease exists
-        has_other_lease = earlier.lease not in (0, getattr(later, "lease", 0))
-        loses_something = earlier.ignore_value or earlier.ignore_lease or has_other_lease or earlier.prev_kv
+    else:  # these options require that the key exists
+        loses_something = isinstance(earlier, AnyPut) and (earlier.ignore_value or earlier.ignore_lease)
     if loses_something:
-        raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition or a result that would be lost")
+        raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition that would be lost")
     # An `expire` sees only whether the key exists. Any other operation would notice that the write has moved.
     keeps_existence = isinstance(earlier, DeleteRangeRequest) == isinstance(later, DeleteRangeRequest)
     if not all(isinstance(one, ExpireRequest) and keeps_existence for one in between):

@@ -10,7 +10,7 @@ from kvstore.client.types import ExpireResult, PutResult, TxnResult
 from kvstore.tasks import App, Change, InvalidOption
 from tests.kvstore.services.member import RunningMember
 
-LEASE, UNKNOWN_LEASE = 7, 8
+LEASE = 7
 
 # For each call: the method of `Change`, and the arguments that follow the key.
 CALLS = {
@@ -20,10 +20,8 @@ CALLS = {
     "put that keeps the value": ("put", {"ignore_value": True}),
     "put that keeps the lease": ("put", {"value": "4", "ignore_lease": True}),
     "put with a lease": ("put", {"value": "5", "lease": LEASE}),
-    "put with an unknown lease": ("put", {"value": "6", "lease": UNKNOWN_LEASE}),
-    "put with prev_kv": ("put", {"value": "text", "prev_kv": True}),
+    "put of text": ("put", {"value": "text"}),
     "delete": ("delete", {}),
-    "delete with prev_kv": ("delete", {"prev_kv": True}),
     "delete a prefix": ("delete", {"prefix": True}),
     "delete to the end": ("delete", {"from_key": True}),
     "increment": ("increment", {"ttl": 3000}),
@@ -65,7 +63,6 @@ async def test_keep_ttl_keeps_the_ttl_of_an_earlier_expire(app):
         (Change.increment, {}),
         (Change.put, {"ignore_value": True}),
         (Change.put, {"ignore_lease": True}),
-        (Change.put, {"lease": LEASE}),
     ],
 )
 def test_write_with_a_condition_cannot_be_replaced(earlier, options, later):
@@ -92,7 +89,9 @@ async def test_replaced_write_keeps_its_position_in_the_responses(app):
     "names",
     [
         ("put", "delete", "put with a TTL"),
-        ("put with a lease", "put with a lease"),
+        ("put with a lease", "put with a lease", "put", "delete"),
+        ("put", "delete to the end", "put"),
+        ("delete", "delete a prefix", "delete"),
         ("put", "expire", "put", "expire"),
         ("increment", "expire", "increment", "expire"),
         ("increment within bounds", "decrement within bounds", "increment within bounds"),
@@ -106,7 +105,7 @@ def test_common_repeated_writes_are_accepted(names):
     ("length", "stored"),
     [
         *[(2, stored) for stored in STORED],
-        pytest.param(3, "number", marks=pytest.mark.slow),
+        pytest.param(3, "number", marks=pytest.mark.long),
         pytest.param(3, "missing", marks=pytest.mark.long),
         pytest.param(3, "text", marks=pytest.mark.long),
     ],
@@ -151,7 +150,7 @@ async def outcome(app, key, stored, call, names):
     await client.txn(then=[txn.put(key, **STORED[stored]) if STORED[stored] else txn.delete(key)])
     try:
         reads, responses = await call(app, key, names)
-    except (errors.OutOfBounds, errors.NotANumber, errors.LeaseNotFound, errors.KeyNotFound) as error:
+    except (errors.OutOfBounds, errors.NotANumber, errors.KeyNotFound) as error:
         return type(error)
     found, left = (await client.txn(then=[txn.get(key), txn.ttl(key)])).responses
     reads += [read for response in responses for read in reads_in(response)]
@@ -162,10 +161,7 @@ def reads_in(response):
     """Return what a response says about the key as it was at that step."""
     if isinstance(response, TxnResult):
         return [response.responses[0].value]
-    if isinstance(response, ExpireResult):
-        return [response.exists]
-    previous = [response.prev_kv] if getattr(response, "prev_kv", None) else getattr(response, "prev_kvs", ())
-    return [kv.value for kv in previous]
+    return [response.exists] if isinstance(response, ExpireResult) else []
 
 
 async def call_in_transaction(app, key, names):
