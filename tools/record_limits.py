@@ -116,7 +116,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "set aside at a time | {}": [dispatch.DEFERRED_MAX],
     "their age | {}; {} years": [quota_commands.TOPICS_MAX, YEARS_MAX],
     "a message id | {} minutes": [client_topics.ID_SECONDS / 60],
-    "dead letters | {} days": [options.KEEP_DEAD_MS / DAY_MS],
+    "dead letters | {} days": [options.KEEP_DEAD_LETTER_MS / DAY_MS],
     # History
     "their own retention age | {}": [history_retention.PREFIXES_MAX],
     "of an erasure | {} bytes": [history.ERASE_KEY_BYTES_MAX],

@@ -27,7 +27,7 @@ def field(tag: bytes, content: bytes) -> bytes:
 
 
 def key_value(key: bytes, create: bytes, mod: bytes, version: int, value: bytes, lease: int) -> bytes:
-    """An encoded KeyValue. create, mod: revisions as varints, so that a request need encode its own only once."""
+    """Encode a KeyValue. `create` and `mod` are revisions as varints, so that a request encodes its revision once."""
     if value:
         try:  # the table nearly always suffices, and is twice as fast as calling varint
             key_size, count, size = SHORT_VARINTS[len(key)], SHORT_VARINTS[version], SHORT_VARINTS[len(value)]

@@ -23,7 +23,7 @@ from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.store import ReadView
 
 RANGE_VERSIONS: Final = 1000  # a hashed range ends with the key that brings it to this many versions
-RANGE_BYTES: Final = 1 << 20  # or to this size
+RANGE_BYTES: Final = 1 << 20  # a hashed range also ends at this size
 _CHUNK: Final = 128
 _HASH: Final = Struct(">I?")
 

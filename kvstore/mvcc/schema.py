@@ -65,7 +65,7 @@ META_FORMAT: Final = META + b"format"
 META_STATE: Final = META + b"state"
 # The revision up to which pruned history has been deleted (history/pruning.py).
 META_PRUNED: Final = META + b"forgotten"
-META_HORIZON: Final = META + b"horizon"  # that revision by key, where pruning is further: a HistoryHorizon
+META_HORIZON: Final = META + b"horizon"  # META_PRUNED for each key, if keys differ: a HistoryHorizon
 META_COMPACTED: Final = META + b"compacted"  # the progress of earlier versions, which deleted only rows of `versions`
 META_ERASED: Final = META + b"erased"  # how many erasures are done, and the last row that the next one has handled
 META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have left no value in the database's files
@@ -80,7 +80,7 @@ _EVENT_ROW: Final = Struct(">cQI")
 _VERSION_TAIL: Final = Struct(">2sQI")  # the end of an escaped key, then revision and sub, both inverted
 _U64: Final = Struct(">Q")
 _PAIR: Final = Struct(">QQ")
-_ID: Final = Struct(">q")  # of a lease; clients may choose negative ones
+_ID: Final = Struct(">q")  # a lease id; signed, since clients may choose negative ids
 _BYTES: Final = [bytes((number,)) for number in range(256)]
 
 pack_u64 = _U64.pack

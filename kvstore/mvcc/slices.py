@@ -27,7 +27,7 @@ READ_SLICE_NS: Final = 2_000_000
 BACKUP_SLICE_NS: Final = 3_000_000
 BACKUP_REST: Final = 0.5  # the pause as a multiple of the slice, which leaves the work two thirds of a core
 BACKGROUND_SLICE_NS: Final = 2_000_000
-BACKGROUND_REST: Final = 1  # likewise; this leaves half a core
+BACKGROUND_REST: Final = 1  # the pause is as long as the slice, which leaves the work half a core
 _STALL_SECONDS: Final = 0.002
 
 

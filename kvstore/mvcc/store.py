@@ -191,7 +191,7 @@ class EngineReader(Reader):
     """A Reader that finds all rows in the engine."""
 
     first_revision: int  # the oldest revision whose state the history has; 0 if nothing is pruned
-    horizon: Horizon  # that revision for each key; never below `first_revision`
+    horizon: Horizon  # the oldest such revision for each key; never below `first_revision`
     pruned: Horizon  # how far rows are deleted: up to `horizon`, and further for topics with limits
     indexed_revision: int  # from here on, every change has its row of `versions`
     hidden: Hidden

@@ -61,7 +61,7 @@ class WriteGroup(Reader):
         self._large: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
         self._sorted: list[bytes] | None = None  # the live keys of the overlay, from the first scan on
         self._cleared: list[bytes] = []  # the intervals of big deletes (overlay.py)
-        self._obsolete: list[bytes] = []  # those intervals, and others that scans need not read
+        self._obsolete: list[bytes] = []  # the cleared intervals, and others that scans need not read
         self._has_scanned = False
         self.deleted_bytes = 0  # the size of the KeyValues of `died`
         self._events_bytes = 0

@@ -56,7 +56,7 @@ class QuotaService(QuotasServicer):
 
 
 def _may_see(table: AuthTable, who: Identity, prefix: bytes) -> bool:
-    """Usage reveals something about all keys of the prefix, so it needs a permission for all of them."""
+    """Whether the user may read or write the whole prefix. Its usage reveals something about all of its keys."""
     low, high = prefix_bounds(prefix)
     keys = (low or b"\0", high or b"\0")
     return table.refuse_read(who, *keys) is None or table.refuse_write(who, *keys) is None

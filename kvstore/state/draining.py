@@ -55,7 +55,7 @@ def drains(group: WriteGroup, prefix: bytes, ops: list[AnyOp], queue: str) -> bo
 
 
 def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:
-    """Whether a transaction needs space for nothing else."""
+    """Whether all operations of a transaction that need space record the progress of an ordered subscriber."""
     return txn is not None and all(is_progress(table, level, op.request_put) for op in all_ops(txn) if op_cost(op))
 
 

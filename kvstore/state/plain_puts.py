@@ -22,7 +22,7 @@ _IDEMPOTENCY_TAG: Final = 0x3A
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
 _PUT: Final = 0x82  # the first byte of the tag of Request.put; 0x01 follows
-_TXN: Final = 0x92  # likewise for Request.txn
+_TXN: Final = 0x92  # the first byte of the tag of Request.txn; 0x01 follows
 _COMPARE: Final = 0x0A
 _COMPARED_KEY: Final = 0x1A
 _MOD_REVISION: Final = 0x30
@@ -124,7 +124,7 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
     else:
         key_start, key_end, value_start = _put(data, start, end)
         value_end = end
-    if key_end == _NO:  # before any slice: compiled code raises an error for one that ends before it begins
+    if key_end == _NO:  # check first: compiled code raises an error for a slice that ends before it begins
         return _NO
     run.sequences.append(sequence)
     run.keys.append(data[key_start:key_end])

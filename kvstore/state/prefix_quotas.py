@@ -65,7 +65,7 @@ def check_tasks(group: WriteGroup, tasks: Iterable[Task]) -> None:
 
 
 def check_new_offset(group: WriteGroup, name: str) -> None:
-    """An offset is never refused later, so there must be room for it when its subscription is made. Raises KvError."""
+    """Check that a new subscription's offset key fits, since no quota refuses that key later. Raises KvError."""
     quotas, key = group.quotas, offset_key(name)
     if quotas is not None:
         for prefix in quotas.covering(key):

@@ -143,7 +143,7 @@ class Tasks:
             notify(events)
 
     async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:
-        """Apply a request. `answer`: a caller waits on this member. A refusal raises KvError and changes nothing."""
+        """Apply a request. `answer` says whether its caller waits on this member. A KvError changes nothing."""
         tasks, command, now = self.lifecycle, request.task, group.entry_time
         who = Identity(request.user, request.auth_revision)
         if request.HasField("ack"):

@@ -67,7 +67,7 @@ class Receipts:
             self.rows.keep_only(self._kept)
 
     def _names(self, tag: bytes, user: str) -> list[bytes]:
-        """Return the names under which an earlier receipt may be. A new one gets the first; [] refuses the key."""
+        """Return the names to look up for a receipt. A new receipt gets the first name, and [] refuses the key."""
         generation = tag[DIGEST_BYTES:_KEY_AT]
         if user:
             tag += b"\0" + user.encode()  # a key has no zero bytes

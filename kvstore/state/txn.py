@@ -372,7 +372,7 @@ class _Run:
     """Carries out the operations of one request. If the meter refuses the response, the writes continue without it."""
 
     def __init__(self, reader: Reader, meter: Meter | None) -> None:
-        """meter: None if nobody on this member waits for the response."""
+        """`meter` is None if no caller on this member waits for the response."""
         self._reader = reader
         self._meter = meter
         self.error: KvError | None = None  # why there is no response

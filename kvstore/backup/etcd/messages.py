@@ -24,7 +24,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import LedgerQueue, Subscription
 from kvstore.state.tasks.consumer_groups import message_offset
 from kvstore.state.tasks.ledger.assignment import DELIVERIES
-from kvstore.state.tasks.reads import DEAD
+from kvstore.state.tasks.reads import UNSUCCESSFUL
 from kvstore.state.topics.offsets import offset_of
 
 _CHUNK: Final = 256
@@ -90,7 +90,7 @@ class Messages:
             if (offset := decode_offset(kv.value)) and kv.key.removeprefix(SUBSCRIPTION_KEYS) not in registered:
                 yield b"", None, offset[0]
         # Messages that wait in a queue or are dead-lettered lie before their subscription's offset.
-        for kind in (DELIVERIES, DEAD):
+        for kind in (DELIVERIES, UNSUCCESSFUL):
             async for row, _ in self._task_rows(kind):
                 offset = message_offset(row.decode(errors="replace"))
                 if offset and offset[0] < self._end and (event := self._view.get(schema.event_row(*offset))):

@@ -198,7 +198,7 @@ class Engine:
         on_unreadable: Callable[[StoreError], object] | None = None,
         cache_bytes: int = CACHE_BYTES_MIN,
     ) -> None:
-        """Raises StoreError. With read_only, nothing is created, locked or written.
+        """Open the database. With read_only, nothing is created, locked or written. Raises StoreError.
 
         on_unreadable: called, in any thread, before a read raises StoreError. A member exits there, so that no client
         gets a response that is based on a failed read.

@@ -45,7 +45,7 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
 
 
 def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
-    """Return the longest prefixes with enough samples. None ends in a number, so that ids and times add no steps."""
+    """Return the longest prefixes with enough samples. Trailing digits are cut, so that ids and times add no steps."""
     hot: list[bytes] = []
     while prefix := max(samples, key=len, default=b""):
         count, stem = samples.pop(prefix), prefix.rstrip(b"0123456789")

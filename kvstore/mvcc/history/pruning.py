@@ -51,7 +51,7 @@ class _Swapped(Exception):
 
 @final
 class Compactor:
-    """One per store. Call `run` when `pending` is true: at startup, and after each commit that pruned history."""
+    """Deletes a store's pruned history. Check `pending` at startup and after each commit, and then call `run`."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store

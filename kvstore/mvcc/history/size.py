@@ -15,8 +15,8 @@ from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 
-CHANGE_BYTES: Final = 64  # of a change beside its event and its key: the keys of its rows, and its share of a record
-_ROWS: Final = 128  # read at once
+CHANGE_BYTES: Final = 64  # added to a change's event and key, for its row keys and its share of a record
+_ROWS: Final = 128  # rows that are read in one step
 
 
 async def retained(
@@ -49,7 +49,7 @@ class HistorySize:
     @property
     def bytes(self) -> int:
         """The size of the compacted history, if it began at the horizon that was measured last."""
-        # The rest counts from the next mark on, since the previous one would include changes that are pruned.
+        # Later revisions count from the next mark on, since the previous mark would include pruned changes.
         store = self._store
         before = written_at(store, self._horizon.highest() - 1)
         marked = written_at(store, first_with(store, before + 1, store.compact_revision))

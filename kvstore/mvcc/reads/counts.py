@@ -101,7 +101,7 @@ class KeyCounts:
     def _split(self, engine: Engine, low: bytes) -> None:
         at = bisect_left(self._lows, low)
         if at == len(self._lows) or self._lows[at] != low:
-            return  # the same commit has emptied it
+            return  # the same commit has emptied the block
         high = self._lows[at + 1] if at + 1 < len(self._lows) else self.high
         scan = engine.scan(low, high)
         lows: list[bytes] = []

@@ -30,7 +30,7 @@ class Lookahead:
         self._warmed = 0  # how many of the range's keys have had their values prefetched
 
     async def advance(self, kvs: list[bytes]) -> None:
-        """Call this before the first step of the range, and after each step with what that has read."""
+        """Prefetch values. Call this before the range's first step, and after each step with the KeyValues it read."""
         self._passed += len(kvs)
         self._last = kvs[-1] if kvs else self._last
         view = self._view

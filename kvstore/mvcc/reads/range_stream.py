@@ -48,7 +48,7 @@ class RangeChunk:
 
 
 async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
-    """Call `check_range_stream` first. Raises KvError.
+    """Yield a range in chunks. Call `check_range_stream` first. Raises KvError.
 
     bytes_max: the size of a chunk. A single KeyValue that is larger is a chunk by itself.
     """

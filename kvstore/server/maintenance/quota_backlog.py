@@ -35,7 +35,7 @@ from kvstore.state.tasks.consumer_groups import is_subscription, message_offset
 from kvstore.state.tasks.groups import GROUPS
 from kvstore.state.tasks.ledger.assignment import DELIVERIES
 from kvstore.state.tasks.lifecycle import TASK_BYTES
-from kvstore.state.tasks.reads import DEAD, ENDS, TASKS, queue_of, read_end
+from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of
@@ -184,7 +184,7 @@ class BacklogMeter:
             changed, self._tasks = None, {}
         sizes = {prefix: 0 if changed is None else self._task_bytes[prefix] for prefix in prefixes}
         for row in _unfinished(rows) if prefixes and changed is None else changed or ():
-            if row[:1] in (TASKS, ENDS, DEAD):
+            if row[:1] in (TASKS, ENDS, UNSUCCESSFUL):
                 self._recount(rows, row[1:].decode(), sizes)
             await budget.pause_if_spent()
         self._task_bytes = sizes
@@ -198,7 +198,7 @@ class BacklogMeter:
         key = QUEUE_KEYS + (queue := queue_of(rows, id_) or "").encode()
         if queue and not is_subscription(queue) and (prefixes := list(filter(key.startswith, sizes))):
             end = read_end(rows, id_)
-            if end is None or (end.state == FAILED and rows.get(DEAD + id_.encode()) is not None):
+            if end is None or (end.state == FAILED and rows.get(UNSUCCESSFUL + id_.encode()) is not None):
                 size = len(rows.peek_large(TASKS + id_.encode())) + TASK_BYTES
                 self._tasks[id_] = key, size
                 for prefix in prefixes:
@@ -207,7 +207,7 @@ class BacklogMeter:
 
 def _unfinished(rows: TaskRows) -> Iterator[bytes]:
     """Yield the definition rows of the tasks that may count, in the order in which tasks move, so none is missed."""
-    for kind in (GROUPS, DELIVERIES, DEAD):
+    for kind in (GROUPS, DELIVERIES, UNSUCCESSFUL):
         low = kind
         while found := rows.scan(low, schema.after(kind), _ROWS):
             yield from [TASKS + row[1:] for row, _ in found]

@@ -17,7 +17,7 @@ from kvstore.pb.history_pb2 import Change, Place
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import FAILED, Delivery, Subscription
 from kvstore.state.tasks.ledger.assignment import DELIVERIES
-from kvstore.state.tasks.reads import DEAD, queue_of, read_end
+from kvstore.state.tasks.reads import UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.topics.gaps import message_revision, row_after
 from kvstore.state.topics.selection import is_reclaimed, is_wanted, pattern_of
@@ -37,7 +37,7 @@ async def queued(store: MvccStore, name: str, budget: Budget) -> AsyncGenerator[
 async def oldest_dead_letter(store: MvccStore, name: str, first: int, end: int, budget: Budget) -> int:
     """Return the lowest revision in [first, end) of a subscription's dead letters, or `end` if there is none."""
     rows = TaskRows(store)
-    async for id_, _ in _task_rows(store, DEAD, name, budget):
+    async for id_, _ in _task_rows(store, UNSUCCESSFUL, name, budget):
         revision = message_revision(id_)
         if revision is not None and first <= revision < end:
             outcome = read_end(rows, id_)

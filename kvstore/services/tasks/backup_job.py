@@ -96,7 +96,7 @@ class BackupJob:
 
 def _refuse_if_encrypted(bucket: Bucket, timeline: str) -> None:
     """Keep a member that lacks the key from adding plaintext to the encrypted backups of the others."""
-    with suppress(Forbidden):  # with write-only credentials, a member cannot tell
+    with suppress(Forbidden):  # with write-only credentials, a member cannot check this
         newest = [(bucket, name) for name, _ in job_files(bucket)[-1:]]
         if timeline:
             own = Timeline.of(bucket, timeline)

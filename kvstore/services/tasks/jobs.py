@@ -28,7 +28,8 @@ from kvstore.server.server import KvServer
 from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
-from kvstore.state.tasks.reads import read_raw_task
+from kvstore.state.tasks.reads import read_task
+from kvstore.state.tasks.rows import TaskRows
 
 log = structlog.get_logger(__name__)
 
@@ -99,7 +100,7 @@ class MemberJobs:
             ttl = TTL_SECONDS if isinstance(renewed, KvError) else renewed[0]
 
     async def _do(self, delivery: pb.Delivery) -> None:
-        task = pb.Task.FromString(read_raw_task(self._server.store, delivery.item))
+        task = read_task(TaskRows(self._server.store), delivery.item)
         log.info("running a built-in job", task=task.id, job=task.name)
         end: dict[str, Any] = {"id": task.id, "token": delivery.number}
         functions: dict[str, Callable[..., Awaitable[Any]]] = {

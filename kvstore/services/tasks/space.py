@@ -54,6 +54,6 @@ def _cost(server: KvServer, command: TaskCommand) -> int:
 
 
 def _growth(server: KvServer, wanted: TaskSchedule) -> int:
-    """Programs set their schedules at each start, and operators pause them, which must work in a full store."""
+    """Return how much a schedule grows. Setting it again at a start, or pausing it, must work in a full store."""
     stored = read_schedule(TaskRows(server.store), wanted.name)
     return wanted.ByteSize() if stored is None else max(0, wanted.task.ByteSize() - stored.task.ByteSize())

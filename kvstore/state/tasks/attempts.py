@@ -81,7 +81,7 @@ def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
 
 
 def _stop_run_timeouts(tasks: Lifecycle, tokens: Sequence[int]) -> None:
-    """Waiting for the cluster is not the task's fault. The worker still enforces the timeout on the function."""
+    """Cancel the run timeouts of attempts that wait for the cluster. The worker still times the function itself."""
     for token in tokens:
         delivery = tasks.ledger.held.get(token)
         if delivery is not None:

@@ -34,7 +34,7 @@ from kvstore.state.tasks.groups import Groups
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.limits import has_room_later
 from kvstore.state.tasks.options import backoff_ms, keep_ms, retries
-from kvstore.state.tasks.reads import DEAD, ENDS, TASKS, queue_of, read_end, read_options, read_task
+from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end, read_options, read_task
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import Schedules
 from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, LATE, MILLISECOND, timer_row
@@ -54,8 +54,8 @@ class Lifecycle:
         self.groups = Groups(rows)
         self.schedules = Schedules(rows)
         self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
-        self.has_delivery = False  # likewise for LEVEL_DELIVERY
-        self.has_transactions = False  # likewise for LEVEL_TRANSACTIONS
+        self.has_delivery = False  # whether the rules of LEVEL_DELIVERY apply
+        self.has_transactions = False  # whether the rules of LEVEL_TRANSACTIONS apply
         self.counts_errors = False  # from LEVEL_WRITES on, error texts count for the quota
         self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
         # The events of the current write group (TaskEvents).
@@ -93,7 +93,7 @@ class Lifecycle:
         if not self.has_transactions or task.then or task.waits_for or not self.is_known(task.id):
             return False
         delivery = self.ledger.find(task.id)
-        end = None if self.rows.get(DEAD + task.id.encode()) is None else read_end(self.rows, task.id)
+        end = None if self.rows.get(UNSUCCESSFUL + task.id.encode()) is None else read_end(self.rows, task.id)
         if not ((delivery is not None and delivery.task.is_cancelled) or (end is not None and end.state == CANCELLED)):
             return False
         old = read_options(self.rows, task.id)
@@ -216,7 +216,7 @@ class Lifecycle:
         if state == FAILED:
             self.ledger.touch(delivery.queue).dead += 1
         if state != DONE:
-            self.rows.put(DEAD + id_.encode(), b"")
+            self.rows.put(UNSUCCESSFUL + id_.encode(), b"")
         self.ended.append(id_)
         if note.then and self._is_same_group(id_, note.then):
             self._one_ended(id_, note.then, state, now)
@@ -244,7 +244,7 @@ class Lifecycle:
         return None if queue is None else queue + self.groups.serial(last)
 
     def _is_same_group(self, id_: str, then: str) -> bool:
-        """False if the group's last task is gone, even if another task has its id now."""
+        """Whether a task's group still has its own last task, and not another task that has reused that id."""
         bound = self.groups.bound_group(id_)
         return bound is None or bound == self.group_identity(then)
 
@@ -264,11 +264,11 @@ class Lifecycle:
 
     def fail_group(self, then: str, id_: str, now: int) -> None:
         end = read_end(self.rows, id_)
-        is_dead = end is not None and end.state != DONE
-        if not is_dead or self.groups.left(then) is None or read_end(self.rows, then) is not None:
+        has_failed = end is not None and end.state != DONE
+        if not has_failed or self.groups.left(then) is None or read_end(self.rows, then) is not None:
             return
-        dead, last = read_options(self.rows, id_), read_options(self.rows, then)
-        if self.is_guarded and not (dead.then == then and self._is_same_group(id_, then)):
+        failed, last = read_options(self.rows, id_), read_options(self.rows, then)
+        if self.is_guarded and not (failed.then == then and self._is_same_group(id_, then)):
             return  # one of the ids was taken by another task before this timer came
         if not self._cancel_if_no_room(last, now):
             error = f"the task {id_} of its group is dead; retry that one, and this one follows"
@@ -287,7 +287,7 @@ class Lifecycle:
         if end.state == FAILED:
             self.ledger.touch(task.queue).dead -= 1
         if end.state != DONE:
-            self.rows.put(DEAD + task.id.encode(), None)
+            self.rows.put(UNSUCCESSFUL + task.id.encode(), None)
 
     def remove(self, task: Task, end: TaskEnd) -> None:
         self.delete_end(task, end)

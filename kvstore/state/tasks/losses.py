@@ -16,7 +16,7 @@ from kvstore.state.tasks.reads import read_options
 
 WORKER_GONE: Final = "the worker is gone"
 COUNT_MAX: Final = 2**32 - 1
-MESSAGE_LOSSES: Final = 1  # that make a suspect; a consumer handles one message at a time anyway
+MESSAGE_LOSSES: Final = 1  # losses that make a message a suspect; a consumer runs one message at a time anyway
 TASK_LOSSES: Final = 2  # higher, so that a single crash does not make a worker run its long tasks one after another
 
 
@@ -32,7 +32,7 @@ def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now
         return
     task, was_suspect = read_options(tasks.rows, delivery.item), is_suspect(delivery)
     if delivery.awaits_start and needs_start(task, was_suspect):
-        delivery.attempt -= 1  # it has certainly not run
+        delivery.attempt -= 1  # the attempt has certainly not run
     elif was_suspect or runs_at_most_once(task):
         tasks.attempt_failed(delivery, WORKER_GONE, now)
         return

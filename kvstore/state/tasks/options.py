@@ -10,7 +10,7 @@ RETRIES: Final = 3
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
 KEEP_MS: Final = 24 * 3_600_000
-KEEP_DEAD_MS: Final = 7 * KEEP_MS
+KEEP_DEAD_LETTER_MS: Final = 7 * KEEP_MS
 
 
 def with_handlers(tasks: Iterable[Task]) -> list[Task]:
@@ -35,4 +35,4 @@ def backoff_ms(task: Task, attempt: int) -> int:
 
 def keep_ms(task: TaskDelivery, state: "TaskState.ValueType") -> int:
     """Return how long a finished task is kept."""
-    return task.keep_ms or (KEEP_DEAD_MS if state == FAILED else KEEP_MS)
+    return task.keep_ms or (KEEP_DEAD_LETTER_MS if state == FAILED else KEEP_MS)

@@ -97,7 +97,7 @@ def refuse_guarded(
             refused = refused or refuse_queue(table, who, task.queue)  # the handler takes the error to another queue
     if command.HasField("work"):
         refused = refused or refuse_worker(table, who, command.work.worker, ledger)
-    if command.fail.is_leaving and command.fail.token in ledger.held:  # it stops all queues of that worker
+    if command.fail.is_leaving and command.fail.token in ledger.held:  # leaving stops all queues of that worker
         refused = refused or refuse_worker(table, who, ledger.held[command.fail.token].holder, ledger)
     return refused or refuse_work_guarded(table, _worked(command, ledger), who, ledger)
 
@@ -120,7 +120,7 @@ def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -
         return None
     if worker.row.user:
         return PERMISSION_DENIED
-    # It has no owner, since it registered without authentication or at a lower feature level.
+    # The worker has no owner, since it registered without authentication or at a lower feature level.
     return refuse_work_guarded(table, worker.all_queues, who, ledger)
 
 

@@ -13,7 +13,7 @@ from raft.varint import varint_at
 
 TASKS: Final = b"i"  # row prefixes; the task id follows
 ENDS: Final = b"e"
-DEAD: Final = b"x"
+UNSUCCESSFUL: Final = b"x"  # dead-lettered or cancelled
 PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends with the item that brings it to this size
 
 _ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
@@ -25,14 +25,16 @@ _LISTED: Final = {
     TaskState.DELAYED: DELIVERIES,
     TaskState.RUNNING: HELD,
     TaskState.BLOCKED: GROUPS,
-    TaskState.FAILED: DEAD,
-    TaskState.CANCELLED: DEAD,
+    TaskState.FAILED: UNSUCCESSFUL,
+    TaskState.CANCELLED: UNSUCCESSFUL,
 }
 
 
 def read_task(rows: TaskRows, id_: str) -> Task:
     """Read a task that is known to exist."""
-    return Task.FromString(_definition(rows, id_))
+    found = rows.get_large(TASKS + id_.encode())
+    assert found is not None, f"task {id_} has no definition"
+    return Task.FromString(found)
 
 
 def read_options(rows: TaskRows, id_: str) -> Task:
@@ -66,17 +68,6 @@ def is_needed(rows: TaskRows, then: str) -> bool:
     """Whether the last task of a group may still read the results of the others."""
     end = read_end(rows, then)
     return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != TaskState.DONE)
-
-
-def read_raw_task(store: EngineReader, id_: str) -> bytes:
-    """Return the encoded Task of a task that is known to exist."""
-    return _definition(TaskRows(store), id_)
-
-
-def _definition(rows: TaskRows, id_: str) -> bytes:
-    found = rows.get_large(TASKS + id_.encode())
-    assert found is not None, f"task {id_} has no definition"
-    return found
 
 
 def read_status(store: EngineReader, id_: str) -> TaskStatus | None:

@@ -39,7 +39,7 @@ _OFFSET: Final = Struct(">I")
 
 def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, user: str) -> bytes | KvError | None:
     """Store a part, or create the next one of a committed group. Returns None if the group was not begun in stages."""
-    # The key includes the user, so that nobody can add to the group of another.
+    # The key includes the user, so that no user can add to another user's group.
     key = blake2b(f"{user}\0{wanted.part.group}".encode(), digest_size=16).hexdigest()
     offset, staged = wanted.part.offset, _read(tasks, key)
     if staged is None:

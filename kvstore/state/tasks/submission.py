@@ -111,7 +111,7 @@ def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
 
 
 def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[Task]:
-    """A group is identified by its final task. If that exists, other members would be counted in place of its own."""
+    """Leave out the tasks of groups whose final task exists, or they would count in place of its original tasks."""
     known = {task.id for task in wanted if task.waits_for and tasks.is_known(task.id)}
     return [task for task in wanted if task.then not in known] if known and tasks.has_delivery else wanted
 
@@ -181,7 +181,7 @@ def _dismiss(tasks: Lifecycle, id_: str) -> bytes:
     task = read_task(tasks.rows, id_)
     if not (task.then and is_needed(tasks.rows, task.then)):
         tasks.remove(task, end)
-    elif end.state == FAILED:  # its group still needs the task, which only stops being a dead letter
+    elif end.state == FAILED:  # its group still needs the task, so it is cancelled and not deleted
         end.state = CANCELLED
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         tasks.ledger.touch(task.queue).dead -= 1
@@ -206,7 +206,7 @@ def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:
         return TaskCancelResponse(state=state).SerializeToString()
     if delivery.holder or delivery.is_behind:
         delivery.task.is_cancelled = True
-        if delivery.task.unique_key and tasks.has_transactions:  # or a new task would be merged into this one
+        if delivery.task.unique_key and tasks.has_transactions:  # or a new task would be merged into it
             tasks.rows.put(unique_row(delivery.queue, delivery.task.unique_key), None)
             delivery.task.unique_key = ""
         tasks.ledger.write(delivery)

@@ -16,7 +16,7 @@ LATE: Final = b"l"  # the start timeout of a task expires
 DEADLINE: Final = b"x"  # the deadline of a task passes
 STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
-GROUP_FAILED: Final = b"v"  # a task that the last task of a group waits for was dead-lettered or cancelled
+GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the last task fails
 
 STEP_BYTES: Final = 2048  # what one task counts against the limit on the work of timers (timers.DUE_BYTES_MAX)
 

@@ -20,7 +20,7 @@ from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.permissions import is_job_queue
-from kvstore.state.tasks.reads import DEAD, ENDS, is_needed, read_end, read_options, read_task
+from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, is_needed, read_end, read_options, read_task
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import (
     CLEAR,
@@ -40,7 +40,7 @@ from kvstore.state.txn import AppliedResult
 
 KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
 # From LEVEL_GUARDED on. Timers beyond this limit wait until the leader proposes them again.
-DUE_BYTES_MAX: Final = 16 << 20  # of payloads and results that the timers of one request read and write
+DUE_BYTES_MAX: Final = 16 << 20  # payloads and results that the timers of one request may read and write
 
 
 def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
@@ -96,8 +96,8 @@ def _expire_early(tasks: Lifecycle, timers: Sequence[bytes], enough: int, now: i
 
 
 def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
-    then, _, dead = ids.partition("\0")
-    tasks.fail_group(then, dead, now)
+    then, _, failed = ids.partition("\0")
+    tasks.fail_group(then, failed, now)
 
 
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
@@ -105,7 +105,7 @@ def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     if not timer_value.startswith(DELETE):
         return False
     id_ = timer_value[1:].decode()
-    if rows.get(ENDS + id_.encode()) is None or rows.get(DEAD + id_.encode()) is not None:
+    if rows.get(ENDS + id_.encode()) is None or rows.get(UNSUCCESSFUL + id_.encode()) is not None:
         return False
     task = read_options(rows, id_)
     return not (task.keep_ms or is_subscription(task.queue) or (task.then and is_needed(rows, task.then)))

@@ -19,7 +19,7 @@ def pattern_of(source: Subscription) -> re.Pattern[str] | None:
 
 
 def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
-    """Offset keys are skipped, or a subscriber to all keys would see its own commits."""
+    """Whether a subscription wants a key. Offset keys are skipped, or a subscriber could see its own commits."""
     if pattern is None:
         return not key.startswith(SUBSCRIPTION_KEYS)
     message = split_key(key)

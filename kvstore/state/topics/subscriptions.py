@@ -55,7 +55,7 @@ async def set_subscription(tasks: Lifecycle, group: WriteGroup, request: TaskSet
     is_ordered = (wanted.is_ordered or has_offset) if known is None else known.is_ordered
     if wanted.is_ordered and not is_ordered:
         if request.keep and has_offset:
-            return b""  # earlier versions allowed both kinds under one name, so this one goes on unregistered
+            return b""  # earlier versions allowed both kinds under one name; the ordered kind stays unregistered
         raise IS_GROUP.fresh()
     if is_ordered and request.keep and not wanted.is_ordered:
         raise IS_ORDERED.fresh()
@@ -168,7 +168,7 @@ async def delete_subscription(tasks: Lifecycle, group: WriteGroup, name: str) ->
 
 
 def add_dead_letter(tasks: Lifecycle, wanted: TaskAddDeadLetterRequest, now: int) -> None:
-    """Create a dead task for a change of an ordered subscription. Raises KvError."""
+    """Create a dead letter for a change of an ordered subscription. Raises KvError."""
     queue = SUBSCRIPTION_QUEUE + wanted.name
     source = tasks.ledger.sources.get(queue)
     if source is None or not source.is_ordered or source.id != wanted.id:

@@ -86,7 +86,7 @@ class Ledger:
         self.workers: dict[int, Worker] = {}
         self.held: dict[int, Delivery] = {}
         self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
-        self.flushed_queues: set[str] = set()  # likewise, the queues whose rows were written
+        self.flushed_queues: set[str] = set()  # the queues whose rows were written since the caller last reset this
         self._touched: dict[str, Queue] = {}  # queues that the request has changed
         self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
         self._dirty_queues: set[str] = set()  # rows to be written by `flush`
