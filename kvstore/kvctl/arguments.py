@@ -20,6 +20,7 @@ RangeEnd: TypeAlias = Annotated[
 RangeEndOption: TypeAlias = Annotated[str | None, typer.Option("--range-end", help="The same as the second argument.")]
 Prefix: TypeAlias = Annotated[bool, typer.Option("--prefix", help="Select all keys that begin with KEY.")]
 FromKey: TypeAlias = Annotated[bool, typer.Option("--from-key", help="Select all keys greater than or equal to KEY.")]
+Yes: TypeAlias = Annotated[bool, typer.Option("--yes", "-y", help="Do not prompt for confirmation.")]
 IdempotencyKey: TypeAlias = Annotated[
     str | None,
     typer.Option(

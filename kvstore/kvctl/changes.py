@@ -1,24 +1,20 @@
 """Shared by the subcommands that read history: options for ranges and points in time, and output of changes."""
 
 import os
-import sys
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import typer
 
-from kvstore.client.types import Change, KeyValue
+from kvstore.client.types import Change
+from kvstore.common import times
+from kvstore.common.times import EXAMPLES, last_nanosecond, shown_ns
 from kvstore.kvctl import printers
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import flush, quote, write, write_json, write_table
+from kvstore.kvctl.formats import flush, say, text_of, write, write_fields, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
-from kvstore.kvctl.times import EXAMPLES, last_nanosecond, parse_point, shown_ns
-
-if TYPE_CHECKING:
-    from kvstore.client.history import Difference
-
 
 TITLES: Final = ("REVISION", "TIME", "MEMBER", "TYPE", "KEY", "VALUE")
 
@@ -39,6 +35,14 @@ def range_of(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
     return {"key": os.fsencode(key), "prefix": prefix}
 
 
+def parse_point(text: str, now: datetime) -> int | datetime:
+    """Parse a revision or a time relative to `now`, which needs a time zone. Raises Failure."""
+    try:
+        return times.parse_point(text, now)
+    except ValueError as error:
+        raise usage(str(error)) from None
+
+
 def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
     """Parse a point in time into a client keyword argument: `from_revision` or `from_time` if `name` is "from_".
 
@@ -56,12 +60,6 @@ def kind(only: str) -> Literal["PUT", "DELETE"] | None:
     if only.upper() not in ("", "PUT", "DELETE"):
         raise usage(f"--only must be put or delete, not {only!r}")
     return "PUT" if only.upper() == "PUT" else "DELETE" if only else None
-
-
-def say(text: str) -> None:
-    """Print a message for the user on stderr, after any pending output."""
-    sys.stdout.flush()
-    print(text, file=sys.stderr, flush=True)
 
 
 def revision_text(revision: int, time_ns: int) -> str:
@@ -90,28 +88,15 @@ async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tup
 
 
 def print_change(session: Session, change: Change) -> None:
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         write_json(printers.change_json(change))
     elif session.write_out is WriteOut.FIELDS:
-        write_fields(change)
+        _change_fields(change)
     else:
         write("\t".join(columns(change)))
         if text := ttl_text(change):  # on stderr, because scripts rely on the columns
             say(f"\t{text}")
     flush()
-
-
-def text_of(data: bytes) -> str:
-    """Decode `data` for display, escaping control characters and invalid UTF-8."""
-    return quote(data)[1:-1]
-
-
-def value_text(kv: KeyValue) -> str:
-    return "(erased)" if kv.erased else text_of(kv.value)
-
-
-def difference_lines(one: "Difference") -> list[str]:
-    return [f"{sign} {text_of(kv.key)}\t{value_text(kv)}" for sign, kv in (("-", one.before), ("+", one.after)) if kv]
 
 
 def columns(change: Change) -> tuple[str, ...]:
@@ -122,7 +107,7 @@ def columns(change: Change) -> tuple[str, ...]:
         f"{change.member_id:x}",
         change.event.type,
         text_of(kv.key),
-        value_text(kv),
+        printers.value_text(kv),
     )
 
 
@@ -148,14 +133,9 @@ def iso_time(time_ns: int) -> str:
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-def write_fields(change: Change) -> None:
-    write(f'"Type" : {change.event.type}')
-    write(f'"Time" : {iso_time(change.time_ns)}')
-    write(f'"Member" : {change.member_id}')
-    write(f'"Index" : {change.index}')
-    write(f'"Term" : {change.term}')
-    write(f'"User" : {quote(change.user.encode())}')
-    write(f'"RequestID" : {quote(change.request_id.encode())}')
+def _change_fields(change: Change) -> None:
+    write_fields(Type=change.event.type, Time=iso_time(change.time_ns), Member=change.member_id)
+    write_fields(Index=change.index, Term=change.term, User=change.user.encode(), RequestID=change.request_id.encode())
     printers.kv_fields(change.event.kv)
     printers.ttl_fields(change.event)
     write()

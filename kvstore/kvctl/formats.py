@@ -35,6 +35,12 @@ def flush() -> None:
     sys.stdout.buffer.flush()
 
 
+def say(text: str) -> None:
+    """Print a message for the user on stderr, after any pending output."""
+    sys.stdout.flush()
+    print(text, file=sys.stderr, flush=True)
+
+
 def quote(data: bytes) -> str:
     """Return `data` in double quotes with non-printable characters escaped, like Go's %q."""
     return '"' + "".join(map(_quoted, data.decode(errors="surrogateescape"))) + '"'
@@ -58,13 +64,22 @@ def escaped(text: str) -> str:
     return "".join(char if char in '"\\' else _quoted(char) for char in text)
 
 
+def text_of(data: bytes) -> str:
+    """Decode `data` for display, escaping control characters and invalid UTF-8."""
+    return quote(data)[1:-1]
+
+
+def counted(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
 def base64_text(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
 def present(**fields: Any) -> dict[str, Any]:
     """Return the fields that are not zero, empty or None, like Go's `omitempty`."""
-    return {name.rstrip("_"): value for name, value in fields.items() if value not in (0, "", None, [], b"")}
+    return {name: value for name, value in fields.items() if value not in (0, "", None, [], b"")}
 
 
 def write_json(value: Any) -> None:
@@ -75,21 +90,27 @@ def write_json(value: Any) -> None:
     write(text)
 
 
-def write_table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    cells = [list(row) for row in rows]
+def write_fields(prefix: str = "", /, **fields: object) -> None:
+    """Write one line for each field, in the format of `-w fields`. Only bytes are quoted."""
+    for name, value in fields.items():
+        write(f'"{prefix}{name}" : {quote(value) if isinstance(value, bytes) else cell(value)}')
+
+
+def cell(value: object) -> str:
+    """Return the text of a value, with booleans in lower case as in Go."""
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def write_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    cells = [list(map(cell, row)) for row in rows]
     widths = [max(len(row[i]) for row in [list(titles), *cells]) for i in range(len(titles))]
     rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
     write(rule)
-    write("|" + "|".join(f" {_centred(t, w)} " for t, w in zip(titles, widths, strict=True)) + "|")
+    write("|" + "|".join(f" {title:^{width}} " for title, width in zip(titles, widths, strict=True)) + "|")
     write(rule)
     for row in cells:
-        write("|" + "|".join(f" {cell:>{width}} " for cell, width in zip(row, widths, strict=True)) + "|")
+        write("|" + "|".join(f" {text:>{width}} " for text, width in zip(row, widths, strict=True)) + "|")
     write(rule)
-
-
-def _centred(text: str, width: int) -> str:
-    left = (width - len(text)) // 2
-    return " " * left + text + " " * (width - len(text) - left)
 
 
 size: Final = shown_bytes

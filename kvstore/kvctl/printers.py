@@ -4,7 +4,7 @@ The JSON uses the field names and order of etcd's Go structs, and omits empty fi
 """
 
 import json
-import sys
+from collections.abc import Iterable
 from typing import Any
 
 from kvstore.client.types import (
@@ -22,7 +22,17 @@ from kvstore.client.types import (
     TxnResult,
     WatchResponse,
 )
-from kvstore.kvctl.formats import base64_text, present, quote, write, write_json, write_table
+from kvstore.kvctl.formats import (
+    base64_text,
+    present,
+    quote,
+    say,
+    text_of,
+    write,
+    write_fields,
+    write_json,
+    write_table,
+)
 from kvstore.kvctl.settings import WriteOut
 
 
@@ -33,6 +43,11 @@ def header_json(header: Header) -> dict[str, Any]:
         revision=header.revision,
         raft_term=header.raft_term,
     )
+
+
+def response_json(header: Header, **fields: Any) -> dict[str, Any]:
+    """Return the header and the fields that are not empty. Go prints even the empty header of a nested txn."""
+    return {"header": header_json(header), **present(**fields)}
 
 
 def kv_json(kv: KeyValue | None) -> dict[str, Any] | None:
@@ -50,18 +65,17 @@ def kv_json(kv: KeyValue | None) -> dict[str, Any] | None:
 
 
 def result_json(result: OpResult) -> dict[str, Any]:
-    # Even without fields: Go prints the empty header of a nested txn.
-    header = {"header": header_json(result.header)}
+    header = result.header
     if isinstance(result, GetResult):
-        return header | present(kvs=[kv_json(kv) for kv in result.kvs], more=result.more, count=result.count)
+        return response_json(header, kvs=[kv_json(kv) for kv in result.kvs], more=result.more, count=result.count)
     if isinstance(result, PutResult):
-        return header | present(prev_kv=kv_json(result.prev_kv))
+        return response_json(header, prev_kv=kv_json(result.prev_kv))
     if isinstance(result, DeleteResult):
-        return header | present(deleted=result.deleted, prev_kvs=[kv_json(kv) for kv in result.prev_kvs])
+        return response_json(header, deleted=result.deleted, prev_kvs=[kv_json(kv) for kv in result.prev_kvs])
     if not isinstance(result, TxnResult):
-        return header | _key_fields(result)
+        return response_json(header) | _key_fields(result)
     responses = [{"Response": {_FIELDS[type(op)]: result_json(op)}} for op in result.responses]
-    return header | present(succeeded=result.succeeded, responses=responses)
+    return response_json(header, succeeded=result.succeeded, responses=responses)
 
 
 _FIELDS: dict[type[OpResult], str] = {
@@ -93,20 +107,14 @@ def _key_line(result: OpResult) -> str:
     return "no TTL" if result.ttl is None else str(result.ttl)
 
 
-def header_fields(header: Header) -> None:
-    write(f'"ClusterID" : {header.cluster_id}')
-    write(f'"MemberID" : {header.member_id}')
-    write(f'"Revision" : {header.revision}')
-    write(f'"RaftTerm" : {header.raft_term}')
+def header_fields(header: Header, **more: object) -> None:
+    write_fields(ClusterID=header.cluster_id, MemberID=header.member_id, Revision=header.revision)
+    write_fields(RaftTerm=header.raft_term, **more)
 
 
 def kv_fields(kv: KeyValue, prefix: str = "") -> None:
-    write(f'"{prefix}Key" : {quote(kv.key)}')
-    write(f'"{prefix}CreateRevision" : {kv.create_revision}')
-    write(f'"{prefix}ModRevision" : {kv.mod_revision}')
-    write(f'"{prefix}Version" : {kv.version}')
-    write(f'"{prefix}Value" : {quote(kv.value)}')
-    write(f'"{prefix}Lease" : {kv.lease}')
+    write_fields(prefix, Key=kv.key, CreateRevision=kv.create_revision, ModRevision=kv.mod_revision)
+    write_fields(prefix, Version=kv.version, Value=kv.value, Lease=kv.lease)
 
 
 def result_fields(result: OpResult) -> None:
@@ -114,20 +122,19 @@ def result_fields(result: OpResult) -> None:
     if isinstance(result, GetResult):
         for kv in result.kvs:
             kv_fields(kv)
-        write(f'"More" : {_bool(result.more)}')
-        write(f'"Count" : {result.count}')
+        write_fields(More=result.more, Count=result.count)
     elif isinstance(result, PutResult):
         if result.prev_kv is not None:
             kv_fields(result.prev_kv, "Prev")
     elif isinstance(result, DeleteResult):
-        write(f'"Deleted" : {result.deleted}')
+        write_fields(Deleted=result.deleted)
         for kv in result.prev_kvs:
             kv_fields(kv, "Prev")
     elif not isinstance(result, TxnResult):
         for name, value in _key_fields(result).items():
             write(f'"{"TTL" if name == "ttl" else name.title()}" : {json.dumps(value)}')
     else:
-        write(f'"Succeeded" : {_bool(result.succeeded)}')
+        write_fields(Succeeded=result.succeeded)
         for op in result.responses:
             result_fields(op)
 
@@ -167,17 +174,14 @@ def write_result(result: OpResult, write_out: WriteOut) -> None:
         result_simple(result)
 
 
-def kvs_table(result: GetResult) -> None:
+def value_text(kv: KeyValue) -> str:
+    return "(erased)" if kv.erased else text_of(kv.value)
+
+
+def kvs_table(kvs: Iterable[KeyValue]) -> None:
     rows = [
-        (
-            quote(kv.key)[1:-1],
-            quote(kv.value)[1:-1],
-            str(kv.create_revision),
-            str(kv.mod_revision),
-            str(kv.version),
-            f"{kv.lease:x}",
-        )
-        for kv in result.kvs
+        (text_of(kv.key), value_text(kv), kv.create_revision, kv.mod_revision, kv.version, f"{kv.lease:x}")
+        for kv in kvs
     ]
     write_table(("KEY", "VALUE", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE"), rows)
 
@@ -195,9 +199,7 @@ def event_json(event: Event) -> dict[str, Any]:
 
 def ttl_fields(event: Event) -> None:
     if event.expired or event.ttl:
-        write(f'"Expired" : {_bool(event.expired)}')
-        write(f'"TTL" : {event.ttl or 0}')
-        write(f'"TTLUser" : {quote(event.ttl_user.encode())}')
+        write_fields(Expired=event.expired, TTL=event.ttl or 0, TTLUser=event.ttl_user.encode())
 
 
 def watch_json(response: WatchResponse) -> None:
@@ -215,7 +217,7 @@ def watch_json(response: WatchResponse) -> None:
 def watch_fields(response: WatchResponse) -> None:
     header_fields(response.header)
     for event in response.events:
-        write(f'"Type" : {event.type}')
+        write_fields(Type=event.type)
         if event.prev_kv is not None:
             kv_fields(event.prev_kv, "Prev")
         kv_fields(event.kv)
@@ -231,8 +233,7 @@ def watch_simple(response: WatchResponse) -> None:
             kv_simple(event.prev_kv)
         kv_simple(event.kv)
         if event.expired:  # stdout stays as etcdctl prints it
-            sys.stdout.flush()
-            print(f"{quote(event.kv.key)} has expired", file=sys.stderr)
+            say(f"{quote(event.kv.key)} has expired")
 
 
 def change_json(change: Change) -> dict[str, Any]:
@@ -245,7 +246,3 @@ def change_json(change: Change) -> dict[str, Any]:
         **present(user=change.user, request_id=change.request_id),
         **present(ttl_changes=[present(ttl=c.ttl, user=c.user, time_ns=c.time_ns) for c in change.ttl_changes]),
     }
-
-
-def _bool(value: bool) -> str:
-    return str(value).lower()

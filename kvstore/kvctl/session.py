@@ -1,4 +1,4 @@
-"""What all subcommands share: the global options, the client, and error reporting.
+"""What all subcommands share: the global options, the client, output, and error reporting.
 
 `subcommand` turns `async def get(session, key, ...)` into a function for typer. It adds the global options, so that
 they are accepted both before and after the subcommand. grpc and protobuf are imported only when a client is needed.
@@ -9,7 +9,7 @@ import getpass
 import inspect
 import os
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,8 +18,8 @@ import typer
 from kvstore.cli.options import VERSION_OPTION, option
 from kvstore.cli.process import load_structlog
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
-from kvstore.kvctl.diagnosis import diagnose
 from kvstore.kvctl.failures import ExitCode, Failure, explain, usage
+from kvstore.kvctl.formats import cell, write, write_json, write_table
 from kvstore.kvctl.settings import OPTIONS, Settings, WriteOut, resolve
 from kvstore.settings.values import SettingsError
 
@@ -36,6 +36,8 @@ GLOBAL_PARAMETERS: Final = {
     for flag, setting in OPTIONS.items()
 }
 _CONTEXT: Final = inspect.Parameter("ctx", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
+# In gRPC's error details, this precedes the reason why the last connection attempt failed.
+_REASON: Final = "last error: UNKNOWN: "
 
 
 def _set_parameters(function: Callable[..., None], parameters: list[inspect.Parameter]) -> None:
@@ -61,7 +63,7 @@ _set_parameters(root_options, [_CONTEXT, VERSION_OPTION, *GLOBAL_PARAMETERS.valu
 
 
 class Session:
-    """The settings and client factory for one invocation of a subcommand."""
+    """One invocation of a subcommand: its settings, its clients, and output in the format that the user chose."""
 
     def __init__(self, settings: Settings, name: str = "") -> None:
         self.settings = settings
@@ -70,6 +72,10 @@ class Session:
     @property
     def write_out(self) -> WriteOut:
         return self.settings.write_out
+
+    @property
+    def is_json(self) -> bool:
+        return self.write_out is WriteOut.JSON
 
     @property
     def tls(self) -> "ChannelTls | None":
@@ -103,25 +109,61 @@ class Session:
         """Return the error's message, with a diagnosis if an endpoint was unavailable."""
         if not isinstance(error, Unavailable):
             return error.message
-        found = await diagnose(urls or self.settings.endpoints, self.tls, self.settings.dial_timeout)
+        found = "; ".join(filter(None, await asyncio.gather(*map(self._diagnose, urls or self.settings.endpoints))))
         if found and isinstance(error, NotConnected):
             return found
         return f"{error.message} ({found})" if found else error.message
 
+    async def _diagnose(self, url: str) -> str:
+        """Return what is wrong with an endpoint, or "". A member serves the status request even without a leader."""
+        from kvstore.pb.rpc_pb2 import StatusRequest
+        from kvstore.pb.rpc_pb2_grpc import MaintenanceStub
+        from kvstore.rpc import ChannelOptions, make_channel
+
+        channel = make_channel(url, ChannelOptions(tls=self.tls))
+        try:
+            async with asyncio.timeout(self.settings.dial_timeout):
+                status = await MaintenanceStub(channel).Status(StatusRequest())
+            return "" if status.leader else f"{url} has no leader"
+        except TimeoutError:
+            return f"{url} does not respond"
+        except Exception as error:  # a gRPC error; kvctl does not import grpc
+            details: str = getattr(error, "details", str)()
+            return details.partition(_REASON)[2]  # empty if the member did respond
+        finally:
+            await channel.close(None)
+
+    def show(self, document: Any, *lines: str) -> None:
+        """Print the document with `-w json`, and the lines with any other format."""
+        if self.is_json:
+            write_json(document)
+        else:
+            for line in lines:
+                write(line)
+
+    def show_rows(
+        self, document: Any, titles: Sequence[str], rows: Iterable[Sequence[object]], separator: str = ", "
+    ) -> None:
+        """Print the document with `-w json`, a table with `-w table`, and otherwise one line for each row."""
+        if self.write_out is WriteOut.TABLE:
+            write_table(titles, rows)
+        else:
+            self.show(document, *(separator.join(map(cell, row)) for row in rows))
+
     def simple_or_json(self, subcommand: str) -> None:
         """Reject every output format except simple and json, before any request is sent."""
         if self.write_out not in (WriteOut.SIMPLE, WriteOut.JSON):
-            raise Failure(f"{subcommand} does not support -w {self.write_out}; use -w simple or json", ExitCode.USAGE)
+            raise usage(f"{subcommand} does not support -w {self.write_out}; use -w simple or json")
 
     def no_fields(self, subcommand: str) -> None:
         """Reject `-w fields` before any request is sent."""
         if self.write_out is WriteOut.FIELDS:
-            raise Failure(f"{subcommand} does not support -w fields; use -w simple, json or table", ExitCode.USAGE)
+            raise usage(f"{subcommand} does not support -w fields; use -w simple, json or table")
 
     def no_table(self, subcommand: str) -> None:
         """Reject `-w table` before any request is sent."""
         if self.write_out is WriteOut.TABLE:
-            raise Failure(f"{subcommand} does not support -w table; use -w simple, json or fields", ExitCode.USAGE)
+            raise usage(f"{subcommand} does not support -w table; use -w simple, json or fields")
 
 
 def subcommand(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:

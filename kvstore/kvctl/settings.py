@@ -4,6 +4,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,45 +19,35 @@ class WriteOut(StrEnum):
 
 
 ENVIRONMENT_PREFIXES: Final = ("ETCDCTL_", "KVCTL_")  # the last one takes precedence
-_PANEL: Final = "Global options"
+_option: Final = partial(Setting, panel="Global options")
 OPTIONS: Final = {
     setting.flag: setting
     for setting in (
-        Setting(
+        _option(
             "endpoints",
             "host:port,...",
             "127.0.0.1:2379",
             "The members to connect to. Prefix an endpoint with https:// to use TLS.",
-            _PANEL,
         ),
-        Setting(
+        _option(
             "discovery-srv",
             "domain",
             "",
             "Discover the endpoints from this domain's DNS SRV records instead of using --endpoints.",
-            _PANEL,
         ),
-        Setting("discovery-srv-name", "text", "", "Use the SRV records of _etcd-client-NAME._tcp.", _PANEL),
-        Setting(
-            "discovery-dns", "host[:port]", "", "The DNS server to query. Default: the system's resolvers.", _PANEL
-        ),
-        Setting("insecure-discovery", "bool", "true", "Accept SRV records for endpoints without TLS.", _PANEL),
-        Setting("write-out", f"choice:{'|'.join(WriteOut)}", "simple", "Output format.", _PANEL),
-        Setting("dial-timeout", "duration", "2s", "Timeout for establishing a connection.", _PANEL),
-        Setting("command-timeout", "duration", "5s", "Timeout for each request.", _PANEL),
-        Setting("cacert", "path", "", "CA certificates used to verify the servers (PEM).", _PANEL),
-        Setting("cert", "path", "", "Client certificate (PEM).", _PANEL),
-        Setting("key", "path", "", "Private key of --cert (PEM).", _PANEL),
-        Setting(
-            "insecure-skip-tls-verify",
-            "bool",
-            "false",
-            "Do not verify the server's certificate. For tests only.",
-            _PANEL,
-        ),
-        Setting("user", "name[:password]", "", "The user to authenticate as.", _PANEL),
-        Setting("password", "text", "", "The user's password. kvctl prompts for it if it is omitted.", _PANEL),
-        Setting("config", "path", "", "YAML file with these options. Default: ~/.config/kvctl.yaml", _PANEL),
+        _option("discovery-srv-name", "text", "", "Use the SRV records of _etcd-client-NAME._tcp."),
+        _option("discovery-dns", "host[:port]", "", "The DNS server to query. Default: the system's resolvers."),
+        _option("insecure-discovery", "bool", "true", "Accept SRV records for endpoints without TLS."),
+        _option("write-out", f"choice:{'|'.join(WriteOut)}", "simple", "Output format."),
+        _option("dial-timeout", "duration", "2s", "Timeout for establishing a connection."),
+        _option("command-timeout", "duration", "5s", "Timeout for each request."),
+        _option("cacert", "path", "", "CA certificates used to verify the servers (PEM)."),
+        _option("cert", "path", "", "Client certificate (PEM)."),
+        _option("key", "path", "", "Private key of --cert (PEM)."),
+        _option("insecure-skip-tls-verify", "bool", "false", "Do not verify the server's certificate. For tests only."),
+        _option("user", "name[:password]", "", "The user to authenticate as."),
+        _option("password", "text", "", "The user's password. kvctl prompts for it if it is omitted."),
+        _option("config", "path", "", "YAML file with these options. Default: ~/.config/kvctl.yaml"),
     )
 }
 

@@ -31,6 +31,14 @@ _WORD: Final = re.compile(rf"\s*(?:(?P<double>{_QUOTED})|'(?P<single>[^']*)'|(?P
 _ESCAPE: Final = re.compile(r"\\(?:x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|([0-7]{3})|(.))")
 _LETTERS: Final = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "\\": 92, '"': 34, "'": 39}
 _OPERATORS: Final = {"=": "equals", "!=": "not_equals", "<": "less", ">": "greater"}
+_SWITCHES: Final = {  # the operations, with their options that take no value
+    "put": ("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl"),
+    "get": ("--prefix", "--from-key", "--keys-only", "--count-only"),
+    "del": ("--prefix", "--from-key", "--prev-kv"),
+    "increment": (),
+    "ttl": (),
+    "expire": ("--persist",),
+}
 
 
 def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.AnyRequest], list[txn.AnyRequest]]:
@@ -83,14 +91,15 @@ def _call(target: object, method: str, operand: bytes | int) -> rpc_pb2.Compare:
 
 def operation(line: str) -> txn.AnyRequest:
     subcommand, *arguments = words(line)
-    if subcommand not in _PARSERS:
+    if subcommand not in _SWITCHES:
         raise Failure(
             f"invalid txn request: {line}; it must begin with put, get or del, or with increment, ttl or expire"
         )
-    options = _PARSERS[subcommand]().parse_args(arguments)
+    options = _parser(subcommand).parse_args(arguments)
+    key = os.fsencode(options.key)
     if subcommand == "put":
         return txn.put(
-            os.fsencode(options.key),
+            key,
             os.fsencode(options.value),
             ttl=parse_ttl(options.ttl, "put: --ttl"),
             keep_ttl=options.keep_ttl,
@@ -99,8 +108,13 @@ def operation(line: str) -> txn.AnyRequest:
             ignore_value=options.ignore_value,
             ignore_lease=options.ignore_lease,
         )
-    if subcommand in ("increment", "ttl", "expire"):
-        return _key_operation(subcommand, options)
+    if subcommand == "ttl":
+        return txn.ttl(key)
+    if subcommand == "expire":
+        return txn.expire(key, new_ttl(options.ttl, options.persist))
+    if subcommand == "increment":
+        ttl = parse_ttl(options.ttl, "increment: --ttl")
+        return txn.increment(key, options.by, minimum=options.minimum, maximum=options.maximum, ttl=ttl)
     first, end = key_and_range(subcommand, options.key, options.range_end, None, options.prefix, options.from_key)
     if subcommand == "del":
         return txn.delete(first, end, prev_kv=options.prev_kv)
@@ -119,89 +133,34 @@ def operation(line: str) -> txn.AnyRequest:
     )
 
 
-def _key_operation(subcommand: str, options: argparse.Namespace) -> txn.AnyRequest:
-    key = os.fsencode(options.key)
-    if subcommand == "ttl":
-        return txn.ttl(key)
-    if subcommand == "expire":
-        return txn.expire(key, new_ttl(options.ttl, options.persist))
-    ttl = parse_ttl(options.ttl, "increment: --ttl")
-    return txn.increment(key, options.by, minimum=options.minimum, maximum=options.maximum, ttl=ttl)
-
-
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise Failure(f"invalid txn request: {self.prog}: {message}; see `kvctl {self.prog} --help`")
 
 
-def _put_parser() -> _Parser:
-    parser = _Parser("put", add_help=False)
-    parser.add_argument("key")
-    parser.add_argument("value", nargs="?", default="")
-    parser.add_argument("--lease", default="0")
-    parser.add_argument("--ttl")
-    for flag in ("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl"):
-        parser.add_argument(flag, action="store_true")
-    return parser
-
-
-def _range_parser(subcommand: str) -> _Parser:
+def _parser(subcommand: str) -> _Parser:
     parser = _Parser(subcommand, add_help=False)
     parser.add_argument("key")
-    parser.add_argument("range_end", nargs="?")
-    for flag in ("--prefix", "--from-key"):
+    if subcommand == "put":
+        parser.add_argument("value", nargs="?", default="")
+        parser.add_argument("--lease", default="0")
+    if subcommand in ("put", "increment"):
+        parser.add_argument("--ttl")
+    if subcommand in ("get", "del"):
+        parser.add_argument("range_end", nargs="?")
+    for flag in _SWITCHES[subcommand]:
         parser.add_argument(flag, action="store_true")
+    if subcommand == "get":
+        for name, default in (("--rev", 0), ("--limit", 0), ("--sort-by", ""), ("--order", "")):
+            parser.add_argument(name, type=type(default), default=default)
+        parser.add_argument("--consistency", choices=("l", "s"), default="l")
+    if subcommand == "increment":
+        parser.add_argument("--by", type=int, default=1)
+        parser.add_argument("--minimum", type=int)
+        parser.add_argument("--maximum", type=int)
+    if subcommand == "expire":
+        parser.add_argument("ttl", nargs="?")
     return parser
-
-
-def _get_parser() -> _Parser:
-    parser = _range_parser("get")
-    for flag in ("--keys-only", "--count-only"):
-        parser.add_argument(flag, action="store_true")
-    for name in ("--rev", "--limit"):
-        parser.add_argument(name, type=int, default=0)
-    for name in ("--sort-by", "--order"):
-        parser.add_argument(name, default="")
-    parser.add_argument("--consistency", choices=("l", "s"), default="l")
-    return parser
-
-
-def _del_parser() -> _Parser:
-    parser = _range_parser("del")
-    parser.add_argument("--prev-kv", action="store_true")
-    return parser
-
-
-def _key_parser(subcommand: str) -> _Parser:
-    parser = _Parser(subcommand, add_help=False)
-    parser.add_argument("key")
-    return parser
-
-
-def _increment_parser() -> _Parser:
-    parser = _key_parser("increment")
-    parser.add_argument("--by", type=int, default=1)
-    for name in ("--minimum", "--maximum"):
-        parser.add_argument(name, type=int)
-    parser.add_argument("--ttl")
-    return parser
-
-
-def _expire_parser() -> _Parser:
-    parser = _key_parser("expire")
-    parser.add_argument("ttl", nargs="?")
-    parser.add_argument("--persist", action="store_true")
-    return parser
-
-
-_PARSERS: Final[dict[str, Callable[[], _Parser]]] = {
-    "put": _put_parser,
-    "get": _get_parser,
-    "del": _del_parser,
-    "increment": _increment_parser,
-    "ttl": lambda: _key_parser("ttl"),
-    "expire": _expire_parser,
-}
 
 
 def words(line: str) -> list[str]:

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.auth.settings import parse_auth_token
 from kvstore.common.durations import parse_duration
-from kvstore.kvctl.times import parse_point
+from kvstore.kvctl.changes import parse_point
 from kvstore.settings.config import resolve
 
 

@@ -7,26 +7,28 @@ from typing import TYPE_CHECKING, Annotated, cast
 import typer
 
 from kvstore.client.errors import PreconditionFailed
-from kvstore.client.types import Header
+from kvstore.client.types import key_range, prefix_end
 from kvstore.errors import ROLE_EXISTS, ROOT_ROLE_NOT_EXIST
+from kvstore.kvctl.arguments import FirstKey, FromKey, Prefix
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import base64_text, present, quote, write, write_json, write_table
-from kvstore.kvctl.printers import header_fields, header_json
+from kvstore.kvctl.formats import base64_text, present, quote, write, write_fields, write_json, write_table
+from kvstore.kvctl.printers import header_fields, response_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import truth
 
 if TYPE_CHECKING:
-    from kvstore.client.auth import Names, Permission, Role
+    from kvstore.client.auth import Kind, Names, Permission, Role
 
 
-KINDS = ("read", "write", "readwrite")
+KINDS = ("read", "write", "readwrite")  # in the order of etcd's enum
 
+UserName = Annotated[str, typer.Argument(help="The user.")]
+RoleName = Annotated[str, typer.Argument(help="The role.")]
 Interactive = Annotated[
     str, typer.Option("--interactive", metavar="true|false", help="With false, read the password from stdin.")
 ]
 
-_TYPES = {"read": 0, "write": 1, "readwrite": 2}
 _OPEN_END = b"\0"
 
 
@@ -55,7 +57,7 @@ async def auth_enable(session: Session) -> None:
                     raise
             await client.auth.user_grant_role("root", "root")
             header = await client.auth.enable()
-    write_done(session, header, "Authentication Enabled")
+    session.show(response_json(header), "Authentication Enabled")
 
 
 async def auth_disable(session: Session) -> None:
@@ -68,7 +70,7 @@ async def auth_disable(session: Session) -> None:
     session.simple_or_json("auth disable")
     async with session.client() as client:
         header = await client.auth.disable()
-    write_done(session, header, "Authentication Disabled")
+    session.show(response_json(header), "Authentication Disabled")
 
 
 async def auth_status(session: Session) -> None:
@@ -81,12 +83,11 @@ async def auth_status(session: Session) -> None:
     session.simple_or_json("auth status")
     async with session.client() as client:
         status = await client.auth.status()
-    if session.write_out is WriteOut.JSON:
-        fields = present(enabled=status.enabled or None, authRevision=status.revision)
-        write_json({"header": header_json(status.header), **fields})
-    else:
-        write(f"Authentication Status: {str(status.enabled).lower()}")
-        write(f"AuthRevision: {status.revision}")
+    session.show(
+        response_json(status.header, enabled=status.enabled, authRevision=status.revision),
+        f"Authentication Status: {str(status.enabled).lower()}",
+        f"AuthRevision: {status.revision}",
+    )
 
 
 async def user_add(
@@ -124,12 +125,12 @@ async def user_add(
         raise usage("an empty password is not allowed; use --no-password for a user without one")
     async with session.client() as client:
         header = await client.auth.user_add(name, password)
-    write_done(session, header, f"User {name} created")
+    session.show(response_json(header), f"User {name} created")
 
 
 async def user_get(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The user.")],
+    name: UserName,
     detail: Annotated[bool, typer.Option("--detail", help="Also print the permissions of each role.")] = False,
 ) -> None:
     """Print a user's roles.
@@ -141,22 +142,17 @@ async def user_get(
     session.no_fields("user get")
     async with session.client() as client:
         found = await client.auth.user_get(name)
-        if session.write_out is WriteOut.JSON:
-            write_json({"header": header_json(found.header), **present(roles=list(found.names))})
-            return
-        if session.write_out is WriteOut.TABLE:
-            if detail:
-                write_permissions([await client.auth.role_get(role) for role in found.names])
-            else:
-                write_names(session, "roles", found)
-            return
-        write(f"User: {name}")
-        if not detail:
-            write(f"Roles: {' '.join(found.names)}")
-            return
-        for role in found.names:
-            write()
-            write_role(session, await client.auth.role_get(role))
+        if session.is_json or (session.write_out is WriteOut.TABLE and not detail):
+            write_names(session, "roles", found)
+        elif session.write_out is WriteOut.TABLE:
+            write_permissions([await client.auth.role_get(role) for role in found.names])
+        elif not detail:
+            write(f"User: {name}\nRoles: {' '.join(found.names)}")
+        else:
+            write(f"User: {name}")
+            for role in found.names:
+                write()
+                write_role(session, await client.auth.role_get(role))
 
 
 async def user_list(session: Session) -> None:
@@ -171,7 +167,7 @@ async def user_list(session: Session) -> None:
         write_names(session, "users", await client.auth.user_list())
 
 
-async def user_delete(session: Session, name: Annotated[str, typer.Argument(help="The user.")]) -> None:
+async def user_delete(session: Session, name: UserName) -> None:
     """Delete a user. Clients that are authenticated as this user lose access immediately.
 
     Example:
@@ -181,14 +177,10 @@ async def user_delete(session: Session, name: Annotated[str, typer.Argument(help
     session.simple_or_json("user delete")
     async with session.client() as client:
         header = await client.auth.user_delete(name)
-    write_done(session, header, f"User {name} deleted")
+    session.show(response_json(header), f"User {name} deleted")
 
 
-async def user_passwd(
-    session: Session,
-    name: Annotated[str, typer.Argument(help="The user.")],
-    interactive: Interactive = "true",
-) -> None:
+async def user_passwd(session: Session, name: UserName, interactive: Interactive = "true") -> None:
     """Change a user's password. Clients that use this user must authenticate again.
 
     Example:
@@ -201,12 +193,12 @@ async def user_passwd(
         raise usage("an empty password is not allowed")
     async with session.client() as client:
         header = await client.auth.user_change_password(name, password)
-    write_done(session, header, "Password updated")
+    session.show(response_json(header), "Password updated")
 
 
 async def user_grant_role(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The user.")],
+    name: UserName,
     role: Annotated[str, typer.Argument(help="The role. The root role has all permissions.")],
 ) -> None:
     """Grant a role to a user.
@@ -218,14 +210,10 @@ async def user_grant_role(
     session.simple_or_json("user grant-role")
     async with session.client() as client:
         header = await client.auth.user_grant_role(name, role)
-    write_done(session, header, f"Role {role} is granted to user {name}")
+    session.show(response_json(header), f"Role {role} is granted to user {name}")
 
 
-async def user_revoke_role(
-    session: Session,
-    name: Annotated[str, typer.Argument(help="The user.")],
-    role: Annotated[str, typer.Argument(help="The role.")],
-) -> None:
+async def user_revoke_role(session: Session, name: UserName, role: RoleName) -> None:
     """Revoke a role from a user.
 
     Example:
@@ -235,10 +223,10 @@ async def user_revoke_role(
     session.simple_or_json("user revoke-role")
     async with session.client() as client:
         header = await client.auth.user_revoke_role(name, role)
-    write_done(session, header, f"Role {role} is revoked from user {name}")
+    session.show(response_json(header), f"Role {role} is revoked from user {name}")
 
 
-async def role_add(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
+async def role_add(session: Session, name: RoleName) -> None:
     """Add a role. A new role has no permissions.
 
     Example:
@@ -248,10 +236,10 @@ async def role_add(session: Session, name: Annotated[str, typer.Argument(help="T
     session.simple_or_json("role add")
     async with session.client() as client:
         header = await client.auth.role_add(name)
-    write_done(session, header, f"Role {name} created")
+    session.show(response_json(header), f"Role {name} created")
 
 
-async def role_get(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
+async def role_get(session: Session, name: RoleName) -> None:
     """Print a role's permissions.
 
     Example:
@@ -274,7 +262,7 @@ async def role_list(session: Session) -> None:
         write_names(session, "roles", await client.auth.role_list())
 
 
-async def role_delete(session: Session, name: Annotated[str, typer.Argument(help="The role.")]) -> None:
+async def role_delete(session: Session, name: RoleName) -> None:
     """Delete a role, and revoke it from all users.
 
     Example:
@@ -284,17 +272,17 @@ async def role_delete(session: Session, name: Annotated[str, typer.Argument(help
     session.simple_or_json("role delete")
     async with session.client() as client:
         header = await client.auth.role_delete(name)
-    write_done(session, header, f"Role {name} deleted")
+    session.show(response_json(header), f"Role {name} deleted")
 
 
 async def role_grant_permission(
     session: Session,
-    role: Annotated[str, typer.Argument(help="The role.")],
+    role: RoleName,
     kind: Annotated[str, typer.Argument(help="The permission: read, write or readwrite.")],
-    key: Annotated[str, typer.Argument(help="The key, or the first key of a range.")],
+    key: FirstKey,
     range_end: Annotated[str | None, typer.Argument(help="The end of the range, which is not included.")] = None,
-    prefix: Annotated[bool, typer.Option("--prefix", help="Select all keys that begin with KEY.")] = False,
-    from_key: Annotated[bool, typer.Option("--from-key", help="Select all keys greater than or equal to KEY.")] = False,
+    prefix: Prefix = False,
+    from_key: FromKey = False,
 ) -> None:
     """Grant a role permission to read or write keys, replacing any permission for the same key or range.
 
@@ -305,22 +293,20 @@ async def role_grant_permission(
     session.simple_or_json("role grant-permission")
     if kind.lower() not in KINDS:
         raise usage(f"{kind}: no such permission; must be one of {', '.join(KINDS)}")
-    from kvstore.client.auth import Kind
-
     async with session.client() as client:
         header = await client.auth.role_grant_permission(
-            role, cast(Kind, kind.lower()), key, range_end, prefix=prefix, from_key=from_key
+            role, cast("Kind", kind.lower()), key, range_end, prefix=prefix, from_key=from_key
         )
-    write_done(session, header, f"Role {role} updated")
+    session.show(response_json(header), f"Role {role} updated")
 
 
 async def role_revoke_permission(
     session: Session,
-    role: Annotated[str, typer.Argument(help="The role.")],
+    role: RoleName,
     key: Annotated[str, typer.Argument(help="The key, or the first key of the range.")],
     range_end: Annotated[str | None, typer.Argument(help="The end of the range.")] = None,
-    prefix: Annotated[bool, typer.Option("--prefix", help="Select all keys that begin with KEY.")] = False,
-    from_key: Annotated[bool, typer.Option("--from-key", help="Select all keys greater than or equal to KEY.")] = False,
+    prefix: Prefix = False,
+    from_key: FromKey = False,
 ) -> None:
     """Revoke a permission from a role. Specify the key or range exactly as it was granted.
 
@@ -329,47 +315,31 @@ async def role_revoke_permission(
     kvctl role revoke-permission web web/ --prefix
     """
     session.simple_or_json("role revoke-permission")
-    from kvstore.client.types import key_range
-
     first, end = key_range(key, range_end, prefix, from_key)
     async with session.client() as client:
         header = await client.auth.role_revoke_permission(role, key, range_end, prefix=prefix, from_key=from_key)
     what = f"range {range_text(first, end).decode(errors='surrogateescape')}" if end else f"key {key}"
-    write_done(session, header, f"Permission of {what} is revoked from role {role}")
-
-
-def write_done(session: Session, header: Header, text: str) -> None:
-    """Print the confirmation of a change."""
-    if session.write_out is WriteOut.JSON:
-        write_json({"header": header_json(header)})
-    else:
-        write(text)
+    session.show(response_json(header), f"Permission of {what} is revoked from role {role}")
 
 
 def write_names(session: Session, field: str, found: "Names") -> None:
     """Print user or role names, one per line. The table format is kvctl's own."""
-    if session.write_out is WriteOut.JSON:
-        write_json({"header": header_json(found.header), **present(**{field: list(found.names)})})
-    elif session.write_out is WriteOut.TABLE:
-        write_table((field.removesuffix("s").upper(),), [(name,) for name in found.names])
-    else:
-        for name in found.names:
-            write(name)
+    document = response_json(found.header, **{field: list(found.names)})
+    session.show_rows(document, [field.removesuffix("s").upper()], [[name] for name in found.names])
 
 
 def write_role(session: Session, role: "Role") -> None:
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         perm = [
-            present(permType=_TYPES[one.kind], key=base64_text(one.key), range_end=base64_text(one.range_end))
+            present(permType=KINDS.index(one.kind), key=base64_text(one.key), range_end=base64_text(one.range_end))
             for one in role.permissions
         ]
-        write_json({"header": header_json(role.header), **present(perm=perm)})
+        write_json(response_json(role.header, perm=perm))
     elif session.write_out is WriteOut.FIELDS:
         header_fields(role.header)
         for one in role.permissions:
             write(f'"PermType" :  {one.kind.upper()}')
-            write(f'"Key" : {quote(one.key)}')
-            write(f'"RangeEnd" : {quote(one.range_end)}')
+            write_fields(Key=one.key, RangeEnd=one.range_end)
     elif session.write_out is WriteOut.TABLE:
         write_permissions([role])
     else:
@@ -394,8 +364,6 @@ def range_text(key: bytes, range_end: bytes) -> bytes:
 
 
 def _prefix_text(permission: "Permission") -> bytes:
-    from kvstore.client.types import prefix_end
-
     key = permission.key
     return b" (prefix " + key + b")" if key and permission.range_end == prefix_end(key) else b""
 

@@ -14,10 +14,10 @@ from kvstore.backup.complete.codec import Recoder, read_key, read_keys
 from kvstore.backup.complete.drivers import BucketError, Transient
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import Unimplemented
-from kvstore.kvctl.changes import iso_time, say
+from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.destination import verify_destination
 from kvstore.kvctl.failures import Failure, reported, usage
-from kvstore.kvctl.formats import escaped, size, write, write_json, write_table
+from kvstore.kvctl.formats import escaped, say, size, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -178,21 +178,16 @@ async def backup_list(
         if not found:
             has_log = "log" in bucket.subfolders("")
             say(f"{folder} has no backup files" + ("; `kvstore restore --from` reads its shipped log" * has_log))
-    if session.write_out is WriteOut.JSON:
-        write_json([_json(one) for one in found])
-    elif session.write_out is WriteOut.TABLE:
+    if session.write_out is WriteOut.TABLE:
         write_table(TITLES, map(_columns, found))
     else:
-        for one in found:
-            write("\t".join(_columns(one)).rstrip())
+        session.show([_json(one) for one in found], *("\t".join(_columns(one)).rstrip() for one in found))
 
 
 def _print_result(session: Session, what: str, one: Listed) -> None:
-    if session.write_out is WriteOut.JSON:
-        write_json(_json(one))
-    else:
-        name, time, revision, bytes_, _, _, note = _columns(one)
-        write(", ".join(filter(None, (f"{what} {name}: revision {revision}", f"taken {time}", bytes_, note))))
+    name, time, revision, bytes_, _, _, note = _columns(one)
+    parts = (f"{what} {name}: revision {revision}", f"taken {time}", bytes_, note)
+    session.show(_json(one), ", ".join(filter(None, parts)))
 
 
 def _columns(one: Listed) -> list[str]:

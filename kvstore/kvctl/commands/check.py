@@ -6,7 +6,8 @@ import random
 import ssl
 import sys
 import urllib.request
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from statistics import pstdev
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -17,13 +18,12 @@ import typer
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import ClientError
 from kvstore.kvctl.failures import ExitCode, Failure, usage
-from kvstore.kvctl.formats import base64_text, escaped, quote, write, write_json, write_table
+from kvstore.kvctl.formats import base64_text, escaped, quote, say, write, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import Settings, WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.pb.peer_pb2 import CheckResponse
 
 
 REPAIR_SECONDS: Final = 600.0  # the healthy members are compared first
@@ -40,6 +40,14 @@ DEVIATION_SECONDS: Final = 0.1
 
 SCALES: Final = {"s": (10_000, 50), "m": (100_000, 200), "l": (1_000_000, 500), "xl": (3_000_000, 1000)}
 METRIC: Final = b"process_resident_memory_bytes"
+
+TestPrefix = Annotated[
+    str, typer.Option(help="Write the keys under this prefix. It must be empty, and is cleared afterwards.")
+]
+AutoCompact = Annotated[bool, typer.Option("--auto-compact", help="Compact at the end.")]
+AutoDefrag = Annotated[
+    bool, typer.Option("--auto-defrag", help="Accepted for compatibility with etcdctl; has no effect.")
+]
 
 
 async def check(
@@ -64,18 +72,10 @@ async def check(
         rows, disputed = await _compare(client)
         if repair:
             await _repair(client, [member for member, row in rows.items() if "wrong" in row])
-    if session.write_out is WriteOut.JSON:
-        write_json([row | {"wrong": [*map(base64_text, row.get("wrong", []))]} for row in rows.values()])
-    else:
-        texts = [{title: _text(value) for title, value in row.items()} for row in rows.values()]
-        if session.write_out is WriteOut.TABLE:
-            titles = [title for title in TITLES if any(title in row for row in texts)]
-            write_table(
-                [title.upper() for title in titles], [[row.get(title, "") for title in titles] for row in texts]
-            )
-        else:
-            for row in texts:
-                write(", ".join(f"{title}: {text}" for title, text in row.items()))
+    document = [row | {"wrong": [*map(base64_text, row.get("wrong", []))]} for row in rows.values()]
+    write_labelled(
+        session, document, [{title: _text(value) for title, value in row.items()} for row in rows.values()], TITLES
+    )
     if disputed:
         raise Failure(
             f"the members' data differs, and no majority agrees on {_text(disputed)}: "
@@ -83,22 +83,33 @@ async def check(
         )
     if any("wrong" in row for row in rows.values()):
         if repair:
-            print(
-                "the corrupt members are being repaired; `kvctl check` shows when the repair is done", file=sys.stderr
-            )
+            say("the corrupt members are being repaired; `kvctl check` shows when the repair is done")
             return
         raise Failure("the members' data differs: `kvctl check --repair` repairs the corrupt members")
     if any("error" in row for row in rows.values()):
         raise Failure("not every member could be compared")
 
 
+def write_labelled(session: Session, document: Any, rows: list[dict[str, str]], titles: Iterable[str]) -> None:
+    """Print rows whose cells have titles. A table has a column for each of `titles` that occurs in a row."""
+    if session.write_out is WriteOut.TABLE:
+        used = [title for title in titles if any(title in row for row in rows)]
+        write_table([title.upper() for title in used], [[row.get(title, "") for title in used] for row in rows])
+    else:
+        session.show(document, *(", ".join(f"{title}: {text}" for title, text in row.items()) for row in rows))
+
+
 async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[bytes]]:
     """Return a row per member, and the keys on which no majority agrees."""
+    from kvstore.pb.peer_pb2 import CheckRequest
+    from kvstore.pb.peer_pb2_grpc import PeersStub
+
     rows: dict[int, dict[str, Any]] = {}
     disputed: list[bytes] = []
     key, revision = b"", 0
     while key or not rows:
-        part = await _part(client, key, revision)
+        request = CheckRequest(key=key, revision=revision)
+        part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, 60.0)
         key, revision = part.next_key, part.revision
         disputed += part.disputed
         for one in part.members:
@@ -113,10 +124,9 @@ async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[by
             print(f"\r\x1b[Kcompared up to {quote(key[:60])}", end="", file=sys.stderr, flush=True)
     if sys.stderr.isatty():
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
-    whole = ("hash", "revision", "compact_revision")
     for row in rows.values():
         if "error" in row:  # the results of its other parts are meaningless
-            for title in whole:
+            for title in ("hash", "revision", "compact_revision"):
                 del row[title]
     return rows, disputed
 
@@ -129,14 +139,6 @@ async def _repair(client: "Client", members: list[int]) -> None:
         await client._calls.repeat(
             lambda endpoint: PeersStub(endpoint.channel).Repair, RepairRequest(member=member), REPAIR_SECONDS
         )
-
-
-async def _part(client: "Client", key: bytes, revision: int) -> "CheckResponse":
-    from kvstore.pb.peer_pb2 import CheckRequest
-    from kvstore.pb.peer_pb2_grpc import PeersStub
-
-    request = CheckRequest(key=key, revision=revision)
-    return await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, 60.0)
 
 
 def _text(value: Any) -> str:
@@ -168,6 +170,26 @@ class Outcome:
     @property
     def deviation(self) -> float:
         return pstdev(self.latencies) if self.latencies else 0.0
+
+    def failure_lines(self) -> list[str]:
+        errors = [f"FAIL: ERROR({text}) -> {count}" for text, count in sorted(self.failures.items())]
+        return ["FAIL: too many errors", *errors] if errors else []
+
+
+@asynccontextmanager
+async def _load_clients(session: Session, count: int, prefix: str, compact: bool) -> "AsyncIterator[list[Client]]":
+    """Yield the clients for a load test. The prefix must be empty, and is cleared afterwards."""
+    where = os.fsencode(prefix)
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(session.client()) for _ in range(count)]
+        if (await clients[0].get(where, prefix=True, count_only=True)).count:
+            raise Failure(f"{prefix} has keys; delete them with `kvctl del {prefix} --prefix` first")
+        try:
+            yield clients
+        finally:
+            deleted = await clients[0].delete(where, prefix=True, timeout=60)
+        if compact:
+            await clients[0].compact(deleted.header.revision)
 
 
 async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: float, progress: Progress) -> Outcome:
@@ -201,14 +223,10 @@ async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: floa
 async def check_perf(
     session: Session,
     load: Annotated[str, typer.Option(help="s, m, l or xl: 150, 1000, 8000 or 15000 puts per second.")] = "s",
-    prefix: Annotated[
-        str, typer.Option(help="Write the keys under this prefix. It must be empty, and is cleared afterwards.")
-    ] = ("/etcdctl-check-perf/"),
+    prefix: TestPrefix = "/etcdctl-check-perf/",
     duration: Annotated[int, typer.Option(min=1, help="Duration of the test in seconds.")] = 60,
-    auto_compact: Annotated[bool, typer.Option("--auto-compact", help="Compact at the end.")] = False,
-    auto_defrag: Annotated[
-        bool, typer.Option("--auto-defrag", help="Accepted for compatibility with etcdctl; has no effect.")
-    ] = False,
+    auto_compact: AutoCompact = False,
+    auto_defrag: AutoDefrag = False,
 ) -> None:
     """Write at a fixed rate for a minute, and report whether the cluster keeps up.
 
@@ -222,43 +240,25 @@ async def check_perf(
     """
     session.simple_or_json("check perf")
     rate, count = RATES[load_name(load)]
-    where = os.fsencode(prefix)
-    async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(session.client()) for _ in range(count)]
-        if (await clients[0].get(where, prefix=True, count_only=True)).count:
-            raise Failure(f"{prefix} has keys; delete them with `kvctl del {prefix} --prefix` first")
-        try:
-            with Progress("check perf", rate * duration) as progress:
-                outcome = await put_all(clients, where, rate * duration, rate, progress)
-        finally:
-            deleted = await clients[0].delete(where, prefix=True, timeout=60)
-        if auto_compact:
-            await clients[0].compact(deleted.header.revision)
+    async with _load_clients(session, count, prefix, auto_compact) as clients:
+        with Progress("check perf", rate * duration) as progress:
+            outcome = await put_all(clients, os.fsencode(prefix), rate * duration, rate, progress)
     lines, passed = evaluate(outcome, rate)
-    if session.write_out is WriteOut.JSON:
-        write_json(
-            {
-                "pass": passed,
-                "writes_per_second": outcome.rate,
-                "slowest_seconds": outcome.slowest,
-                "stddev_seconds": outcome.deviation,
-                "errors": outcome.failures,
-            }
-        )
-    else:
-        for line in [*lines, "PASS" if passed else "FAIL"]:
-            write(line)
+    document = {
+        "pass": passed,
+        "writes_per_second": outcome.rate,
+        "slowest_seconds": outcome.slowest,
+        "stddev_seconds": outcome.deviation,
+        "errors": outcome.failures,
+    }
+    session.show(document, *lines, "PASS" if passed else "FAIL")
     if not passed:
         raise typer.Exit(ExitCode.ERROR)
 
 
 def evaluate(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
     """Return the report lines that etcdctl would print, and whether its thresholds are met."""
-    lines: list[str] = []
-    passed = not outcome.failures
-    if outcome.failures:
-        lines.append("FAIL: too many errors")
-        lines += [f"FAIL: ERROR({text}) -> {count}" for text, count in sorted(outcome.failures.items())]
+    lines = outcome.failure_lines()
     speed = int(outcome.rate) + 1
     fast = outcome.rate / rate > SHARE_MIN
     lines.append(f"PASS: Throughput is {speed} writes/s" if fast else f"FAIL: Throughput too low: {speed} writes/s")
@@ -269,19 +269,15 @@ def evaluate(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
     )
     even = deviation <= DEVIATION_SECONDS
     lines.append(f"PASS: Stddev is {deviation:f}s" if even else f"Stddev too high: {deviation:f}s")
-    return lines, passed and fast and quick and even
+    return lines, not outcome.failures and fast and quick and even
 
 
 async def check_datascale(
     session: Session,
     load: Annotated[str, typer.Option(help="s, m, l or xl: 10,000, 100,000, a million or three million keys.")] = "s",
-    prefix: Annotated[
-        str, typer.Option(help="Write the keys under this prefix. It must be empty, and is cleared afterwards.")
-    ] = ("/etcdctl-check-datascale/"),
-    auto_compact: Annotated[bool, typer.Option("--auto-compact", help="Compact at the end.")] = False,
-    auto_defrag: Annotated[
-        bool, typer.Option("--auto-defrag", help="Accepted for compatibility with etcdctl; has no effect.")
-    ] = False,
+    prefix: TestPrefix = "/etcdctl-check-datascale/",
+    auto_compact: AutoCompact = False,
+    auto_defrag: AutoDefrag = False,
 ) -> None:
     """Write many keys, and report how much the memory use of the first endpoint's member grows.
 
@@ -293,32 +289,17 @@ async def check_datascale(
     """
     session.simple_or_json("check datascale")
     keys, count = SCALES[load_name(load)]
-    where = os.fsencode(prefix)
-    async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(session.client()) for _ in range(count)]
-        if (await clients[0].get(where, prefix=True, count_only=True)).count:
-            raise Failure(f"{prefix} has keys; delete them with `kvctl del {prefix} --prefix` first")
+    async with _load_clients(session, count, prefix, auto_compact) as clients:
         before = await asyncio.to_thread(resident_bytes, session.settings)
         size = f"{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {count} concurrent clients"
-        if session.write_out is WriteOut.SIMPLE:
+        if not session.is_json:
             write(f"Start data scale check for work load [{size}].")
-        try:
-            with Progress("check datascale", keys) as progress:
-                outcome = await put_all(clients, where, keys, 0, progress)
-            after = await asyncio.to_thread(resident_bytes, session.settings)
-        finally:
-            deleted = await clients[0].delete(where, prefix=True, timeout=60)
-        if auto_compact:
-            await clients[0].compact(deleted.header.revision)
+        with Progress("check datascale", keys) as progress:
+            outcome = await put_all(clients, os.fsencode(prefix), keys, 0, progress)
+        after = await asyncio.to_thread(resident_bytes, session.settings)
     used = (after - before) / (1 << 20)
-    if session.write_out is WriteOut.JSON:
-        write_json({"memory_megabytes": used, "errors": outcome.failures})
-    elif not outcome.failures:
-        write(f"PASS: Approximate system memory used : {used:.2f} MB.")
-    else:
-        write("FAIL: too many errors")
-        for text, times in sorted(outcome.failures.items()):
-            write(f"FAIL: ERROR({text}) -> {times}")
+    lines = outcome.failure_lines() or [f"PASS: Approximate system memory used : {used:.2f} MB."]
+    session.show({"memory_megabytes": used, "errors": outcome.failures}, *lines)
     if outcome.failures:
         raise typer.Exit(ExitCode.ERROR)
 

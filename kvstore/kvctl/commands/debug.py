@@ -2,6 +2,8 @@
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -10,9 +12,10 @@ import typer
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import write, write_json
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
 
 INDEX_MAX = 2**63 - 1
+
+ShowValues = Annotated[bool, typer.Option("--show-values", help="Print stored values, not only their size.")]
 
 
 async def debug_log(
@@ -26,9 +29,7 @@ async def debug_log(
         bool,
         typer.Option("--records", help="Print every record in the files, including votes and overwritten entries."),
     ] = False,
-    show_values: Annotated[
-        bool, typer.Option("--show-values", help="Print stored values, not only their size.")
-    ] = False,
+    show_values: ShowValues = False,
 ) -> None:
     """Print a member's Raft log from its files: term, vote, indexes, and every entry with its requests.
 
@@ -53,51 +54,46 @@ async def debug_log(
     if is_in_use(image.path):
         print("a member is running on this directory: its newest records may be missing", file=sys.stderr)
     summary = log.summary(image)
-    json = session.write_out is WriteOut.JSON
-    if json:
-        write_json(summary)
-    else:
-        _write_log_summary(summary)
+    session.show(summary, *_log_summary_lines(summary))
     if records:
         for record in log.records(image, first, last):
-            write_json(record) if json else _write_record(record)
+            session.show(record, _record_line(record))
     else:
         for entry in log.entries(image, first, last, show_values):
-            write_json(entry) if json else _write_entry(entry)
+            session.show(entry, *_entry_lines(entry))
     if image.problems:
         raise Failure("; ".join(image.problems))
 
 
-def _write_log_summary(summary: dict[str, Any]) -> None:
+def _log_summary_lines(summary: dict[str, Any]) -> Iterator[str]:
     for name, value in summary.items():
         if name != "problems":
-            write(f"# {name:<14} {_groups(value) if name == 'configuration' else value}")
+            yield f"# {name:<14} {_groups(value) if name == 'configuration' else value}"
 
 
 def _groups(configuration: dict[str, list[str]]) -> str:
     return " ".join(f"{name}={','.join(ids)}" for name, ids in configuration.items())
 
 
-def _write_record(record: dict[str, Any]) -> None:
+def _record_line(record: dict[str, Any]) -> str:
     more = record.get("kind") or (f"vote {record['vote']}" if "vote" in record else "")
     position = f"{record['index']}@{record['term']}"
-    write(f"{record['segment']}:{record['offset']:<9} {record['type']:<8} {position:<12} {record['bytes']:>7} B {more}")
+    return f"{record['segment']}:{record['offset']:<9} {record['type']:<8} {position:<12} {record['bytes']:>7} B {more}"
 
 
-def _write_entry(entry: dict[str, Any]) -> None:
+def _entry_lines(entry: dict[str, Any]) -> Iterator[str]:
     open_ = "" if entry["committed"] else "  (not known to be committed)"
     position = f"{entry['index']}@{entry['term']}"
-    write(f"{position:<12} {entry['kind']:<13} {entry['bytes']:>7} B  {entry.get('time', '')}{open_}".rstrip())
+    yield f"{position:<12} {entry['kind']:<13} {entry['bytes']:>7} B  {entry.get('time', '')}{open_}".rstrip()
     for request in entry.get("requests", ()):
-        by = request.pop("by")
-        origin = " ".join(f"{name}={value}" for name, value in by.items())
-        fields = " ".join(f"{name}={_shown(value)}" for name, value in request.items() if name != "op")
-        write(f"    {request['op']:<14} {fields}   [{origin}]")
+        origin = " ".join(f"{name}={value}" for name, value in request["by"].items())
+        fields = " ".join(f"{name}={_shown(value)}" for name, value in request.items() if name not in ("op", "by"))
+        yield f"    {request['op']:<14} {fields}   [{origin}]"
     if "configuration" in entry:
         change = " ".join(f"{name}={_shown(value)}" for name, value in entry["change"].items())
-        write(f"    {_groups(entry['configuration'])}   [{change}]")
+        yield f"    {_groups(entry['configuration'])}   [{change}]"
     if "undecoded" in entry:
-        write(f"    cannot be decoded: {entry['undecoded']}")
+        yield f"    cannot be decoded: {entry['undecoded']}"
 
 
 def _shown(value: Any) -> str:
@@ -115,9 +111,7 @@ async def debug_state(
     ],
     keys: Annotated[bool, typer.Option("--keys", help="Also print the keys.")] = False,
     prefix: Annotated[str, typer.Option("--prefix", help="With --keys: print only the keys with this prefix.")] = "",
-    show_values: Annotated[
-        bool, typer.Option("--show-values", help="Print stored values, not only their size.")
-    ] = False,
+    show_values: ShowValues = False,
 ) -> None:
     """Print a member's state from its files: applied index, revisions, members, leases and row counts.
 
@@ -133,36 +127,28 @@ async def debug_state(
     from kvstore.debug import state
     from kvstore.debug.directory import NotThere
 
-    json = session.write_out is WriteOut.JSON
     try:
-        store = state.open_state(path)
-        try:
+        with closing(state.open_state(path)) as store:
             summary = state.summary(store)
-            write_json(summary) if json else _write_state_summary(summary)
+            session.show(summary, *_state_summary_lines(summary))
             if keys:
                 for key in state.keys(store, os.fsencode(prefix), show_values):
-                    write_json(key) if json else _write_key(key)
-        finally:
-            store.close()
+                    write_json(key) if session.is_json else write(f"{key.pop('key')}   {_fields(key)}")
     except (NotThere, state.StoreError) as error:
         raise Failure(str(error)) from None
 
 
-def _write_state_summary(summary: dict[str, Any]) -> None:
+def _state_summary_lines(summary: dict[str, Any]) -> Iterator[str]:
     for name in ("path", "applied", "revision", "compact_revision", "cluster"):
-        write(f"# {name:<24} {summary[name]}")
+        yield f"# {name:<24} {summary[name]}"
     for member in summary["members"]:
-        write(f"# {'member':<24} {_fields(member)}")
+        yield f"# {'member':<24} {_fields(member)}"
     for removed in summary["removed"]:
-        write(f"# {'removed member':<24} {removed}")
+        yield f"# {'removed member':<24} {removed}"
     for lease in summary["leases"]:
-        write(f"# {'lease':<24} {_fields(lease)}")
+        yield f"# {'lease':<24} {_fields(lease)}"
     for kind, count in summary["rows"].items():
-        write(f"# {kind:<24} {count:,} rows")
-
-
-def _write_key(key: dict[str, Any]) -> None:
-    write(f"{key.pop('key')}   {_fields(key)}")
+        yield f"# {kind:<24} {count:,} rows"
 
 
 def _fields(fields: dict[str, Any]) -> str:
@@ -206,7 +192,5 @@ async def debug_trace(
     if not events:
         raise Failure("the files contain no events; `kvstore serve --raft-trace FILE` writes traces")
     for one in trace.chosen(events, node or [], from_ms, to_ms, event or []):
-        if session.write_out is WriteOut.JSON:
-            write_json({"ms": round(one.ms, 3), "node": one.node, "text": one.text})
-        else:
-            write(f"{one.ms:11.3f} {one.node:>5} {one.text}")
+        document = {"ms": round(one.ms, 3), "node": one.node, "text": one.text}
+        session.show(document, f"{one.ms:11.3f} {one.node:>5} {one.text}")

@@ -1,7 +1,7 @@
 """The `kvctl backup` subcommands about a whole destination: its timelines, its verification, and how current it is."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -9,11 +9,9 @@ import typer
 
 from kvstore.client.types import Peer, Shipping
 from kvstore.common.times import shown_ns
-from kvstore.kvctl.changes import say
 from kvstore.kvctl.failures import Failure, reported
-from kvstore.kvctl.formats import escaped, write, write_json, write_table
+from kvstore.kvctl.formats import escaped, say, write, write_json
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.backup.complete.catalog import Catalog, Summary
@@ -34,10 +32,7 @@ async def backup_status(session: Session) -> None:
     session.no_fields("backup status")
     async with session.client() as client:
         peers = (await client.peers()).peers
-    if session.write_out is WriteOut.JSON:
-        write_json([_status_json(peer) for peer in peers])
-    else:
-        _write_rows(session, STATUS_TITLES, [_status_row(peer) for peer in peers])
+    _show_rows(session, list(map(_status_json, peers)), STATUS_TITLES, map(_status_row, peers))
     found = [peer for peer in peers if peer.shipping]
     if not found:
         raise Failure("no member reports that it ships the log; set --backup-url or --backup-dir on the members")
@@ -85,10 +80,8 @@ async def backup_timelines(
         catalog = read_catalog(destination)
     if not catalog.timelines:
         raise Failure(f"{escaped(catalog.location)} has no shipped log")
-    if session.write_out is WriteOut.JSON:
-        write_json([_timeline_json(one) for one in catalog.timelines])
-    else:
-        _write_rows(session, TITLES, [one.columns() for one in catalog.timelines])
+    rows = [one.columns() for one in catalog.timelines]
+    _show_rows(session, list(map(_timeline_json, catalog.timelines)), TITLES, rows)
     if advice := _choice_needed(catalog):
         say(f"Warning: {advice}")
 
@@ -131,7 +124,7 @@ def verify_destination(session: Session, destination: str, keys: Sequence[bytes]
         spans = [(one.name, span) for one in timelines for span in verifier.timeline(one)]
     findings = verifier.findings
     findings.warnings += filter(None, [_choice_needed(catalog)])
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         restorable = [{"timeline": name, "from_ns": span.base.time, "to_ns": span.end.time} for name, span in spans]
         write_json({"destination": bucket.location, "restorable": restorable, **asdict(findings)})
     else:
@@ -144,10 +137,5 @@ def verify_destination(session: Session, destination: str, keys: Sequence[bytes]
         raise Failure(f"{escaped(bucket.location)} has {len(findings.problems)} problems; -w json lists them all")
 
 
-def _write_rows(session: Session, titles: Sequence[str], rows: list[list[str]]) -> None:
-    rows = [[escaped(cell) for cell in row] for row in rows]
-    if session.write_out is WriteOut.TABLE:
-        write_table(titles, rows)
-    else:
-        for row in rows:
-            write("\t".join(row))
+def _show_rows(session: Session, document: Any, titles: Sequence[str], rows: Iterable[list[str]]) -> None:
+    session.show_rows(document, titles, [[escaped(cell) for cell in row] for row in rows], "\t")

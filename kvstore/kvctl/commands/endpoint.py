@@ -1,10 +1,10 @@
 """`kvctl endpoint`: status, health and data hash of individual members."""
 
+import asyncio
 import sys
 import time
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -13,14 +13,10 @@ from kvstore.client.types import HashKv, Status
 from kvstore.kvctl.commands.destination import shipping_text
 from kvstore.kvctl.endpoints import UNPUBLISHED, Cluster, all_targets, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import duration, present, quote, size, write, write_json, write_table
-from kvstore.kvctl.printers import header_fields, header_json
+from kvstore.kvctl.formats import duration, present, quote, size, write, write_fields
+from kvstore.kvctl.printers import header_fields, response_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
-
 
 STATUS_TITLES = (
     "ENDPOINT",
@@ -48,84 +44,56 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
     urls = await targets(session, cluster)
     responses = await query_each(session, urls, lambda client, url: client.status(url))
     found = [(url, status) for url, status in responses if isinstance(status, Status)]
-    if session.write_out is WriteOut.JSON:
-        write_json([{"Endpoint": url, "Status": _status_json(status)} for url, status in found])
-    elif session.write_out is WriteOut.TABLE:
-        write_table(STATUS_TITLES, [_status_row(url, status) for url, status in found])
-        await _say_shipping(session, [url for url, _ in found])
-    else:
+    if session.write_out is WriteOut.FIELDS:
         for url, status in found:
-            if session.write_out is WriteOut.FIELDS:
-                _status_fields(url, status)
-            else:
-                write(", ".join(_status_row(url, status)))
+            _status_fields(url, status)
+    else:
+        document = [{"Endpoint": url, "Status": _status_json(status)} for url, status in found]
+        session.show_rows(document, STATUS_TITLES, [_status_row(url, status) for url, status in found])
+    if session.write_out is WriteOut.TABLE and found:
+        await _say_shipping(session, found[0][0])
     await raise_failures(session, "status", responses)
 
 
-async def _say_shipping(session: Session, urls: list[str]) -> None:
-    """Tell on stderr how current the backups are. The table itself stays as etcdctl prints it."""
-    if urls:
-        with suppress(ClientError):  # etcd does not know the request
-            async with session.client((urls[0],)) as client:
-                found = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
-            if found:
-                worst = max(found, key=lambda one: (one.is_stale, not one.is_standby, one.lag))
-                print(f"Shipped log: {shipping_text(worst)}", file=sys.stderr)
+async def _say_shipping(session: Session, url: str) -> None:
+    """Report on stderr how current the shipped log is, so that the table stays as etcdctl prints it."""
+    with suppress(ClientError):  # etcd does not know the request
+        async with session.client((url,)) as client:
+            found = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
+        if found:
+            worst = max(found, key=lambda one: (one.is_stale, not one.is_standby, one.lag))
+            print(f"Shipped log: {shipping_text(worst)}", file=sys.stderr)
 
 
-def _status_row(url: str, status: Status) -> tuple[str, ...]:
-    return (
-        url,
-        f"{status.header.member_id:x}",
-        status.version,
-        size(status.db_size),
-        str(status.is_leader).lower(),
-        str(status.is_learner).lower(),
-        str(status.raft_term),
-        str(status.raft_index),
-        str(status.raft_applied_index),
-        ", ".join(status.errors),
-    )
+def _status_row(url: str, status: Status) -> tuple[object, ...]:
+    member = (f"{status.header.member_id:x}", status.version, size(status.db_size), status.is_leader, status.is_learner)
+    return url, *member, status.raft_term, status.raft_index, status.raft_applied_index, ", ".join(status.errors)
 
 
 def _status_json(status: Status) -> dict[str, Any]:
-    return {
-        "header": header_json(status.header),
-        **present(
-            version=status.version,
-            dbSize=status.db_size,
-            leader=status.leader,
-            raftIndex=status.raft_index,
-            raftTerm=status.raft_term,
-            raftAppliedIndex=status.raft_applied_index,
-            errors=list(status.errors),
-            dbSizeInUse=status.db_size_in_use,
-            isLearner=status.is_learner,
-            storageVersion=status.storage_version,
-            dbSizeQuota=status.db_size_quota,
-            downgradeInfo=status.downgrade and {"enabled": True, "targetVersion": status.downgrade},
-        ),
-    }
+    return response_json(
+        status.header,
+        version=status.version,
+        dbSize=status.db_size,
+        leader=status.leader,
+        raftIndex=status.raft_index,
+        raftTerm=status.raft_term,
+        raftAppliedIndex=status.raft_applied_index,
+        errors=list(status.errors),
+        dbSizeInUse=status.db_size_in_use,
+        isLearner=status.is_learner,
+        storageVersion=status.storage_version,
+        dbSizeQuota=status.db_size_quota,
+        downgradeInfo=status.downgrade and {"enabled": True, "targetVersion": status.downgrade},
+    )
 
 
 def _status_fields(url: str, status: Status) -> None:
-    header_fields(status.header)
-    write(f'"Version" : {quote(status.version.encode())}')
-    write(f'"DBSize" : {status.db_size}')
-    write(f'"Leader" : {status.leader}')
-    write(f'"IsLearner" : {str(status.is_learner).lower()}')
-    write(f'"RaftIndex" : {status.raft_index}')
-    write(f'"RaftTerm" : {status.raft_term}')
-    write(f'"RaftAppliedIndex" : {status.raft_applied_index}')
-    write(f'"Errors" : [{" ".join(quote(error.encode()) for error in status.errors)}]')
-    write(f'"Endpoint" : {quote(url.encode())}')
+    header_fields(status.header, Version=status.version.encode(), DBSize=status.db_size, Leader=status.leader)
+    write_fields(IsLearner=status.is_learner, RaftIndex=status.raft_index, RaftTerm=status.raft_term)
+    errors = " ".join(quote(error.encode()) for error in status.errors)
+    write_fields(RaftAppliedIndex=status.raft_applied_index, Errors=f"[{errors}]", Endpoint=url.encode())
     write()
-
-
-@dataclass(frozen=True, slots=True)
-class Health:
-    took: str
-    error: str  # empty: healthy
 
 
 async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
@@ -137,7 +105,8 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
     """
     urls, unpublished = await all_targets(session, cluster)
 
-    async def probe(_: "Client", url: str) -> Health:
+    async def probe(url: str) -> tuple[str, str, str]:
+        """Return the URL, the duration of the probe, and the error, which is empty for a healthy endpoint."""
         began = time.monotonic()
         error = ""
         # Use a client for this endpoint alone, or another member could respond in its place.
@@ -149,39 +118,26 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
                 pass  # a rejection is still a response, so the endpoint is healthy
             except ClientError as failure:
                 error = await session.reason(failure, url)
-        return Health(duration(time.monotonic() - began), error)
+        return url, duration(time.monotonic() - began), error
 
-    probed = await query_each(session, urls, probe) if urls else []
-    responses = [(url, response) for url, response in probed if isinstance(response, Health)]
-    responses += [(member, Health(duration(0), UNPUBLISHED)) for member in unpublished]
-    if session.write_out is WriteOut.JSON:
-        write_json(
-            [
-                {"endpoint": url, "health": not health.error, "took": health.took, **present(error=health.error)}
-                for url, health in responses
-            ]
-        )
-    elif session.write_out is WriteOut.TABLE:
-        rows = [(url, str(not health.error).lower(), health.took, health.error) for url, health in responses]
-        write_table(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
+    probed = [*await asyncio.gather(*map(probe, urls)), *((one, duration(0), UNPUBLISHED) for one in unpublished)]
+    if session.write_out in (WriteOut.JSON, WriteOut.TABLE):
+        document = [
+            {"endpoint": url, "health": not error, "took": took, **present(error=error)} for url, took, error in probed
+        ]
+        rows = [(url, not error, took, error) for url, took, error in probed]
+        session.show_rows(document, ("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
     else:
-        for url, health in responses:
+        for url, took, error in probed:
             if session.write_out is WriteOut.FIELDS:
-                _health_fields(url, health)
-            elif health.error:
-                print(f"{url} is unhealthy: failed to commit proposal: {health.error}", file=sys.stderr)
+                write_fields(Endpoint=url.encode(), Health=not error, Took=took, Error=error)
+                write()
+            elif error:
+                print(f"{url} is unhealthy: failed to commit proposal: {error}", file=sys.stderr)
             else:
-                write(f"{url} is healthy: successfully committed proposal: took = {health.took}")
-    if any(health.error for _, health in responses):
+                write(f"{url} is healthy: successfully committed proposal: took = {took}")
+    if any(error for _, _, error in probed):
         raise Failure("unhealthy cluster; see `kvctl endpoint status --cluster`")
-
-
-def _health_fields(url: str, health: Health) -> None:
-    write(f'"Endpoint" : {quote(url.encode())}')
-    write(f'"Health" : {str(not health.error).lower()}')
-    write(f'"Took" : {health.took}')
-    write(f'"Error" : {health.error}')
-    write()
 
 
 async def endpoint_hashkv(
@@ -198,28 +154,14 @@ async def endpoint_hashkv(
     urls = await targets(session, cluster)
     responses = await query_each(session, urls, lambda client, url: client.hash_kv(url, revision=rev))
     found = [(url, response) for url, response in responses if isinstance(response, HashKv)]
-    if session.write_out is WriteOut.JSON:
-        write_json(
-            [
-                {
-                    "Endpoint": url,
-                    "HashKV": {
-                        "header": header_json(response.header),
-                        **present(hash=response.hash, compact_revision=response.compact_revision),
-                    },
-                }
-                for url, response in found
-            ]
-        )
-    elif session.write_out is WriteOut.TABLE:
-        write_table(("ENDPOINT", "HASH"), [(url, str(response.hash)) for url, response in found])
+    if session.write_out is WriteOut.FIELDS:
+        for url, one in found:
+            header_fields(one.header, Endpoint=url.encode(), Hash=one.hash)
+            write()
     else:
-        for url, response in found:
-            if session.write_out is WriteOut.FIELDS:
-                header_fields(response.header)
-                write(f'"Endpoint" : {quote(url.encode())}')
-                write(f'"Hash" : {response.hash}')
-                write()
-            else:
-                write(f"{url}, {response.hash}")
+        document = [
+            {"Endpoint": url, "HashKV": response_json(one.header, hash=one.hash, compact_revision=one.compact_revision)}
+            for url, one in found
+        ]
+        session.show_rows(document, ("ENDPOINT", "HASH"), [(url, one.hash) for url, one in found])
     await raise_failures(session, "hash", responses)

@@ -15,10 +15,9 @@ from kvstore.cli.progress import Progress
 from kvstore.client.types import KeyValue
 from kvstore.kvctl.copying import Warnings, pages, read_deadlines
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut
-from kvstore.kvctl.formats import base64_text, quote, write, write_json
+from kvstore.kvctl.formats import base64_text, quote
 from kvstore.kvctl.printers import kv_json
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -62,10 +61,8 @@ async def export(
                 count = await to_lines(destination, kvs, len(raw_prefix), progress)
             else:
                 count = await to_folder(destination, kvs, raw_prefix, left_out, progress)
-    if session.write_out is WriteOut.JSON:
-        write_json({"exported": count, "revision": revision, "left_out": left_out.reasons})
-    else:
-        write(f"exported {count} keys of revision {revision} to {destination}")
+    document = {"exported": count, "revision": revision, "left_out": left_out.reasons}
+    session.show(document, f"exported {count} keys of revision {revision} to {destination}")
     if left_out.reasons:
         raise Failure(
             f"{len(left_out.reasons)} keys were skipped, see above; a .jsonl file can hold them", ExitCode.PARTIAL

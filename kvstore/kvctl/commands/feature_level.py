@@ -6,9 +6,7 @@ import typer
 
 from kvstore.client.errors import Unavailable, Unimplemented
 from kvstore.kvctl.failures import ExitCode, Failure
-from kvstore.kvctl.formats import write, write_json
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
 
 
 async def feature_level(
@@ -43,7 +41,4 @@ async def feature_level(
                 raise
             step = "check the members with `kvctl peers`, and run this command again"
             raise Failure(f"{error.message}; {step}", ExitCode.UNAVAILABLE) from None
-    if session.write_out is WriteOut.JSON:
-        write_json({"level": level})
-    else:
-        write(f"feature level: {level}")
+    session.show({"level": level}, f"feature level: {level}")

@@ -3,7 +3,6 @@
 import os
 import re
 import sys
-from base64 import b64encode
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
@@ -16,27 +15,33 @@ from kvstore.client.types import Change, KeyValue
 from kvstore.common.durations import parse_duration
 from kvstore.common.reserved import STREAM_KEYS, is_internal
 from kvstore.common.sizes import parse_bytes
-from kvstore.kvctl.arguments import Prefix
+from kvstore.kvctl.arguments import Prefix, Yes
 from kvstore.kvctl.changes import (
     Key,
     Only,
     User,
-    difference_lines,
     kind,
     point,
     print_change,
     print_changes,
     range_of,
     revision_text,
-    say,
-    text_of,
-    value_text,
     when,
 )
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import flush, present, quote, write, write_json, write_table
+from kvstore.kvctl.formats import (
+    base64_text,
+    counted,
+    flush,
+    present,
+    quote,
+    say,
+    text_of,
+    write,
+    write_json,
+)
 from kvstore.kvctl.formats import size as shown_size
-from kvstore.kvctl.printers import kv_fields, kv_json
+from kvstore.kvctl.printers import kv_fields, kv_json, kvs_table, value_text
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -50,7 +55,7 @@ KEYS_MAX: Final = 10_000  # more than any sensible --max-txn-ops
 
 async def history(
     session: Session,
-    key: Annotated[str, typer.Argument(help="The key. Default: all keys.", show_default=False)] = "",
+    key: Key = "",
     prefix: Prefix = False,
     from_revision: Annotated[int, typer.Option("--from", metavar="REV", help="The first revision to print.")] = 0,
     to_revision: Annotated[
@@ -69,19 +74,10 @@ async def history(
 
     kvctl history config/ --prefix --from 3 --to 9 -w table
     """
-    if prefix and not key:
-        raise usage("history: --prefix requires a KEY; omit both to select all keys")
+    keys = range_of("history", key, prefix=prefix)
     async with session.client() as client:
-        await print_changes(
-            session,
-            client.history(
-                os.fsencode(key),
-                prefix=prefix,
-                from_revision=from_revision,
-                to_revision=to_revision,
-                limit=limit,
-            ),
-        )
+        changes = client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
+        await print_changes(session, changes)
 
 
 async def history_log(
@@ -141,32 +137,27 @@ async def history_state(
 
     kvctl history state config/color --at 3
     """
-    rows: list[tuple[str, ...]] = []
+    rows: list[KeyValue] = []
     async with session.client() as client:
         past = await client.state_at(
             **range_of("history state", key, prefix=prefix), **point("", at), keys_only=keys_only, limit=limit
         )
-        if session.write_out is not WriteOut.JSON:
+        if not session.is_json:
             say(f"As of {revision_text(past.revision, past.time_ns)}")
         async for kv in past:
-            if session.write_out is WriteOut.JSON:
+            if session.is_json:
                 write_json(kv_json(kv))
             elif session.write_out is WriteOut.FIELDS:
                 kv_fields(kv)
             elif session.write_out is WriteOut.TABLE:
-                rows.append(_columns(kv))
+                rows.append(kv)
             else:
                 write(text_of(kv.key) if keys_only else f"{text_of(kv.key)}\t{value_text(kv)}")
             flush()
     if session.write_out is WriteOut.TABLE:
-        write_table(("KEY", "VALUE", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE"), rows)
+        kvs_table(rows)
     if past.kvs.more:
         say("There are more keys: raise --limit")
-
-
-def _columns(kv: KeyValue) -> tuple[str, ...]:
-    numbers = (kv.create_revision, kv.mod_revision, kv.version)
-    return (text_of(kv.key), value_text(kv), *map(str, numbers), f"{kv.lease:x}")
 
 
 async def history_diff(
@@ -205,12 +196,12 @@ async def history_diff(
 
 
 def _print_difference(session: Session, one: "Difference") -> None:
-    if session.write_out is WriteOut.JSON:
-        ttls = present(before_ttl=one.before_ttl, after_ttl=one.after_ttl)
+    ttls = present(before_ttl=one.before_ttl, after_ttl=one.after_ttl)
+    lines = (f"{sign} {text_of(kv.key)}\t{value_text(kv)}" for sign, kv in (("-", one.before), ("+", one.after)) if kv)
+    if session.is_json:
         write_json({"before": kv_json(one.before), "after": kv_json(one.after), **ttls})
     else:
-        for line in difference_lines(one):
-            write(line)
+        write("\n".join(lines))
     flush()
 
 
@@ -241,7 +232,7 @@ async def history_follow(
         async for item in client.follow(**range_, **begin, user=by, only=kind(only)):
             if isinstance(item, Change):
                 print_change(session, item)
-            elif session.write_out is WriteOut.JSON:
+            elif session.is_json:
                 write_json({"caught_up": item.revision})
                 flush()
             else:
@@ -252,7 +243,7 @@ async def history_restore(
     session: Session,
     prefix: Annotated[str, typer.Argument(help="Restore the keys with this prefix.", show_default=False)],
     at: Annotated[str, when("--at", "Restore the keys to this point")],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not prompt for confirmation.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Restore the keys under a prefix to an earlier state, in one transaction.
 
@@ -373,7 +364,7 @@ async def _write(
 
 
 def _keys(changes: "list[Difference]") -> str:
-    return f"{len(changes)} key{'s' * (len(changes) != 1)}"
+    return counted(len(changes), "key")
 
 
 def _too_large(what: str) -> Failure:
@@ -437,13 +428,13 @@ async def history_retention(
 
 
 def _write_retention(session: Session, found: "HistoryRetention") -> None:
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         write_json(
             {
                 "size": found.size,
                 "age_seconds": None if found.age is None else int(found.age.total_seconds()),
                 "prefixes": [
-                    {"prefix": b64encode(key).decode(), "age_seconds": int(own.total_seconds())}
+                    {"prefix": base64_text(key), "age_seconds": int(own.total_seconds())}
                     for key, own in found.prefixes.items()
                 ],
                 "whole_revision": found.whole_revision,
@@ -460,7 +451,8 @@ def _write_retention(session: Session, found: "HistoryRetention") -> None:
     write(f"{session.name}: {_policy_text(found)}")  # the alias `history budget` still prints its own label
     for key, own in found.prefixes.items():
         write(f"  keys that begin with {quote(key)}: {_age_text(own)}")
-    write(f"history takes {shown_size(found.bytes)}, and begins at {revision_text(*_begin(found))}")
+    first = revision_text(found.first_revision, found.first_time_ns)
+    write(f"history takes {shown_size(found.bytes)}, and begins at {first}")
     if found.whole_revision > found.first_revision:
         write(f"  the history of some keys begins later, at revision {found.whole_revision} at most")
     write(f"this member's store takes {shown_size(found.disk_bytes)} on disk")
@@ -510,8 +502,4 @@ def _policy_text(found: "HistoryRetention") -> str:
 
 def _age_text(age: timedelta) -> str:
     hours = round(age.total_seconds() / 3600)
-    return f"{hours} hour{'s' * (hours != 1)}" if hours < 48 else f"{round(hours / 24)} days"
-
-
-def _begin(found: "HistoryRetention") -> tuple[int, int]:
-    return found.first_revision, found.first_time_ns
+    return counted(hours, "hour") if hours < 48 else f"{round(hours / 24)} days"

@@ -11,13 +11,12 @@ import typer
 
 from kvstore.client.types import prefix_end
 from kvstore.common.durations import parse_duration
-from kvstore.kvctl.arguments import Prefix
-from kvstore.kvctl.changes import say
+from kvstore.common.times import shown_ns
+from kvstore.kvctl.arguments import Prefix, Yes
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import base64_text, flush, quote, write, write_json
+from kvstore.kvctl.formats import base64_text, counted, flush, quote, say, write, write_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
-from kvstore.kvctl.times import shown_ns
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -33,7 +32,7 @@ async def history_erase(
     session: Session,
     key: Annotated[str, typer.Argument(help="The key whose past values are erased.", show_default=False)],
     prefix: Prefix = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not prompt for confirmation.")] = False,
+    yes: Yes = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print what would be erased.")] = False,
     wait: Wait = "30m",
 ) -> None:
@@ -63,7 +62,7 @@ async def history_erase(
         for line in _plan_lines(plan):
             say(line)
         if dry_run:
-            if session.write_out is WriteOut.JSON:
+            if session.is_json:
                 write_json(_result_json(plan))
             return
         if not yes:
@@ -72,11 +71,11 @@ async def history_erase(
         number = result.erasure.number
         say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
         found = await _wait(client, number, seconds, PROBLEM_SECONDS)
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         write_json(_result_json(result) | _members_json(found, number))
     _report(session, found, number)
     if result.kept:
-        say(f"The current value of {_count(result.kept, 'key')} was not erased, even if it equals a past one.")
+        say(f"The current value of {counted(result.kept, 'key')} was not erased, even if it equals a past one.")
 
 
 async def history_erasures(session: Session, wait: Wait = "0s") -> None:
@@ -100,7 +99,7 @@ async def history_erasures(session: Session, wait: Wait = "0s") -> None:
         number = len(erasures)
         if seconds and found.pending(number):
             found = await _wait(client, number, seconds, seconds)
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         write_json({"erasures": [_erasure_json(one) for one in reversed(erasures)]} | _members_json(found, number))
     else:
         for one in reversed(erasures):
@@ -122,25 +121,21 @@ def _seconds(text: str) -> float:
 def _plan_lines(plan: "EraseResult") -> list[str]:
     least, keys = "at least " * plan.more, _keys_text(plan.erasure)
     if plan.values or plan.more:
-        lines = [f"To erase: {least}{_count(plan.values, 'past value')} of {keys}"]
+        lines = [f"To erase: {least}{counted(plan.values, 'past value')} of {keys}"]
     else:
         lines = [f"The history has no past values of {keys}. Erasing still removes any that linger in files."]
     if plan.erasure.range_end:
         lines += _listed(plan.first_keys, plan.keys, least)
     if plan.kept:
-        lines.append(f"NOT erased: the current value of {least}{_count(plan.kept, 'key')}")
+        lines.append(f"NOT erased: the current value of {least}{counted(plan.kept, 'key')}")
         lines += _listed(plan.first_kept, plan.kept, least)
         lines.append("To erase a current value, first delete or overwrite its key.")
     return [*lines, "Members that ship their log to a --backup-dir lose all earlier points in time there."]
 
 
 def _listed(keys: tuple[bytes, ...], count: int, least: str) -> list[str]:
-    rest = [f"  and {least}{_count(count - len(keys), 'other key')}"] if count > len(keys) else []
+    rest = [f"  and {least}{counted(count - len(keys), 'other key')}"] if count > len(keys) else []
     return [f"  {quote(key)}" for key in keys] + rest
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def _keys_text(erasure: "Erasure") -> str:
@@ -179,11 +174,11 @@ def _report(session: Session, found: "Erasures", number: int) -> None:
     if pending := found.pending(number):
         flush()
         raise Failure(
-            f"{len(pending)} of {_count(len(found.members), 'member')} may still hold erased values "
+            f"{len(pending)} of {counted(len(found.members), 'member')} may still hold erased values "
             f"({'; '.join(map(_state, pending))}). To check again, run `kvctl history erasures --wait 10m`"
         )
     if session.write_out is WriteOut.SIMPLE:
-        members = _count(len(found.members), "member")
+        members = counted(len(found.members), "member")
         write(f"No file of any member holds the erased values, except for earlier backups ({members} confirmed)")
     say("These are backup files and old timelines, also in a member's --backup-dir, and the log in a --backup-url.")
 

@@ -1,13 +1,14 @@
 """`kvctl history export`: write changes as JSON Lines, CSV or Parquet."""
 
+import codecs
 import csv
-import io
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import IO, Annotated, Any, Final, Protocol, final
+from typing import IO, Annotated, Any, Final
 
 import typer
 
@@ -25,11 +26,7 @@ GROUP_ROWS: Final = 10_000  # rows per Parquet row group, which is buffered in m
 _FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")  # characters that can start a spreadsheet formula
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
 
-
-class Writer(Protocol):
-    def add(self, change: Change) -> None: ...
-
-    def close(self) -> None: ...
+Writer = Iterator[Callable[[Change], object]]  # a context manager that yields the function which adds a change
 
 
 async def history_export(
@@ -65,39 +62,23 @@ async def history_export(
             user=by,
             only=kind(only),
         )
-        with replacing(str(file)) as out:
-            writer = make(out)
+        with replacing(str(file)) as out, make(out) as add:
             async for change in changes:
-                writer.add(change)
+                add(change)
                 count += 1
-            writer.close()
     write(f"exported {count} changes to {file}")
 
 
-@final
-class JsonLines:
-    def __init__(self, out: IO[bytes]) -> None:
-        self._out = out
-
-    def add(self, change: Change) -> None:
-        self._out.write(json.dumps(change_json(change)).encode() + b"\n")
-
-    def close(self) -> None:
-        pass
+@contextmanager
+def json_lines(out: IO[bytes]) -> Writer:
+    yield lambda change: out.write(json.dumps(change_json(change)).encode() + b"\n")
 
 
-@final
-class Csv:
-    def __init__(self, out: IO[bytes]) -> None:
-        self._text = io.TextIOWrapper(out, "utf-8", newline="", write_through=True)
-        self._rows = csv.writer(self._text)
-        self._rows.writerow(TITLES)
-
-    def add(self, change: Change) -> None:
-        self._rows.writerow([cell(value) for value in row(change)])
-
-    def close(self) -> None:
-        self._text.detach()
+@contextmanager
+def csv_rows(out: IO[bytes]) -> Writer:
+    rows = csv.writer(codecs.getwriter("utf-8")(out))
+    rows.writerow(TITLES)
+    yield lambda change: rows.writerow(map(cell, row(change)))
 
 
 def row(change: Change) -> tuple[Any, ...]:
@@ -124,34 +105,32 @@ def cell(value: Any) -> Any:
     return f"'{text}" if _FORMULA.match(text) and not _NUMBER.fullmatch(text) else text
 
 
-@final
-class Parquet:
-    def __init__(self, out: IO[bytes]) -> None:
-        try:
-            pyarrow, parquet = import_module("pyarrow"), import_module("pyarrow.parquet")
-        except ImportError:
-            raise Failure("a Parquet file needs pyarrow: `pip install pyarrow`, or write .jsonl or .csv") from None
-        types = {"revision": "int64", "version": "int64", "lease": "int64", "key": "binary", "value": "binary"}
-        fields = [(name, getattr(pyarrow, types.get(name, "string"))()) for name in TITLES]
-        fields[1] = ("time", pyarrow.timestamp("us", "UTC"))
-        self._schema = pyarrow.schema(fields)
-        self._record_batch = pyarrow.RecordBatch
-        self._writer = parquet.ParquetWriter(out, self._schema)
-        self._rows: list[dict[str, Any]] = []
+@contextmanager
+def parquet_rows(out: IO[bytes]) -> Writer:
+    try:
+        pyarrow, parquet = import_module("pyarrow"), import_module("pyarrow.parquet")
+    except ImportError:
+        raise Failure("a Parquet file needs pyarrow: `pip install pyarrow`, or write .jsonl or .csv") from None
+    types = {"revision": "int64", "version": "int64", "lease": "int64", "key": "binary", "value": "binary"}
+    fields = [(name, getattr(pyarrow, types.get(name, "string"))()) for name in TITLES]
+    fields[1] = ("time", pyarrow.timestamp("us", "UTC"))
+    schema = pyarrow.schema(fields)
+    writer = parquet.ParquetWriter(out, schema)
+    rows: list[dict[str, Any]] = []
 
-    def add(self, change: Change) -> None:
-        self._rows.append(dict(zip(TITLES, row(change), strict=True)) | {"time": change.time_ns // 1000 or None})
-        if len(self._rows) >= GROUP_ROWS:
-            self._flush()
+    def write_group() -> None:
+        writer.write_batch(pyarrow.RecordBatch.from_pylist(rows, schema))
+        rows.clear()
 
-    def _flush(self) -> None:
-        self._writer.write_batch(self._record_batch.from_pylist(self._rows, self._schema))
-        self._rows = []
+    def add(change: Change) -> None:
+        rows.append(dict(zip(TITLES, row(change), strict=True)) | {"time": change.time_ns // 1000 or None})
+        if len(rows) >= GROUP_ROWS:
+            write_group()
 
-    def close(self) -> None:
-        if self._rows:
-            self._flush()
-        self._writer.close()
+    yield add
+    if rows:
+        write_group()
+    writer.close()
 
 
-WRITERS: Final[dict[str, Callable[[IO[bytes]], Writer]]] = {".jsonl": JsonLines, ".csv": Csv, ".parquet": Parquet}
+WRITERS: Final = {".jsonl": json_lines, ".csv": csv_rows, ".parquet": parquet_rows}

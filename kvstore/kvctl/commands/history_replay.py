@@ -22,9 +22,8 @@ from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.kvctl.changes import point, revision_text, when
 from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import quote, write, write_json
+from kvstore.kvctl.formats import quote
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client, PastKeys
@@ -189,12 +188,11 @@ async def history_replay(
             await replica.rebuild(client, past.revision)
             await replica.add_ttls(client, past.revision)
             digest = replica.digest()
-    if session.write_out is WriteOut.JSON:
-        result = {"revision": past.revision, "changes": replica.changes, "keys": digest.count, "sha256": str(digest)}
-        write_json(result)
-    else:
-        write(f"wrote {digest.count} keys of {revision_text(past.revision, past.time_ns)}, to {file}")
-        write(f"sha256 {digest}")
+    session.show(
+        {"revision": past.revision, "changes": replica.changes, "keys": digest.count, "sha256": str(digest)},
+        f"wrote {digest.count} keys of {revision_text(past.revision, past.time_ns)}, to {file}",
+        f"sha256 {digest}",
+    )
 
 
 async def history_verify(
@@ -226,16 +224,13 @@ async def history_verify(
                 raise Failure(
                     f"replaying the changes does not reproduce revision {past.revision}: {quote(key)} differs"
                 )
-    members = await _compare_members(session, past.revision) if cluster else 0
-    if session.write_out is WriteOut.JSON:
-        found = {"revision": past.revision, "changes": replica.changes, "keys": live.count, "sha256": str(live)}
-        write_json(found | ({"members": members} if cluster else {}))
-    else:
-        then = revision_text(past.revision, past.time_ns)
-        write(f"{replica.changes} changes make the same {live.count} keys as the store has, at {then}")
-        if cluster:
-            write(f"all {members} members have the same changes")
-        write(f"sha256 {live}")
+    document = {"revision": past.revision, "changes": replica.changes, "keys": live.count, "sha256": str(live)}
+    then = revision_text(past.revision, past.time_ns)
+    lines = [f"{replica.changes} changes make the same {live.count} keys as the store has, at {then}"]
+    if cluster:
+        document["members"] = members = await _compare_members(session, past.revision)
+        lines.append(f"all {members} members have the same changes")
+    session.show(document, *lines, f"sha256 {live}")
 
 
 async def _first_difference(past: "PastKeys", replica: Replica) -> bytes:

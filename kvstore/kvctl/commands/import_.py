@@ -11,17 +11,13 @@ from kvstore.cli.progress import Progress
 from kvstore.client import errors
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, explain
 from kvstore.kvctl.formats import base64_text, quote, size, write, write_json
-from kvstore.kvctl.importing.dumps import decode_line
 from kvstore.kvctl.importing.items import Item
 from kvstore.kvctl.importing.journal import Journal, default_path
 from kvstore.kvctl.importing.loader import Import
 from kvstore.kvctl.importing.records import Format, Leased, Reading
 from kvstore.kvctl.importing.sources import Source
 from kvstore.kvctl.session import Session, ungrouped
-from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
-
-__all__ = ["decode_line", "import_"]
 
 REQUEST_BYTES_MAX: Final = 1536 * 1024  # the server's default --max-request-bytes
 PREVIEW_BYTES: Final = 200  # of each value in a dry run
@@ -109,7 +105,8 @@ async def import_(
                 finished = True
             finally:
                 book.close(finished)
-            _report(session, run)
+            counts = {"acknowledged": run.acknowledged, "resumed": run.resumed, "left_out": left_out.reasons}
+            session.show(counts, run.tally())
     if left_out.reasons:
         raise Failure(f"{len(left_out.reasons)} files or lines were skipped, see above", ExitCode.PARTIAL)
 
@@ -124,21 +121,14 @@ async def _put(run: Import, prefix: bytes, resume: bool, items: Iterator[Item], 
         raise Failure(f"{failure}; {run.tally()}; run the same command again to continue", failure.code) from None
 
 
-def _report(session: Session, run: Import) -> None:
-    if session.write_out is WriteOut.JSON:
-        write_json({"acknowledged": run.acknowledged, "resumed": run.resumed, "left_out": run.left_out.reasons})
-    else:
-        write(run.tally())
-
-
 def _preview(session: Session, items: Iterator[Item], kind: str) -> None:
     count = total_bytes = 0
     for item in items:
         count, total_bytes, value = count + 1, total_bytes + item.size, item.load()
-        if session.write_out is WriteOut.JSON:
+        if session.is_json:
             write_json({"name": item.name, "key": base64_text(item.key), "value": base64_text(value)})
         else:
             rest = f"... ({size(item.size)})" if item.size > PREVIEW_BYTES else ""
             write(f"{quote(item.key)} = {quote(value[:PREVIEW_BYTES])}{rest}")
-    if session.write_out is not WriteOut.JSON:
+    if not session.is_json:
         write(f"would import {count} keys ({size(total_bytes)}), read as {kind}; nothing was written")

@@ -10,12 +10,11 @@ import typer
 
 from kvstore.client.errors import DeadlineExceeded
 from kvstore.common.reserved import BACKUP_QUEUE
-from kvstore.kvctl.commands.check import check
-from kvstore.kvctl.commands.task import ENDED, State, note
+from kvstore.kvctl.commands.check import check, write_labelled
+from kvstore.kvctl.commands.task import COMPLETED, State, note
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import escaped, write, write_json, write_table
+from kvstore.kvctl.formats import escaped
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -52,12 +51,7 @@ async def job_run(
     arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})  # older members reject it
     async with session.client() as client:
         row = _result(await _run(client, BACKUP_QUEUE, "backup", arguments))
-    if session.write_out is WriteOut.JSON:
-        write_json([row])
-    elif session.write_out is WriteOut.TABLE:
-        write_table([title.upper() for title in row], [[escaped(str(value)) for value in row.values()]])
-    else:
-        write(", ".join(f"{title}: {escaped(str(value))}" for title, value in row.items()))
+    write_labelled(session, [row], [{title: escaped(str(value)) for title, value in row.items()}], row)
     if "error" in row:
         raise Failure(f"{job}: no member completed the job")
 
@@ -72,7 +66,7 @@ async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any
     while True:
         with suppress(DeadlineExceeded):
             task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
-            if task.state in ENDED:
+            if task.state in COMPLETED:
                 return task
 
 

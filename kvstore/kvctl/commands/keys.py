@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvstore.client.types import DeleteResult, KeyValue, WatchResponse
-from kvstore.kvctl import formats, printers
+from kvstore.kvctl import printers
 from kvstore.kvctl.arguments import (
     ORDERS,
     SORT_BY,
@@ -26,7 +26,7 @@ from kvstore.kvctl.arguments import (
 )
 from kvstore.kvctl.commands.ttl import parse_ttl
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import flush
+from kvstore.kvctl.formats import flush, write
 from kvstore.kvctl.printers import write_result
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
@@ -34,7 +34,6 @@ from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.client.types import GetResult
 
 
 PROMPTS = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
@@ -163,19 +162,15 @@ async def get(
             max_staleness=staleness,
             serializable=consistency is Consistency.SERIALIZABLE,
         )
-    _print(result, session.write_out, count_only, print_value_only)
-
-
-def _print(result: "GetResult", write_out: WriteOut, count_only: bool, values_only: bool) -> None:
-    if write_out is WriteOut.TABLE:
-        printers.kvs_table(result)
-    elif write_out is WriteOut.SIMPLE and count_only:
-        formats.write(str(result.count))
-    elif values_only:
+    if session.write_out is WriteOut.TABLE:
+        printers.kvs_table(result.kvs)
+    elif session.write_out is WriteOut.SIMPLE and count_only:
+        write(str(result.count))
+    elif print_value_only:
         for kv in result.kvs:
-            formats.write(kv.value)
+            write(kv.value)
     else:
-        printers.write_result(result, write_out)
+        write_result(result, session.write_out)
 
 
 async def del_(

@@ -5,10 +5,10 @@ from typing import Annotated, Any
 import typer
 
 from kvstore.client.errors import NotFound
-from kvstore.client.types import Header, LeaseKept, LeaseTtl
+from kvstore.client.types import Header, LeaseGrant, LeaseKept
 from kvstore.kvctl.arguments import lease_id
-from kvstore.kvctl.formats import base64_text, flush, quote, write, write_json
-from kvstore.kvctl.printers import header_fields, header_json
+from kvstore.kvctl.formats import base64_text, flush, write, write_fields, write_json
+from kvstore.kvctl.printers import header_fields, header_json, response_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -32,14 +32,7 @@ async def lease_grant(
     wanted = lease_id(lease)
     async with session.client() as client:
         result = await client.lease_grant(ttl, wanted)
-    if session.write_out is WriteOut.JSON:
-        write_flat(result.header, ID=result.id, TTL=result.ttl, Error="")
-    elif session.write_out is WriteOut.FIELDS:
-        header_fields(result.header)
-        write(f'"ID" : {result.id}')
-        write(f'"TTL" : {result.ttl}')
-    else:
-        write(f"lease {result.id:016x} granted with TTL({result.ttl}s)")
+    _show_ttl(session, result, f"lease {result.id:016x} granted with TTL({result.ttl}s)", Error="")
 
 
 async def lease_revoke(session: Session, lease: LeaseId) -> None:
@@ -53,12 +46,10 @@ async def lease_revoke(session: Session, lease: LeaseId) -> None:
     number = lease_id(lease)
     async with session.client() as client:
         result = await client.lease_revoke(number)
-    if session.write_out is WriteOut.JSON:
-        write_json({"header": header_json(result.header)})
-    elif session.write_out is WriteOut.FIELDS:
+    if session.write_out is WriteOut.FIELDS:
         header_fields(result.header)
     else:
-        write(f"lease {number:016x} revoked")
+        session.show(response_json(result.header), f"lease {number:016x} revoked")
 
 
 async def lease_keep_alive(
@@ -80,16 +71,14 @@ async def lease_keep_alive(
     number = lease_id(lease)
     async with session.client() as client:
         if once:
-            write_kept(await client.lease_keep_alive_once(number), session.write_out)
+            _show_renewal(session, await client.lease_keep_alive_once(number))
             return
         try:
             async with client.lease_keep_alive(number) as kept:
                 if kept.last is not None:
-                    write_kept(kept.last, session.write_out)
-                    flush()
+                    _show_renewal(session, kept.last)
                 async for renewal in kept:
-                    write_kept(renewal, session.write_out)
-                    flush()
+                    _show_renewal(session, renewal)
         except NotFound:
             pass  # the lease expired before the first renewal
     write(f"lease {number:016x} expired or revoked.")
@@ -112,29 +101,18 @@ async def lease_timetolive(
     number = lease_id(lease)
     async with session.client() as client:
         result = await client.lease_time_to_live(number, keys=keys)
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         found = [base64_text(key) for key in result.keys] or None
         write_flat(result.header, id=result.id, ttl=result.ttl, **{"granted-ttl": result.granted_ttl}, keys=found)
     elif session.write_out is WriteOut.FIELDS:
-        header_fields(result.header)
-        write(f'"ID" : {result.id}')
-        write(f'"TTL" : {result.ttl}')
-        write(f'"GrantedTTL" : {result.granted_ttl}')
+        header_fields(result.header, ID=result.id, TTL=result.ttl, GrantedTTL=result.granted_ttl)
         for key in result.keys:
-            write(f'"Key" : {quote(key)}')
-    else:
-        _simple(result, keys)
-
-
-def _simple(result: LeaseTtl, keys: bool) -> None:
-    if result.ttl < 0:
+            write_fields(Key=key)
+    elif result.ttl < 0:
         write(f"lease {result.id:016x} already expired")
-        return
-    line = f"lease {result.id:016x} granted with TTL({result.granted_ttl}s), remaining({result.ttl}s)"
-    if keys:
-        write(f"{line}, attached keys([", b" ".join(result.keys), "])")
     else:
-        write(line)
+        attached = b", attached keys([" + b" ".join(result.keys) + b"])" if keys else b""
+        write(f"lease {result.id:016x} granted with TTL({result.granted_ttl}s), remaining({result.ttl}s)", attached)
 
 
 async def lease_list(session: Session) -> None:
@@ -147,12 +125,12 @@ async def lease_list(session: Session) -> None:
     session.no_table("lease list")
     async with session.client() as client:
         result = await client.leases()
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         write_flat(result.header, leases=[{"id": lease} for lease in result.ids])
     elif session.write_out is WriteOut.FIELDS:
         header_fields(result.header)
         for lease in result.ids:
-            write(f'"ID" : {lease}')
+            write_fields(ID=lease)
     else:
         write(f"found {len(result.ids)} leases")
         for lease in result.ids:
@@ -164,12 +142,13 @@ def write_flat(header: Header, **more: Any) -> None:
     write_json({**header_json(header), **more})
 
 
-def write_kept(kept: LeaseKept, write_out: WriteOut) -> None:
-    if write_out is WriteOut.JSON:
-        write_flat(kept.header, ID=kept.id, TTL=kept.ttl)
-    elif write_out is WriteOut.FIELDS:
-        header_fields(kept.header)
-        write(f'"ID" : {kept.id}')
-        write(f'"TTL" : {kept.ttl}')
+def _show_renewal(session: Session, kept: LeaseKept) -> None:
+    _show_ttl(session, kept, f"lease {kept.id:016x} keepalived with TTL({kept.ttl})")
+    flush()
+
+
+def _show_ttl(session: Session, lease: LeaseGrant | LeaseKept, line: str, **more_json: str) -> None:
+    if session.write_out is WriteOut.FIELDS:
+        header_fields(lease.header, ID=lease.id, TTL=lease.ttl)
     else:
-        write(f"lease {kept.id:016x} keepalived with TTL({kept.ttl})")
+        session.show({**header_json(lease.header), "ID": lease.id, "TTL": lease.ttl, **more_json}, line)

@@ -1,19 +1,15 @@
 """The maintenance subcommands: compact, defrag, alarm and downgrade."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
 from kvstore.client.errors import ClientError
-from kvstore.client.types import (
-    Alarm,
-    Downgrade,
-    Header,
-)
+from kvstore.client.types import Alarm, Header
 from kvstore.kvctl.endpoints import Cluster, targets
 from kvstore.kvctl.failures import ExitCode, Failure
-from kvstore.kvctl.formats import present, write, write_json, write_table
-from kvstore.kvctl.printers import header_fields, header_json
+from kvstore.kvctl.formats import present, write, write_fields, write_json, write_table
+from kvstore.kvctl.printers import header_fields, response_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -67,7 +63,7 @@ async def defrag(session: Session, cluster: Cluster = False) -> None:
     if failed:
         text = f"{len(failed)} of {len(urls)} members were not defragmented ({'; '.join(failed)})"
         raise Failure(f"{text}; try again, with a longer --command-timeout", ExitCode.ERROR)
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         write_json({})
 
 
@@ -111,10 +107,7 @@ async def downgrade_validate(session: Session, version: Version) -> None:
 
     kvctl downgrade validate 3.6
     """
-    session.simple_or_json("downgrade validate")
-    async with session.client() as client:
-        result = await client.downgrade("validate", version)
-    write_downgrade(result, "validate", session.write_out)
+    await _downgrade(session, "validate", version)
 
 
 async def downgrade_enable(session: Session, version: Version) -> None:
@@ -126,10 +119,7 @@ async def downgrade_enable(session: Session, version: Version) -> None:
 
     kvctl downgrade enable 3.6
     """
-    session.simple_or_json("downgrade enable")
-    async with session.client() as client:
-        result = await client.downgrade("enable", version)
-    write_downgrade(result, "enable", session.write_out)
+    await _downgrade(session, "enable", version)
 
 
 async def downgrade_cancel(session: Session) -> None:
@@ -139,33 +129,30 @@ async def downgrade_cancel(session: Session) -> None:
 
     kvctl downgrade cancel
     """
-    session.simple_or_json("downgrade cancel")
+    await _downgrade(session, "cancel")
+
+
+async def _downgrade(session: Session, action: Literal["validate", "enable", "cancel"], version: str = "") -> None:
+    session.simple_or_json(f"downgrade {action}")
     async with session.client() as client:
-        result = await client.downgrade("cancel")
-    write_downgrade(result, "cancel", session.write_out)
+        result = await client.downgrade(action, version)
+    line = f"Downgrade {action} success, cluster version {result.version}"
+    session.show(response_json(result.header, version=result.version), line)
 
 
 def write_alarms(header: Header, alarms: tuple[Alarm, ...], write_out: WriteOut) -> None:
     if write_out is WriteOut.JSON:
         types = {"NOSPACE": 1, "CORRUPT": 2}
         found = [present(memberID=alarm.member_id, alarm=types.get(alarm.type, 0)) for alarm in alarms]
-        write_json({"header": header_json(header), **present(alarms=found)})
+        write_json(response_json(header, alarms=found))
     elif write_out is WriteOut.TABLE:
         write_table(("MEMBER ID", "ALARM"), [(f"{alarm.member_id:x}", alarm.type) for alarm in alarms])
     elif write_out is WriteOut.FIELDS:
         header_fields(header)
         for alarm in alarms:
-            write(f'"MemberID" : {alarm.member_id}')
-            write(f'"AlarmType" : {alarm.type}')
+            write_fields(MemberID=alarm.member_id, AlarmType=alarm.type)
             write()
     else:
         for alarm in alarms:
             member = f"memberID:{alarm.member_id} " if alarm.member_id else ""
             write(f"{member}alarm:{alarm.type} ")
-
-
-def write_downgrade(result: Downgrade, action: str, write_out: WriteOut) -> None:
-    if write_out is WriteOut.JSON:
-        write_json({"header": header_json(result.header), **present(version=result.version)})
-    else:
-        write(f"Downgrade {action} success, cluster version {result.version}")

@@ -6,20 +6,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvstore.client.errors import NotFound, Unavailable
-from kvstore.client.types import (
-    Header,
-    Member,
-    MemberList,
-    Status,
-)
+from kvstore.client.types import Header, Member, MemberList, Status
 from kvstore.errors import LEADER_CHANGED
 from kvstore.kvctl.endpoints import Cluster, query_each, targets
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import present, quote, write, write_json, write_table
-from kvstore.kvctl.printers import header_fields, header_json
+from kvstore.kvctl.formats import present, quote, write, write_fields, write_json
+from kvstore.kvctl.printers import header_fields, response_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
-from kvstore.settings.values import SettingsError, seconds
+from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -29,6 +24,8 @@ TITLES = ("ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER")
 
 ANY: Final = "any"
 _NUMBER: Final = re.compile(r"[1-9][0-9]{0,3}")
+
+MemberId = Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")]
 
 
 async def member_list(session: Session) -> None:
@@ -40,38 +37,26 @@ async def member_list(session: Session) -> None:
     """
     async with session.client() as client:
         result = await client.member_list()
-    if session.write_out is WriteOut.JSON:
-        write_members_json(result.header, result.members)
-    elif session.write_out is WriteOut.FIELDS:
+    if session.write_out is WriteOut.FIELDS:
         _fields(result)
-    elif session.write_out is WriteOut.TABLE:
-        write_table(TITLES, [_row(member) for member in result.members])
     else:
-        for member in result.members:
-            write(", ".join(_row(member)))
+        session.show_rows(members_json(result.header, result.members), TITLES, map(_row, result.members))
 
 
-def _row(member: Member) -> tuple[str, ...]:
-    return (
-        f"{member.id:x}",
-        "started" if member.name else "unstarted",
-        member.name,
-        ",".join(member.peer_urls),
-        ",".join(member.client_urls),
-        str(member.is_learner).lower(),
-    )
+def _row(member: Member) -> tuple[object, ...]:
+    urls = ",".join(member.peer_urls), ",".join(member.client_urls)
+    return f"{member.id:x}", "started" if member.name else "unstarted", member.name, *urls, member.is_learner
 
 
 def _fields(result: MemberList) -> None:
     header_fields(result.header)
     for member in result.members:
-        write(f'"ID" : {member.id}')
-        write(f'"Name" : {quote(member.name.encode())}')
+        write_fields(ID=member.id, Name=member.name.encode())
         for url in member.peer_urls:
-            write(f'"PeerURL" : {quote(url.encode())}')
+            write_fields(PeerURL=url.encode())
         for url in member.client_urls:
-            write(f'"ClientURL" : {quote(url.encode())}')
-        write(f'"IsLearner" : {str(member.is_learner).lower()}')
+            write_fields(ClientURL=url.encode())
+        write_fields(IsLearner=member.is_learner)
         write()
 
 
@@ -93,8 +78,8 @@ async def member_add(
     urls = split_urls(peer_urls)
     async with session.client() as client:
         result = await client.member_add(urls, learner=learner)
-    if session.write_out is WriteOut.JSON:
-        write_members_json(result.header, result.members, member=member_json(result.member))
+    if session.is_json:
+        write_json(members_json(result.header, result.members, member=member_json(result.member)))
         return
     write(f"Member {result.member.id:16x} added to cluster {result.header.cluster_id:16x}")
     cluster = [
@@ -146,11 +131,10 @@ async def member_voters(
         if number:
             await client.set_voters(None if number == ANY else int(number))
         found = await client.peers()
-    present = sum([not one.member.is_learner for one in found.peers])
-    if session.write_out is WriteOut.JSON:
-        write_json({"wanted": found.voters_wanted, "voters": present})
-    else:
-        write(f"wanted: {found.voters_wanted or ANY}, now: {present}")
+    voters = sum(not one.member.is_learner for one in found.peers)
+    session.show(
+        {"wanted": found.voters_wanted, "voters": voters}, f"wanted: {found.voters_wanted or ANY}, now: {voters}"
+    )
 
 
 async def member_invite(
@@ -164,24 +148,15 @@ async def member_invite(
     KVSTORE_JOIN_TOKEN=... kvstore serve --name=m4 --join=10.0.0.1:2380
     """
     session.simple_or_json("member invite")
-    try:
-        time = round(seconds(ttl, "--ttl"))
-    except SettingsError as error:
-        raise usage(str(error)) from None
+    time = round(seconds(ttl, "--ttl"))
     if time < 1:
         raise usage("--ttl must be at least one second")
     async with session.client() as client:
         token = await client.member_invite(time)
-    if session.write_out is WriteOut.JSON:
-        write_json({"token": token})
-    else:
-        write(token)
+    session.show({"token": token}, token)
 
 
-async def member_promote(
-    session: Session,
-    member: Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")],
-) -> None:
+async def member_promote(session: Session, member: MemberId) -> None:
     """Promote a learner that has caught up with the leader to a voter.
 
     Example:
@@ -191,15 +166,12 @@ async def member_promote(
     session.simple_or_json("member promote")
     async with session.client() as client:
         result = await client.member_promote(hex_id(member))
-    if session.write_out is WriteOut.JSON:
-        write_members_json(result.header, result.members)
-    else:
-        write(f"Member {hex_id(member):16x} promoted in cluster {result.header.cluster_id:16x}")
+    _show_change(session, result, member, "promoted in")
 
 
 async def member_update(
     session: Session,
-    member: Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")],
+    member: MemberId,
     peer_urls: Annotated[str, typer.Option(help="The member's new peer URLs, comma-separated.")],
 ) -> None:
     """Change a member's peer URLs.
@@ -211,16 +183,10 @@ async def member_update(
     session.simple_or_json("member update")
     async with session.client() as client:
         result = await client.member_update(hex_id(member), split_urls(peer_urls))
-    if session.write_out is WriteOut.JSON:
-        write_members_json(result.header, result.members)
-    else:
-        write(f"Member {hex_id(member):16x} updated in cluster {result.header.cluster_id:16x}")
+    _show_change(session, result, member, "updated in")
 
 
-async def member_remove(
-    session: Session,
-    member: Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")],
-) -> None:
+async def member_remove(session: Session, member: MemberId) -> None:
     """Remove a member permanently. Its process exits, and its ID is never reused.
 
     Example:
@@ -230,10 +196,7 @@ async def member_remove(
     session.simple_or_json("member remove")
     async with session.client() as client:
         result = await removed(client, hex_id(member))
-    if session.write_out is WriteOut.JSON:
-        write_members_json(result.header, result.members)
-    else:
-        write(f"Member {hex_id(member):16x} removed from cluster {result.header.cluster_id:16x}")
+    _show_change(session, result, member, "removed from")
 
 
 async def removed(client: "Client", member: int) -> MemberList:
@@ -272,10 +235,7 @@ async def move_leader(
     url, status = leader
     async with session.client((url,)) as client:
         await client.move_leader(target)
-    if session.write_out is WriteOut.JSON:
-        write_json({})
-    else:
-        write(f"Leadership transferred from {status.header.member_id:x} to {target:x}")
+    session.show({}, f"Leadership transferred from {status.header.member_id:x} to {target:x}")
 
 
 def member_json(member: Member) -> dict[str, Any]:
@@ -288,6 +248,10 @@ def member_json(member: Member) -> dict[str, Any]:
     )
 
 
-def write_members_json(header: Header, members: tuple[Member, ...], **fields: Any) -> None:
-    """Print the response to a membership request."""
-    write_json({"header": header_json(header), **fields, **present(members=[member_json(one) for one in members])})
+def members_json(header: Header, members: tuple[Member, ...], **fields: Any) -> dict[str, Any]:
+    return response_json(header, **fields, members=[member_json(one) for one in members])
+
+
+def _show_change(session: Session, result: MemberList, member: str, change: str) -> None:
+    line = f"Member {hex_id(member):16x} {change} cluster {result.header.cluster_id:16x}"
+    session.show(members_json(result.header, result.members), line)

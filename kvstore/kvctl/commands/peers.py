@@ -10,7 +10,7 @@ from kvstore.client.errors import Unavailable, Unimplemented
 from kvstore.client.types import Peer, PeerList
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, flush, present, quote, write, write_json, write_table
-from kvstore.kvctl.printers import header_fields, header_json
+from kvstore.kvctl.printers import header_fields, response_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -73,7 +73,7 @@ def _stable_fields(peer: Peer) -> tuple[Any, ...]:
 def _write(found: PeerList, write_out: WriteOut) -> None:
     names = {one.member.id: escaped(one.member.name) or f"{one.member.id:x}" for one in found.peers}
     if write_out is WriteOut.JSON:
-        write_json({"header": header_json(found.header), "peers": [_json(peer, names) for peer in found.peers]})
+        write_json(response_json(found.header) | {"peers": [_json(peer, names) for peer in found.peers]})
     elif write_out is WriteOut.TABLE:
         write_table(TITLES, [_row(peer, names) for peer in found.peers])
     elif write_out is WriteOut.FIELDS:

@@ -109,10 +109,7 @@ async def quota_remove(session: Session, prefix: Prefix = None, for_user: User =
             subject, removed = f"user {quote(for_user.encode())}", await client.remove_user_quota(for_user)
     if not removed:
         raise Failure(f"{subject} has no quota; `kvctl quota list` prints the quotas")
-    if session.write_out is WriteOut.JSON:
-        write_json({"removed": True})
-    else:
-        write(f"removed the quota of {subject}")
+    session.show({"removed": True}, f"removed the quota of {subject}")
 
 
 def _check_subject(subcommand: str, prefix: str | None, user: str | None) -> None:
@@ -144,7 +141,7 @@ async def _client(session: Session) -> "AsyncIterator[Client]":
 
 def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
     prefix_rows, user_rows = list(map(_prefix_row, prefixes)), list(map(_user_row, users))
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         encoded = [asdict(quota) | {"prefix": base64_text(quota.prefix)} for quota in prefixes]
         write_json({"prefixes": encoded, "users": list(map(asdict, users))})
     elif session.write_out is WriteOut.TABLE:

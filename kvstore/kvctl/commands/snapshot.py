@@ -9,10 +9,9 @@ import typer
 from kvstore.backup.complete import disk
 from kvstore.backup.complete.archive import Archive, is_backup
 from kvstore.cli.progress import Progress
-from kvstore.kvctl.changes import say
 from kvstore.kvctl.commands.backup import check_output
 from kvstore.kvctl.failures import Failure, reported
-from kvstore.kvctl.formats import size, write, write_json, write_table
+from kvstore.kvctl.formats import say, size, write_fields
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -54,10 +53,7 @@ async def snapshot_save(
                 out.write(piece.blob)
                 size += len(piece.blob)
                 progress.advance(len(piece.blob))
-    if session.write_out is WriteOut.JSON:
-        write_json({"file": str(file), "size": size})
-    else:
-        write(f"Snapshot saved at {file}")
+    session.show({"file": str(file), "size": size}, f"Snapshot saved at {file}")
     say(LEFT_OUT)
 
 
@@ -76,26 +72,13 @@ async def snapshot_status(
         found = _backup_status(file) if is_complete else _snapshot_status(file)
     if is_complete:
         say(f"Note: {file} is a complete backup, whose keys are not counted. See `kvctl backup verify`.")
-    if session.write_out is WriteOut.JSON:
-        write_json(
-            {
-                "hash": found.hash,
-                "revision": found.revision,
-                "totalKey": found.total_keys,
-                "totalSize": found.total_size,
-            }
-        )
-    elif session.write_out is WriteOut.FIELDS:
-        write(f'"Hash" : {found.hash}')
-        write(f'"Revision" : {found.revision}')
-        write(f'"Keys" : {found.total_keys}')
-        write(f'"Size" : {found.total_size}')
+    hash_, revision, keys, bytes_ = found.hash, found.revision, found.total_keys, found.total_size
+    if session.write_out is WriteOut.FIELDS:
+        write_fields(Hash=hash_, Revision=revision, Keys=keys, Size=bytes_)
     else:
-        row = (f"{found.hash:x}", str(found.revision), str(found.total_keys), size(found.total_size))
-        if session.write_out is WriteOut.TABLE:
-            write_table(("HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"), [row])
-        else:
-            write(", ".join(row))
+        document = {"hash": hash_, "revision": revision, "totalKey": keys, "totalSize": bytes_}
+        titles = ("HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE")
+        session.show_rows(document, titles, [(f"{hash_:x}", revision, keys, size(bytes_))])
 
 
 def _snapshot_status(file: Path) -> "SnapshotStatus":

@@ -2,17 +2,17 @@
 
 import math
 import os
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from kvstore.client.errors import NotFound
 from kvstore.kvctl.arguments import Prefix
-from kvstore.kvctl.changes import point, text_of, when
+from kvstore.kvctl.changes import point, when
+from kvstore.kvctl.commands.task import record_json
 from kvstore.kvctl.commands.topic import message_json, message_line
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import base64_text, escaped, present, write, write_json, write_table
+from kvstore.kvctl.formats import escaped, present, text_of, write, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 TITLES: Final = ("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "PARKED", "READERS", "KIND", "ACTIVE", "GAP")
 COUNTED: Final = 10_000  # the server stops counting waiting messages here
+
+Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
 
 
 async def subscription_list(session: Session) -> None:
@@ -39,17 +41,13 @@ async def subscription_list(session: Session) -> None:
         write_table(TITLES, [_row(one) for one in found])
         return
     for one in found:
-        if session.write_out is WriteOut.JSON:
-            fields = asdict(one) | {"key": base64_text(one.key), "range_end": base64_text(one.range_end)}
-            write_json(present(**fields))
-        else:
-            write(_line(one))
+        session.show(record_json(one), _line(one))
 
 
 def _line(one: "SubscriptionInfo") -> str:
-    name, reads, waiting, delayed, running, parked, readers, _, active, _ = _row(one)
-    line = f"{name}: {waiting} waiting, {delayed} delayed, {running} running, {parked} parked, {readers} readers"
-    line += f" of {reads}"
+    name, reads, waiting, delayed, running, dead_letters, consumers, _, active, _ = _row(one)
+    line = f"{name}: {waiting} waiting, {delayed} delayed, {running} running, {dead_letters} parked"
+    line += f", {consumers} readers of {reads}"
     if one.is_ordered:
         line += f"; ordered, at revision {one.revision}" + (f", read by {active}" if active else "")
     if one.missed_revision:
@@ -77,7 +75,7 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
 
 async def subscription_set(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The name of the subscription.")],
+    name: Name,
     key: Annotated[str, typer.Argument(help="Consume the changes to this key.", show_default=False)] = "",
     prefix: Prefix = False,
     topic: Annotated[str, typer.Option(help="Consume this topic, or all topics that match a pattern with *.")] = "",
@@ -150,7 +148,7 @@ async def subscription_set(
 
 async def subscription_dead_letters(
     session: Session,
-    name: Annotated[str, typer.Argument(help="The name of the subscription.")],
+    name: Name,
     ids: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="Select only these dead letters.", show_default=False)
     ] = None,
@@ -174,7 +172,7 @@ async def subscription_dead_letters(
         async for one in client.dead_letters(name):
             if ids and one.id not in ids:
                 continue
-            if session.write_out is WriteOut.JSON:
+            if session.is_json:
                 message = message_json(one.message) if one.message else {}
                 write_json(present(id=one.id, error=one.error, attempts=one.attempts) | message)
             else:
@@ -186,9 +184,7 @@ async def subscription_dead_letters(
                 await client.tasks.cancel(one.id)
 
 
-async def subscription_delete(
-    session: Session, name: Annotated[str, typer.Argument(help="The name of the subscription.")]
-) -> None:
+async def subscription_delete(session: Session, name: Name) -> None:
     """Delete a subscription with its offset and dead letters. The messages remain in their topic."""
     session.simple_or_json("subscription delete")
     async with session.client() as client:

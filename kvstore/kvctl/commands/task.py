@@ -15,18 +15,26 @@ import typer
 from kvstore.client.errors import NotFound, PreconditionFailed, Unavailable, UpgradeRequired
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import base64_text, escaped, flush, present, quote, write, write_json, write_table
+from kvstore.kvctl.formats import (
+    base64_text,
+    escaped,
+    flush,
+    present,
+    write,
+    write_fields,
+    write_json,
+    write_table,
+)
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.client.tasks import QueueInfo, ScheduleInfo, TaskInfo
+    from kvstore.client.tasks import QueueInfo, ScheduleInfo, SubscriptionInfo, TaskInfo
 
 
 PAGE_TASKS: Final = 1000
-
 WAIT_SECONDS: Final = 30.0  # timeout of each request that waits for a task to complete
 
 POLL_SECONDS: Final = 1.0  # workers report progress at most this often
@@ -46,8 +54,11 @@ class State(StrEnum):
     CANCELLED = "cancelled"
 
 
-ENDED: Final = frozenset((State.DONE, State.FAILED, State.CANCELLED))
+COMPLETED: Final = frozenset((State.DONE, State.FAILED, State.CANCELLED))
 TASK_TITLES: Final = ("ID", "STATE", "QUEUE", "NAME", "ATTEMPT", "TIME", "PROGRESS OR ERROR")
+
+TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]
+OptionalId = Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)]
 
 
 async def find(client: "Client", queue: str, state: str, page_tasks: int = PAGE_TASKS) -> AsyncIterator["TaskInfo"]:
@@ -72,27 +83,20 @@ def note(task: "TaskInfo") -> str:
     return escaped(task.progress or task.error.strip().rpartition("\n")[2])
 
 
-def write_json_of(found: "TaskInfo | QueueInfo | ScheduleInfo") -> None:
-    write_json(present(**{name: _json(value) for name, value in asdict(found).items()}))
+def record_json(found: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo") -> dict[str, Any]:
+    fields = present(**asdict(found))
+    return {name: base64_text(value) if isinstance(value, bytes) else value for name, value in fields.items()}
 
 
-def _json(value: Any) -> Any:
-    return base64_text(value) if isinstance(value, bytes) else value
-
-
-def write_fields_of(found: "TaskInfo | QueueInfo | ScheduleInfo") -> None:
-    for name, value in asdict(found).items():
-        title = "ID" if name == "id" else "".join(part.capitalize() for part in name.split("_"))
-        write(f'"{title}" : {_field(value)}')
-    write()
-
-
-def _field(value: Any) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, str):
-        value = value.encode()
-    return quote(value) if isinstance(value, bytes) else str(value)
+def show_record(session: Session, found: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
+    """Print one item of a list, where `lines` are its simple format. With `-w table`, the caller prints all items."""
+    if session.write_out is WriteOut.FIELDS:
+        for name, value in asdict(found).items():
+            title = "ID" if name == "id" else name.title().replace("_", "")
+            write_fields(**{title: value.encode() if isinstance(value, str) else value})
+        write()
+    elif session.write_out is not WriteOut.TABLE:
+        session.show(record_json(found), *lines)
 
 
 def parse_arguments(subcommand: str, arguments: list[str]) -> tuple[list[Any], dict[str, Any]]:
@@ -208,22 +212,20 @@ async def task_submit(
             print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
         if wait:
             await _print_result(session, client, made)
-        elif session.write_out is WriteOut.JSON:
-            write_json(present(id=made, duplicate=duplicate))
         else:
-            write(made)
+            session.show(present(id=made, duplicate=duplicate), made)
 
 
 async def _print_result(session: Session, client: "Client", id_: str) -> None:
     print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look it up after Ctrl-C
     task: TaskInfo | None = None
-    while task is None or task.state not in ENDED:
+    while task is None or task.state not in COMPLETED:
         try:
             task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
         except Unavailable:  # the task is stored, so an outage only delays its result
             await asyncio.sleep(POLL_SECONDS)
-    if session.write_out is WriteOut.JSON:
-        write_json_of(task)
+    if session.is_json:
+        write_json(record_json(task))
     elif task.result:
         write(task.result)
     if task.state != State.DONE:
@@ -254,19 +256,14 @@ async def task_list(
                 print("there are more tasks; see --limit", file=sys.stderr)
                 break
             count += 1
-            if session.write_out is WriteOut.JSON:
-                write_json_of(task)
-            elif session.write_out is WriteOut.FIELDS:
-                write_fields_of(task)
-            elif session.write_out is WriteOut.SIMPLE:
-                write("\t".join(task_row(task)))
-            else:
+            show_record(session, task, "\t".join(task_row(task)))
+            if session.write_out is WriteOut.TABLE:
                 rows.append(task_row(task))
     if session.write_out is WriteOut.TABLE:
         write_table(TASK_TITLES, rows)
 
 
-async def task_show(session: Session, id_: Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]) -> None:
+async def task_show(session: Session, id_: TaskId) -> None:
     """Print a task's arguments, state, and result or last error.
 
     Example:
@@ -275,17 +272,12 @@ async def task_show(session: Session, id_: Annotated[str, typer.Argument(metavar
     """
     async with session.client() as client:
         task = await client.tasks.get(id_)
-    if session.write_out is WriteOut.JSON:
-        write_json_of(task)
-    elif session.write_out is WriteOut.FIELDS:
-        write_fields_of(task)
-    elif session.write_out is WriteOut.TABLE:
+    show_record(session, task, *_details(task))
+    if session.write_out is WriteOut.TABLE:
         write_table(TASK_TITLES, [task_row(task)])
-    else:
-        _write_simple(task)
 
 
-def _write_simple(task: "TaskInfo") -> None:
+def _details(task: "TaskInfo") -> Iterator[str]:
     time = iso_time(task.time_ms * 10**6) if task.time_ms else ""
     lines = {
         "ID": task.id,
@@ -294,7 +286,7 @@ def _write_simple(task: "TaskInfo") -> None:
         "Name": task.name,
         "Payload": _text(task.payload),
         "State": task.state,
-        "Ended" if task.state in ENDED else "Until": time,
+        "Ended" if task.state in COMPLETED else "Until": time,
         "Attempt": str(task.attempt),
         "Worker": f"{task.worker:x}" if task.worker else "",
         "Progress": task.progress,
@@ -302,11 +294,11 @@ def _write_simple(task: "TaskInfo") -> None:
     }
     for title, text in lines.items():
         if text:
-            write(f"{title}: {escaped(text)}")
+            yield f"{title}: {escaped(text)}"
     if task.error:
-        write("Error:")
+        yield "Error:"
         for line in task.error.splitlines():
-            write(f"  {escaped(line)}")
+            yield f"  {escaped(line)}"
 
 
 def _text(data: bytes) -> str:
@@ -332,7 +324,7 @@ async def task_watch(
     kvctl task watch 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
     session.no_table("task watch")
-    lost = 0
+    unsuccessful = 0
     async with session.client() as client:
         if ids:
             tasks: Sequence[TaskInfo] = await asyncio.gather(*[client.tasks.get(id_) for id_ in ids])
@@ -342,13 +334,13 @@ async def task_watch(
             while tasks:
                 for task in tasks:
                     show(task)
-                lost += sum(task.state in (State.FAILED, State.CANCELLED) for task in tasks)
-                tasks = [task for task in tasks if task.state not in ENDED]
+                unsuccessful += sum(task.state in (State.FAILED, State.CANCELLED) for task in tasks)
+                tasks = [task for task in tasks if task.state not in COMPLETED]
                 if tasks:
                     await asyncio.sleep(POLL_SECONDS)
                     tasks = await asyncio.gather(*[client.tasks.get(task.id) for task in tasks])
-    if lost:
-        raise Failure(f"tasks that failed or were cancelled: {lost}; see `kvctl task show ID`")
+    if unsuccessful:
+        raise Failure(f"tasks that failed or were cancelled: {unsuccessful}; see `kvctl task show ID`")
 
 
 Show = Callable[["TaskInfo"], None]
@@ -356,20 +348,15 @@ Show = Callable[["TaskInfo"], None]
 
 @contextmanager
 def _lines(session: Session) -> Iterator[Show]:
-    printers = {WriteOut.JSON: write_json_of, WriteOut.FIELDS: write_fields_of}
     shown: dict[str, TaskInfo] = {}
 
     def show(task: "TaskInfo") -> None:
         if shown.get(task.id) != task:
             shown[task.id] = task
-            printers.get(session.write_out, _write_line)(task)
+            show_record(session, task, "\t".join(task_row(task)))
             flush()
 
     yield show
-
-
-def _write_line(task: "TaskInfo") -> None:
-    write("\t".join(task_row(task)))
 
 
 @contextmanager
@@ -387,7 +374,7 @@ def _bars() -> Iterator[Show]:
                 bars[task.id] = progress.add_task("", total=None, what=what, state=state)
             done, total = (1, 1) if task.state == State.DONE else share(task.progress)
             progress.update(bars[task.id], completed=done, total=total, state=state)
-            if task.state in ENDED:
+            if task.state in COMPLETED:
                 progress.stop_task(bars[task.id])
 
         yield show
@@ -401,7 +388,7 @@ def share(progress: str) -> tuple[float, float | None]:
     return float(found[1]), float(found[2] or 100) or None
 
 
-async def task_cancel(session: Session, id_: Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]) -> None:
+async def task_cancel(session: Session, id_: TaskId) -> None:
     """Cancel a task, and print its new state. If it is running, its worker is asked to stop it.
 
     Example:
@@ -411,15 +398,12 @@ async def task_cancel(session: Session, id_: Annotated[str, typer.Argument(metav
     session.simple_or_json("task cancel")
     async with session.client() as client:
         state = await client.tasks.cancel(id_)
-    if session.write_out is WriteOut.JSON:
-        write_json({"id": id_, "state": state})
-    else:
-        write("running; its worker has been told" if state == "running" else state)
+    session.show({"id": id_, "state": state}, "running; its worker has been told" if state == "running" else state)
 
 
 async def task_retry(
     session: Session,
-    id_: Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)] = "",
+    id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
     every: Annotated[bool, typer.Option("--all", help="Retry all failed (dead-lettered) tasks in the queue.")] = False,
 ) -> None:
@@ -438,7 +422,7 @@ async def task_retry(
 
 async def task_dismiss(
     session: Session,
-    id_: Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)] = "",
+    id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to dismiss.")] = "",
     every: Annotated[
         bool, typer.Option("--all", help="Dismiss all failed (dead-lettered) tasks in the queue.")
@@ -482,7 +466,4 @@ async def _handle_dead_letters(session: Session, action: str, title: str, id_: s
         else:
             await call(id_)
             count = 1
-    if session.write_out is WriteOut.JSON:
-        write_json({title: count})
-    else:
-        write(str(count))
+    session.show({title: count}, str(count))

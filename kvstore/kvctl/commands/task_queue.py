@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvstore.kvctl.changes import iso_time
-from kvstore.kvctl.commands.task import parse_arguments, write_fields_of, write_json_of
+from kvstore.kvctl.commands.task import parse_arguments, show_record
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, write, write_table
+from kvstore.kvctl.formats import escaped, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
@@ -56,20 +56,14 @@ async def task_queue(
     if name and not queues and not has_limits:
         raise Failure(f"there is no queue {name!r}: it has no tasks and no workers")
     for queue in queues:
-        if session.write_out is WriteOut.JSON:
-            write_json_of(queue)
-        elif session.write_out is WriteOut.FIELDS:
-            write_fields_of(queue)
-        elif session.write_out is WriteOut.SIMPLE:
-            write(_queue_line(queue))
+        show_record(session, queue, _queue_line(queue))
     if session.write_out is WriteOut.TABLE:
         write_table(QUEUE_TITLES, [_queue_row(queue) for queue in queues])
 
 
-def _queue_row(queue: "QueueInfo") -> tuple[str, ...]:
+def _queue_row(queue: "QueueInfo") -> tuple[object, ...]:
     counts = (queue.waiting, queue.delayed, queue.running, queue.dead, queue.workers)
-    limits = (str(queue.concurrency or ""), f"{queue.rate:g}" if queue.rate else "", str(queue.paused).lower())
-    return (escaped(queue.name), *map(str, counts), *limits)
+    return escaped(queue.name), *counts, queue.concurrency or "", f"{queue.rate:g}" if queue.rate else "", queue.paused
 
 
 def _queue_line(queue: "QueueInfo") -> str:
@@ -153,12 +147,7 @@ async def task_schedule(
             await client.tasks.pause_schedule(name, paused)
         found = await client.tasks.schedules(name=name)
     for schedule in found:
-        if session.write_out is WriteOut.JSON:
-            write_json_of(schedule)
-        elif session.write_out is WriteOut.FIELDS:
-            write_fields_of(schedule)
-        elif session.write_out is WriteOut.SIMPLE:
-            write("\t".join(_schedule_row(schedule)))
+        show_record(session, schedule, "\t".join(_schedule_row(schedule)))
     if session.write_out is WriteOut.TABLE:
         write_table(SCHEDULE_TITLES, [_schedule_row(schedule) for schedule in found])
 

@@ -10,7 +10,6 @@ from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, write, write_json
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
 
 
 async def time(
@@ -39,7 +38,7 @@ async def time(
             found = await client.cluster_time()
         except Unimplemented:
             raise Failure("this member is too old for `kvctl time`: upgrade it") from None
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         write_json(_json(found) | ({} if corrected is None else {"corrected_seconds": corrected}))
         return
     if corrected is not None:

@@ -10,12 +10,11 @@ from kvstore.client.types import Change, Message
 from kvstore.common.durations import parse_duration
 from kvstore.common.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import value_bytes
-from kvstore.kvctl.changes import iso_time, point, text_of, when
+from kvstore.kvctl.changes import iso_time, point, when
 from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, size, write, write_json
+from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, size, text_of, write, write_json
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
 
 
 async def topic_list(session: Session) -> None:
@@ -23,11 +22,7 @@ async def topic_list(session: Session) -> None:
     session.simple_or_json("topic list")
     async with session.client() as client:
         names = await client.topics()
-    if session.write_out is WriteOut.JSON:
-        write_json(names)
-    else:
-        for name in names:
-            write(escaped(name))
+    session.show(names, *map(escaped, names))
 
 
 async def topic_publish(
@@ -67,10 +62,7 @@ async def topic_publish(
             done = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
     except ValueError as error:
         raise usage(f"topic publish: {error}") from None
-    if session.write_out is WriteOut.JSON:
-        write_json({"revision": done.revision, "repeated": done.repeated})
-    else:
-        write(str(done.revision))
+    session.show({"revision": done.revision, "repeated": done.repeated}, str(done.revision))
 
 
 async def topic_follow(
@@ -100,10 +92,7 @@ async def topic_follow(
         async for item in client.follow(key, prefix=True, **begin, only="PUT"):
             if isinstance(item, Change):
                 message = Message.of(item)
-                if session.write_out is WriteOut.JSON:
-                    write_json(message_json(message))
-                else:
-                    write(message_line(message))
+                session.show(message_json(message), message_line(message))
                 flush()
 
 
@@ -135,7 +124,7 @@ async def topic_limit(
             found = [one for one in (await client.quotas()).topics if topic in ("", one.topic)]
         else:
             found = [await client.set_topic_limits(topic, max_age=age, max_bytes=limit, max_messages=max_messages)]
-    if session.write_out is WriteOut.JSON:
+    if session.is_json:
         write_json(list(map(asdict, found)))
         return
     for one in found:
@@ -145,12 +134,8 @@ async def topic_limit(
 
 def message_line(message: Message) -> str:
     headers = " ".join(f"{escaped(name)}={escaped(text)}" for name, text in message.headers.items())
-    parts = (
-        str(message.change.revision),
-        iso_time(message.change.time_ns),
-        text_of(message.key),
-        text_of(message.value),
-    )
+    change = message.change
+    parts = (str(change.revision), iso_time(change.time_ns), text_of(message.key), text_of(message.value))
     return "\t".join([*parts, *([headers] if headers else [])])
 
 

@@ -133,12 +133,6 @@ def _is_set(fields: Fields, name: str) -> bool:
     return name in fields and fields[name].value not in (None, "", "0", "false")
 
 
-def decode_line(line: bytes) -> tuple[bytes, bytes]:
-    """Return the key and value of one line of JSON Lines. Raises ValueError with a message for the user."""
-    [entry] = parse_json(line.decode())
-    return decode_entry(entry, Reading())
-
-
 def decode_entry(entry: Node, reading: Reading) -> tuple[bytes, bytes]:
     """Return (key, value). Raises ValueError with a message for the user."""
     fields = _checked_fields(entry)

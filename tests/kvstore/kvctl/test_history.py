@@ -15,7 +15,7 @@ import typer
 
 from kvstore.client import Client, txn
 from kvstore.kvctl.commands import history_replay
-from kvstore.kvctl.commands.history_export import Parquet, cell
+from kvstore.kvctl.commands.history_export import cell, parquet_rows
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.main import build
 from kvstore.mvcc import schema
@@ -144,17 +144,16 @@ def test_parquet_is_written_in_row_groups(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setitem(
         sys.modules,
         "pyarrow",
-        SimpleNamespace(**types, RecordBatch=SimpleNamespace(from_pylist=lambda rows, _: rows)),  # type: ignore[arg-type]
+        SimpleNamespace(**types, RecordBatch=SimpleNamespace(from_pylist=lambda rows, _: [*rows])),  # type: ignore[arg-type]
     )
     monkeypatch.setitem(sys.modules, "pyarrow.parquet", SimpleNamespace(ParquetWriter=lambda *_: parquet))  # type: ignore[arg-type]
     monkeypatch.setattr("kvstore.kvctl.commands.history_export.GROUP_ROWS", 2)
     kv = SimpleNamespace(key=b"k", value=b"v", version=1, lease=0)
     event = SimpleNamespace(type="PUT", kv=kv)
     change: Any = SimpleNamespace(revision=2, time_ns=5000, event=event, user="", member_id=1, request_id="")
-    writer = Parquet(None)  # type: ignore[arg-type]
-    for _ in range(3):
-        writer.add(change)
-    writer.close()
+    with parquet_rows(None) as add:  # type: ignore[arg-type]
+        for _ in range(3):
+            add(change)
     assert [len(group) for group in groups] == [2, 1, 6]
     assert (groups[0][0]["time"], groups[0][0]["value"]) == (5, b"v")
 

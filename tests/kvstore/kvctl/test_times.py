@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 import pytest
 
 from kvstore.client.history import nanoseconds
-from kvstore.kvctl.changes import iso_time, point
+from kvstore.common.times import shown, shown_ns
+from kvstore.kvctl.changes import iso_time, parse_point, point
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.times import parse_point, shown, shown_ns
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,9 @@ from random import Random
 import pytest
 
 from kvstore.kvctl.commands.export import refusal
-from kvstore.kvctl.commands.import_ import decode_line
+from kvstore.kvctl.importing.dumps import decode_entry
+from kvstore.kvctl.importing.records import Reading
+from kvstore.kvctl.importing.trees import parse_json
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program
 
@@ -111,7 +113,7 @@ def test_unsafe_file_names_are_rejected(name: bytes) -> None:
 def test_malformed_json_lines_are_rejected() -> None:
     for line in (b"[]", b"{", b'{"value":"eA=="}', b'{"key":"***"}', b'{"key":5}'):
         with pytest.raises(ValueError, match=r"."):
-            decode_line(line)
+            decode_entry(parse_json(line.decode())[0], Reading())
 
 
 def import_process(
