@@ -12,7 +12,7 @@ Same-origin requests are always allowed, as are requests without an Origin heade
 
 from typing import Any, Final, final
 
-from kvstore.gateway.json.rpc import PLAIN
+from kvstore.gateway.json.rpc import refuse
 
 V3: Final = "/v3/"
 OLD_V3: Final = "/v3beta/"
@@ -48,7 +48,7 @@ class Access:
         host = headers.get(b"host", b"").decode("latin-1")
         origin = headers.get(b"origin", b"").decode("latin-1")
         if scope["scheme"] in ("http", "ws") and not self._is_known(hostname(host)):
-            await _refuse(scope, send, 421, f"the host {hostname(host)[:100]!r} is not in --host-whitelist")
+            await refuse(scope, send, 421, f"the host {hostname(host)[:100]!r} is not in --host-whitelist")
             return
         allowed = EVERY if EVERY in self._origins else origin if origin in self._origins else ""
         if allowed:
@@ -58,11 +58,11 @@ class Access:
             await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"0")]})
             await send({"type": "http.response.body", "body": b""})
         elif is_v3 and origin and not allowed and origin.partition("://")[2] != host:
-            await _refuse(scope, send, 403, f"the origin {origin[:100]!r} is not in --cors")
+            await refuse(scope, send, 403, f"the origin {origin[:100]!r} is not in --cors")
         elif is_v3:
             await self._gateway(scope, receive, send)
         elif scope["type"] == "websocket":
-            await _refuse(scope, send, 404, "404 page not found")
+            await refuse(scope, send, 404, "404 page not found")
         else:
             await self._endpoints(scope, receive, send)
 
@@ -84,11 +84,3 @@ def _with_headers(send: Any, headers: tuple[tuple[bytes, bytes], ...]) -> Any:
         await send(message)
 
     return sent
-
-
-async def _refuse(scope: Any, send: Any, status: int, text: str) -> None:
-    prefix = "websocket." if scope["type"] == "websocket" else ""
-    body = f"{text}\n".encode("latin-1", "replace")
-    headers = [*PLAIN, (b"content-length", str(len(body)).encode())]
-    await send({"type": f"{prefix}http.response.start", "status": status, "headers": headers})
-    await send({"type": f"{prefix}http.response.body", "body": body})

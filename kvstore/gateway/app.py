@@ -1,5 +1,6 @@
-"""The ASGI application for the endpoints outside /v3/.
+"""The ASGI applications that serve HTTP/1.1 on the client port and on --listen-metrics-urls.
 
+    /v3/                        the JSON gateway (kvstore/gateway/json/rpc.py)
     /health /livez /readyz      kvstore/gateway/health.py
     /version                    some clients use it to select an API version
     /metrics                    for Prometheus (kvstore/gateway/metrics/__init__.py)
@@ -7,11 +8,13 @@
     /ui/                        the web UI (kvstore/gateway/ui.py)
 
 Bodies and content types are the same as etcd's, byte for byte, because scripts compare them.
+
+This module loads starlette, uvicorn and prometheus_client, which take 7 MB of memory, so ports.py imports it lazily.
 """
 
 import asyncio
 import json
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, final
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -22,29 +25,52 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvstore.gateway import ui
+from kvstore.gateway.access import Access
 from kvstore.gateway.health import Health, failure
+from kvstore.gateway.json.rpc import Gateway
 from kvstore.gateway.metrics import CONTENT_TYPE, Metrics
-from kvstore.gateway.variables import CONTENT_TYPE as VARIABLES_TYPE
 from kvstore.gateway.variables import variables
 from kvstore.mvcc.reads.range import count_keys
+from kvstore.rpc.options import REQUEST_OVERHEAD_BYTES
 from kvstore.rpc.server.counts import Counts
+from kvstore.rpc.server.http1 import Http1Handover
 from kvstore.services.topics.lag import LagMeter
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:
+    from kvstore.rpc.server.local import LocalMethods
     from kvstore.server.server import KvServer
+    from kvstore.settings.config import ServerConfig
 
-NOT_FOUND: Final = "404 page not found"
+
+@final
+class Handovers:
+    def __init__(self, config: "ServerConfig", server: "KvServer", local: "LocalMethods") -> None:
+        """Call this on the event loop. local: the RPC methods, for the JSON gateway."""
+        pages = Pages(server, local.counts)
+        bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
+        self.clients = Http1Handover(
+            Access(
+                make_app(pages, with_ui=config.enable_ui and config.enable_grpc_gateway),  # the web UI needs /v3/
+                Gateway(local, bytes_max) if config.enable_grpc_gateway else None,
+                hosts=config.host_whitelist,
+                origins=config.cors,
+            ),
+            uploads=local.counts.uploads,
+        )
+        self.metrics = Http1Handover(make_app(pages, metrics_only=True))
 
 
 class Pages:
+    """The endpoints outside /v3/, except for the web UI."""
+
     def __init__(self, server: "KvServer", counts: Counts | None = None) -> None:
         """counts: the counters of the RPC server that serves clients."""
         self._server = server
         self.health = Health(server)
         self.metrics = Metrics(server, self.health, counts)
         self._lag = LagMeter(server)
-        self._one_count = asyncio.Lock()
+        self._counting = asyncio.Lock()
 
     async def version(self, request: Request) -> Response:
         cluster = self._server.versions.cluster
@@ -52,10 +78,10 @@ class Pages:
         return Response(json.dumps(body, separators=(",", ":")), media_type="application/json")
 
     async def variables(self, request: Request) -> Response:
-        return Response(variables(self._server), media_type=VARIABLES_TYPE)
+        return Response(variables(self._server), media_type="application/json; charset=utf-8")
 
     async def expose(self, request: Request) -> Response:
-        async with self._one_count:  # the next scrape finds the cached count
+        async with self._counting:  # a concurrent scrape waits here, and then finds the count cached
             keys = await count_keys(self._server.store)
             subscriptions = await self._lag.measure()
         return Response(self.metrics.exposition(keys, subscriptions), headers={"content-type": CONTENT_TYPE})
@@ -79,7 +105,7 @@ def make_app(pages: Pages, *, metrics_only: bool = False, with_ui: bool = False)
 
 
 async def _not_found(request: Request, error: Exception) -> Response:
-    return failure(404, NOT_FOUND)
+    return failure(404, "404 page not found")
 
 
 async def _not_allowed(request: Request, error: Exception) -> Response:

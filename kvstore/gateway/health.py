@@ -42,8 +42,8 @@ def alarms(server: "KvServer") -> list[str]:
 class Health:
     def __init__(self, server: "KvServer") -> None:
         self._server = server
-        self.answers = {True: 0, False: 0}  # counts of /health responses, by whether the member was healthy
-        self.newest: dict[tuple[str, str], bool] = {}  # the last result of each check, by (livez or readyz, name)
+        self.responses = {True: 0, False: 0}  # counts of /health responses, by whether the member was healthy
+        self.last_results: dict[tuple[str, str], bool] = {}  # the last result of each check, by (livez or readyz, name)
         self.checks: Counter[tuple[str, str, bool]] = Counter()  # the number of times that each result occurred
         self._checks: dict[str, dict[str, Check]] = {
             "livez": {"serializable_read": self._serializable_read},
@@ -66,7 +66,7 @@ class Health:
         parameters = request.query_params
         reason = await self._reason(parameters.get("serializable") == "true", set(parameters.getlist("exclude")))
         healthy = not reason
-        self.answers[healthy] += 1
+        self.responses[healthy] += 1
         body = json.dumps({"health": "true" if healthy else "false", "reason": reason}, separators=(",", ":"))
         return PlainTextResponse(body) if healthy else failure(503, body)
 
@@ -90,7 +90,7 @@ class Health:
                 reason = await self._checks[kind][name]()
                 lines.append(f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n")
                 is_healthy = is_healthy and not reason
-                self.newest[kind, name] = not reason
+                self.last_results[kind, name] = not reason
                 self.checks[kind, name, not reason] += 1
             if not is_healthy:
                 return failure(503, "".join(lines))

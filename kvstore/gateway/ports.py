@@ -4,7 +4,7 @@
 --listen-client-http-urls   everything, on ports without gRPC
 --listen-metrics-urls       /metrics and /health, also while the member is still starting
 
-http1.py takes time and memory to load. On the gRPC port it is loaded by the first HTTP/1.1 request, because many
+app.py takes time and memory to load. On the gRPC port it is loaded by the first HTTP/1.1 request, because many
 members never receive one.
 """
 
@@ -18,7 +18,7 @@ import structlog
 from kvstore.common.descriptors import Callers
 
 if TYPE_CHECKING:
-    from kvstore.gateway.http1 import Handovers
+    from kvstore.gateway.app import Handovers
     from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
     from kvstore.rpc.server.local import LocalMethods
     from kvstore.rpc.tls import ServerTls
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-WAITING_MAX: Final = 1_000  # connections that may wait for http1.py to load; Http1Limits allows as many afterwards
+WAITING_MAX: Final = 1_000  # connections that may wait for app.py to load; Http1Limits allows as many afterwards
 
 
 @final
@@ -71,8 +71,8 @@ class HttpPorts:
         return await asyncio.shield(self._loading)  # other requests may be waiting for the same task
 
     async def _load(self) -> "Handovers":
-        """Import http1.py in a thread, because that takes 80 ms or more."""
-        loaded = await asyncio.to_thread(importlib.import_module, "kvstore.gateway.http1")
+        """Import app.py in a thread, because that takes 80 ms or more."""
+        loaded = await asyncio.to_thread(importlib.import_module, "kvstore.gateway.app")
         self._made = loaded.Handovers(self._config, self._server, self._local)
         return self._made
 
@@ -87,7 +87,7 @@ class HttpPorts:
 
 @final
 class Shared:
-    """The `Http1` of the client port. The first request loads the `Http1Handover` that serves it."""
+    """Serves HTTP/1.1 on the gRPC port. Connections wait here while the first request loads the `Http1Handover`."""
 
     def __init__(self, ports: HttpPorts) -> None:
         self._ports = ports

@@ -4,15 +4,13 @@ import json
 import os
 import resource
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from kvstore.common.redaction import redact_arguments
 from kvstore.version import VERSION
 
 if TYPE_CHECKING:
     from kvstore.server.server import KvServer
-
-CONTENT_TYPE: Final = "application/json; charset=utf-8"
 
 
 def variables(server: "KvServer") -> str:

@@ -15,7 +15,7 @@ from tests.support.ports import free_ports
 WITHOUT = {
     *("bcrypt", "cryptography", "jwt", "email", "h11", "multiprocessing", "prometheus_client", "starlette", "uvicorn"),
     *("wsproto", "click", "rich", "tenacity", "typer", "yaml", "google.protobuf.json_format"),
-    *("grpc_reflection.v1alpha", "kvstore.client", "kvstore.gateway.http1", "kvstore.kvctl"),
+    *("grpc_reflection.v1alpha", "kvstore.client", "kvstore.gateway.app", "kvstore.kvctl"),
     *("kvstore.rpc.client.grpcio", "kvstore.rpc.server.grpcio"),
 }
 PROGRAM = """

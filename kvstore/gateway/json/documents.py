@@ -13,6 +13,10 @@ _IN_TEXT: Final = re.compile(rb'["\\]')
 _SPACE: Final = b" \t\r\n"
 
 
+def too_large(size: int, limit: int) -> KvError:
+    return KvError(Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {limit})")
+
+
 @final
 class Documents:
     def __init__(self, bytes_max: int) -> None:
@@ -35,10 +39,7 @@ class Documents:
             del self._held[:end]
             self._at = 0
         if len(self._held) > self._bytes_max:
-            raise KvError(
-                Code.RESOURCE_EXHAUSTED,
-                f"grpc: received message larger than max ({len(self._held)} vs. {self._bytes_max})",
-            )
+            raise too_large(len(self._held), self._bytes_max)
         return found
 
     @property

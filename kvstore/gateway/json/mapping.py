@@ -1,7 +1,7 @@
 """Converts between JSON and protobuf messages as etcd's gateway does, in proto3's JSON form.
 
 - Fields are named as in the .proto file. Fields with a default value are omitted.
-- Unknown fields are ignored, except those of our own transactions in a message that cannot honour them.
+- Unknown fields are ignored, except kvstore's own fields (such as a TTL) in a message that lacks them.
 - 64-bit numbers are written as strings, and read as strings or numbers.
 - Bytes are base64. When read, both alphabets, line breaks and missing padding are accepted.
 - An enum is read as its name or its number.
@@ -13,7 +13,6 @@ import asyncio
 import base64
 import binascii
 import json
-import re
 from functools import cache
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -24,9 +23,8 @@ from google.protobuf.message import Message
 from kvstore.pb.kv_pb2 import KeyValue
 
 IN_PLACE_BYTES: Final = 16 * 1024  # a document of this size takes about a millisecond
-_SPACE: Final = re.compile(r"[ \t\n\r]*")
 _STANDARD: Final = str.maketrans("-_", "+/", "\r\n")  # many tools break base64 into lines, and it has two alphabets
-# By the name of a field in lower case and without underscores, which covers both of its spellings.
+# Advice for fields that belong to another route. Names are in lower case without underscores, to match both spellings.
 _ELSEWHERE: Final = {
     **dict.fromkeys(
         ("ttlms", "keepttl", "requestincrement", "requestexpire", "requesttimetolive"),
@@ -44,17 +42,19 @@ class MappingError(ValueError):
 
 
 async def message_of(kind: type[M], document: bytes) -> M:
-    """Converts the first JSON value of the document. An empty document gives an empty message. Raises MappingError."""
+    """Like `parse`, but in a thread for a large document. An empty document gives an empty message."""
     if len(document) < IN_PLACE_BYTES:
         return parse(kind, document)
     return await asyncio.to_thread(parse, kind, document)
 
 
 def parse(kind: type[M], document: bytes) -> M:
-    """Raises MappingError."""
+    """Convert the first JSON value of the document to a message. Raises MappingError."""
     message = kind()
     try:
-        value, _ = first_value(document.decode("utf-8"))
+        text = document.decode("utf-8")
+        start = len(text) - len(text.lstrip(" \t\n\r"))
+        value = _DECODER.raw_decode(text, start)[0] if start < len(text) else None  # as in etcd, the rest is ignored
         if value is None:
             return message
         if not isinstance(value, dict):
@@ -67,19 +67,6 @@ def parse(kind: type[M], document: bytes) -> M:
     except (RecursionError, MemoryError):
         raise MappingError("json: the document is nested too deeply") from None
     return message
-
-
-def first_value(text: str, at: int = 0) -> tuple[Any, int]:
-    """Return the JSON value at offset `at`, or None if the text is exhausted, and its end. Raises ValueError.
-
-    Text after the value is ignored, as in etcd.
-    """
-    found = _SPACE.match(text, at)
-    assert found is not None
-    at = found.end()
-    if at == len(text):
-        return None, at
-    return _DECODER.raw_decode(text, at)
 
 
 def _no_number(name: str) -> NoReturn:
@@ -129,7 +116,7 @@ def _values(enum: Any) -> frozenset[str]:
 
 
 def _content(found: Any, content: Any) -> Any:
-    """found: the field's descriptor."""
+    """Check and normalize the JSON value of a field. found: the field's descriptor."""
     if found.type == FieldDescriptor.TYPE_BYTES:
         if not isinstance(content, str):
             raise MappingError(f"json: {found.name} must be a base64 string")
@@ -159,7 +146,7 @@ def json_of(message: Any, envelope: str = "") -> bytes:
     """Return the JSON of a message, inside {envelope: ...} if one is named. Modifies the message."""
     kvs = []
     if "kvs" in message.DESCRIPTOR.fields_by_name:
-        # There may be thousands, and the library is slow. It gets the first one, so that the fields keep their order.
+        # The library is too slow for thousands of keys. It converts only the first, which fixes the order of fields.
         kvs = [_key_value(kv) for kv in message.kvs]
         del message.kvs[1:]
     value = MessageToDict(message, preserving_proto_field_name=True)

@@ -22,11 +22,10 @@ from typing import Any, Final, final
 from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED, Code, KvError, retry_after
-from kvstore.gateway.json.documents import Documents
+from kvstore.gateway.json.documents import Documents, too_large
 from kvstore.gateway.json.mapping import MappingError, message_of
-from kvstore.gateway.json.responses import Converter, Dropped, send_counted
+from kvstore.gateway.json.memory import Converter, Dropped, next_chunk, send_counted
 from kvstore.gateway.json.routes import ROUTES, Route
-from kvstore.gateway.json.uploads import next_chunk
 from kvstore.rpc.server.local import LocalMethods, Origin
 from kvstore.rpc.wire.framing import PART_BYTES
 
@@ -38,7 +37,7 @@ BODY_FACTOR: Final = 2  # JSON is a third longer than the message, or more with 
 TIMEOUT_UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 TIMEOUT_DIGITS: Final = 8
 METADATA_PREFIX: Final = "grpc-metadata-"
-TRACE_HEADERS: Final = ("traceparent", "tracestate")  # W3C's names, which gRPC's callers use as well
+TRACE_HEADERS: Final = ("traceparent", "tracestate")  # W3C Trace Context; gRPC metadata has the same names
 ACCEPT: Final = "grpcgateway-accept"  # metadata that tells etcd that a call came through its gateway
 
 HTTP_STATUS: Final = {
@@ -60,7 +59,6 @@ HTTP_STATUS: Final = {
     Code.DATA_LOSS: 500,
     Code.UNAUTHENTICATED: 401,
 }
-_PHRASES: Final = {499: "Client Closed Request"}
 
 JSON: Final = (b"content-type", b"application/json")
 FROM_GRPC: Final = (b"grpc-metadata-content-type", b"application/grpc")  # etcd adds it to every response from a handler
@@ -94,9 +92,9 @@ class Gateway:
         if scope["type"] == "websocket":
             await _WebSocket(self, receive, send).serve(route, scope)
         elif route is None:
-            await _refuse(send, 404, "Not Found")
+            await refuse(scope, send, 404, "Not Found")
         elif scope["method"] != "POST":
-            await _refuse(send, 405, "Method Not Allowed")
+            await refuse(scope, send, 405, "Method Not Allowed")
         else:
             await self._post(route, scope, receive, send)
 
@@ -105,7 +103,7 @@ class Gateway:
         try:
             origin = origin_of(scope)
             serve = self._stream if route.server_streaming else self._call
-            await _while_connected(serve(route, body, origin, send), body.gone())
+            await _while_connected(serve(route, body, origin, send), body.disconnect())
         except KvError as error:
             _free_frames(error)
             await _respond(send, HTTP_STATUS[error.code], error_document(error), *_retry_headers(error))
@@ -188,7 +186,7 @@ class Gateway:
 
 
 def _free_frames(error: BaseException | None) -> None:
-    """A task and its exception form a cycle, which would keep a large response until the next garbage collection."""
+    """Drop the tracebacks, whose reference cycles would keep a large response until the next garbage collection."""
     while error is not None:
         error.__traceback__ = None
         error = error.__context__
@@ -213,7 +211,7 @@ class _Body:
 
     async def chunks(self) -> AsyncGenerator[bytes, None]:
         """Yield chunks until the body is complete or the client disconnects."""
-        while True:
+        while not self._at_end.is_set():
             message = await self._receive()
             if message["type"] == "http.disconnect":
                 self._is_gone = True
@@ -221,8 +219,6 @@ class _Body:
                 return
             if not message.get("more_body"):
                 self._at_end.set()
-                yield message.get("body", b"")
-                return
             yield message.get("body", b"")
 
     async def whole(self, uploads: ResponseBudget) -> bytes:
@@ -241,8 +237,8 @@ class _Body:
             raise _Disconnected
         return b"".join(parts)
 
-    async def gone(self) -> None:
-        """Returns when the connection is closed. Starts to read only after the end of the body."""
+    async def disconnect(self) -> None:
+        """Wait until the client disconnects. This starts to receive only after the body has been read."""
         await self._at_end.wait()
         while not self._is_gone and (await self._receive())["type"] != "http.disconnect":
             pass
@@ -342,7 +338,7 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
         metadata["authorization"] = metadata["token"] = token
     metadata[ACCEPT] = headers.get("accept", "")
     metadata |= {name: headers[name] for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY) if name in headers}
-    if metadata.get(IDEMPOTENCY_KEY) == "":  # it would count as no key, and each retry would be applied
+    if metadata.get(IDEMPOTENCY_KEY) == "":  # an empty key would be ignored, so each retry would be applied again
         raise BAD_KEY.fresh()
     client = scope.get("client")
     timeout = headers.get("grpc-timeout")
@@ -360,10 +356,6 @@ def _seconds(timeout: str) -> float:
     return int(digits) * TIMEOUT_UNITS[unit]
 
 
-def too_large(size: int, most: int) -> KvError:
-    return KvError(Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {most})")
-
-
 def _retry_headers(error: KvError) -> list[tuple[bytes, bytes]]:
     seconds = retry_after(error.message)
     return [] if seconds is None else [(b"retry-after", b"%d" % math.ceil(seconds))]
@@ -375,18 +367,9 @@ def error_document(error: KvError) -> bytes:
 
 def stream_error_document(error: KvError) -> bytes:
     status = HTTP_STATUS[error.code]
-    return _json(
-        {
-            "error": {
-                "grpc_code": int(error.code),
-                "http_code": status,
-                "message": error.message,
-                "http_status": _PHRASES.get(status) or HTTPStatus(status).phrase,
-                "code": int(error.code),
-                "details": [],
-            }
-        }
-    )
+    phrase = "Client Closed Request" if status == 499 else HTTPStatus(status).phrase
+    fields = {"grpc_code": int(error.code), "http_code": status, "message": error.message, "http_status": phrase}
+    return _json({"error": {**fields, "code": int(error.code), "details": []}})
 
 
 def _json(value: Mapping[str, Any]) -> bytes:
@@ -394,11 +377,16 @@ def _json(value: Mapping[str, Any]) -> bytes:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")
 
 
-async def _refuse(send: Send, status: int, text: str) -> None:
-    await _respond(send, status, f"{text}\n".encode(), head=PLAIN)
+async def refuse(scope: Scope, send: Send, status: int, text: str) -> None:
+    """Reject an HTTP request or the handshake of a WebSocket, in plain text."""
+    prefix = "websocket." if scope["type"] == "websocket" else ""
+    body = f"{text}\n".encode("latin-1", "replace")
+    headers = [*PLAIN, (b"content-length", str(len(body)).encode())]
+    await send({"type": f"{prefix}http.response.start", "status": status, "headers": headers})
+    await send({"type": f"{prefix}http.response.body", "body": body})
 
 
-async def _respond(send: Send, status: int, body: bytes, *more: tuple[bytes, bytes], head: Any = (JSON,)) -> None:
-    headers = [*head, *more, (b"content-length", str(len(body)).encode())]
+async def _respond(send: Send, status: int, body: bytes, *more: tuple[bytes, bytes]) -> None:
+    headers = [JSON, *more, (b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})

@@ -11,6 +11,7 @@ import os
 import resource
 import shutil
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, final
 
 from prometheus_client import CollectorRegistry, ProcessCollector
@@ -19,7 +20,6 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from kvstore.common import histogram as measure
-from kvstore.gateway.metrics.certificates import valid_until
 from kvstore.gateway.metrics.families import (
     counter,
     counters,
@@ -31,7 +31,6 @@ from kvstore.gateway.metrics.families import (
     short_counters,
     with_short_counters,
 )
-from kvstore.gateway.metrics.idempotency import idempotency_metrics
 from kvstore.gateway.metrics.quotas import prefix_quota_metrics, user_quota_metrics
 from kvstore.gateway.metrics.rpcs import rpc_metrics
 from kvstore.gateway.metrics.tasks import subscription_metrics, task_metrics
@@ -39,6 +38,7 @@ from kvstore.mvcc.history.records import first_known
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.rpc.server.counts import Counts
 from kvstore.server.maintenance.alarms import name_of
+from kvstore.settings.config import ServerConfig
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from kvstore.server.server import KvServer
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
-SLOW_SECONDS: Final = 0.1  # etcd's
-ALPHA: Final = "ALPHA"  # etcd's stage of a feature
+SLOW_SECONDS: Final = 0.1  # as in etcd, applying a batch for longer than this counts as slow
+ALPHA: Final = "ALPHA"  # the maturity label that etcd gives to these feature gates
 REQUEST_NAMES: Final = {  # request types that etcd names differently
     "CLUSTER_VERSION": "ClusterVersionSet",
     "DOWNGRADE": "DowngradeInfoSet",
@@ -88,7 +88,7 @@ class Metrics(Collector):
         yield from subscription_metrics(self._subscriptions)
         yield from prefix_quota_metrics(self._server.store.quotas)
         yield from user_quota_metrics(self._server.user_quotas)
-        yield from idempotency_metrics(self._server.receipts, self._server.store.receipt_bytes)
+        yield from self._idempotency()
         yield from self._clocks()
         yield from self._watches()
         yield from self._durations()
@@ -117,6 +117,22 @@ class Metrics(Collector):
             "kvstore_log_shipping_failures_total",
             "The number of failed attempts to ship the log, to check it, to take its base backup or to prune it.",
             shipper.failures,
+        )
+
+    def _idempotency(self) -> Iterable[Metric]:
+        """Every member applies every request, so these values should not be summed over members."""
+        receipts, stored_bytes = self._server.receipts, self._server.store.receipt_bytes
+        yield gauge("kvstore_idempotency_bytes", "Size of the remembered idempotency keys and responses.", stored_bytes)
+        yield counter(
+            "kvstore_idempotency_repeats_total",
+            "Repeated writes that were recognised by their idempotency key and not applied again.",
+            receipts.repeats,
+        )
+        yield counters(
+            "kvstore_idempotency_refusals_total",
+            "Writes refused because their idempotency key was used for another request, or was too old or too new.",
+            ("reason",),
+            {("reused",): receipts.reused, ("out_of_time",): receipts.out_of_time},
         )
 
     def _clocks(self) -> Iterable[Metric]:
@@ -353,13 +369,13 @@ class Metrics(Collector):
     def _health(self) -> Iterable[Metric]:
         health = self._health_checks
         yield short_counter(
-            "etcd_server_health_success", "The total number of successful health checks", health.answers[True]
+            "etcd_server_health_success", "The total number of successful health checks", health.responses[True]
         )
         yield short_counter(
-            "etcd_server_health_failures", "The total number of failed health checks", health.answers[False]
+            "etcd_server_health_failures", "The total number of failed health checks", health.responses[False]
         )
         yield gauges(
-            "etcd_server_healthcheck", "The result of each kind of healthcheck.", ("type", "name"), health.newest
+            "etcd_server_healthcheck", "The result of each kind of healthcheck.", ("type", "name"), health.last_results
         )
         yield counters(
             "etcd_server_healthchecks_total",
@@ -403,7 +419,7 @@ class Metrics(Collector):
         )
 
     def _process(self) -> Iterable[Metric]:
-        with contextlib.suppress(OSError):  # there is no /proc
+        with contextlib.suppress(OSError):  # on a system without /proc
             yield gauge("os_fd_used", "The number of used file descriptors.", len(os.listdir("/proc/self/fd")))
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         yield gauge("os_fd_limit", "The file descriptor limit.", limit)
@@ -411,7 +427,7 @@ class Metrics(Collector):
             "kvstore_certificate_valid_until_seconds",
             "Expiry of the certificate in this file as a Unix time. For a CA file, the latest expiry.",
             ("file",),
-            valid_until(self._server.config),
+            _valid_until(self._server.config),
         )
         self._scrapes += 1
         yield counters(
@@ -490,3 +506,28 @@ class Metrics(Collector):
 
 def _word(value: bool) -> str:
     return str(value).lower()
+
+
+def _valid_until(config: ServerConfig) -> dict[tuple[str], float]:
+    """Return a Unix time for each file: when the member's certificate expires, or the last one in a CA file.
+
+    An unreadable file is omitted, because the member keeps using the certificates that it loaded earlier.
+    """
+    found = {}
+    for files in (config.client_tls, config.peer_tls):
+        if files is None:
+            continue
+        for path in (files.cert_file, files.dialing_cert_file, files.ca_file):
+            if path is not None and (times := _expiry_times(path)):
+                found[(str(path),)] = max(times) if path == files.ca_file else times[0]
+    return found
+
+
+def _expiry_times(path: Path) -> list[float]:
+    from cryptography import x509  # takes 8 MB, which only a member with certificates needs
+
+    try:
+        certificates = x509.load_pem_x509_certificates(path.read_bytes())
+    except (OSError, ValueError):
+        return []
+    return [one.not_valid_after_utc.timestamp() for one in certificates]

@@ -53,7 +53,7 @@ def with_short_counters(text: bytes) -> bytes:
 
 
 def histogram(name: str, text: str, measured: Histogram, unit: int = 1) -> Metric:
-    """unit: 1000 for milliseconds."""
+    """Build a histogram without labels. Bounds and sum are multiplied by `unit`: 1000 turns seconds into ms."""
     return HistogramMetricFamily(name, text, buckets=_buckets(measured, unit), sum_value=measured.total * unit)
 
 

@@ -21,7 +21,7 @@ def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
             used[name, "backlog"], limits[name, "backlog"] = quota.backlog_bytes, quota.max_bytes
     labels = ("prefix", "resource")
     yield gauges("kvstore_prefix_quota_used", "Bytes or keys under a prefix that has a quota.", labels, used)
-    yield gauges("kvstore_prefix_quota_limit", "Bytes or keys that the prefix may hold.", labels, _set(limits))
+    yield gauges("kvstore_prefix_quota_limit", "Bytes or keys that the prefix may hold.", labels, _nonzero(limits))
     yield counters(
         "kvstore_prefix_quota_refusals_total",
         "Writes refused by the prefix's quota. Every member counts those of the whole cluster.",
@@ -42,7 +42,7 @@ def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
         "kvstore_user_quota_limit",
         "Requests a second or open watches and streams that the user may have on each member.",
         ("user", "resource"),
-        _set(limits),
+        _nonzero(limits),
     )
     yield gauges(
         "kvstore_user_watches",
@@ -58,11 +58,11 @@ def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
     )
 
 
-def _set(limits: dict[tuple[str, str], float]) -> dict[tuple[str, str], float]:
-    """Leave out what has no limit, since alerts divide by these values."""
+def _nonzero(limits: dict[tuple[str, str], float]) -> dict[tuple[str, str], float]:
+    """Omit the limits that are 0 (unlimited), because alerts divide by these values."""
     return {labels: limit for labels, limit in limits.items() if limit}
 
 
 def _label(prefix: bytes) -> str:
-    """Backslashes are doubled, so that no two prefixes have the same label."""
+    """Return a prefix as a label value. Backslashes are doubled, so that no two prefixes have the same label."""
     return prefix.replace(b"\\", b"\\\\").decode(errors="backslashreplace")

@@ -1,6 +1,7 @@
 """Metrics about clients and their RPCs, from the counters of the RPC servers (kvstore/rpc/server/counts.py)."""
 
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import Final
 
 from prometheus_client.metrics_core import Metric
@@ -34,24 +35,14 @@ def _responses(budget: ResponseBudget) -> Iterable[Metric]:
 
 def _methods(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     methods = {_method(one.kind, one.path): one for one in served}
-    for name, text, calls in (
-        (
-            "started",
-            "Total number of RPCs started on the server.",
-            {method: one.started for method, one in methods.items()},
-        ),
-        (
-            "msg_received",
-            "Total number of RPC stream messages received on the server.",
-            {method: one.received for method, one in methods.items()},
-        ),
-        (
-            "msg_sent",
-            "Total number of gRPC stream messages sent by the server.",
-            {method: one.sent for method, one in methods.items()},
-        ),
+    for name, text, count in (
+        ("started", "Total number of RPCs started on the server.", attrgetter("started")),
+        ("msg_received", "Total number of RPC stream messages received on the server.", attrgetter("received")),
+        ("msg_sent", "Total number of gRPC stream messages sent by the server.", attrgetter("sent")),
     ):
-        yield counters(f"grpc_server_{name}_total", text, METHOD, calls)
+        yield counters(
+            f"grpc_server_{name}_total", text, METHOD, {method: count(one) for method, one in methods.items()}
+        )
     yield counters(
         "grpc_server_handled_total",
         "Total number of RPCs completed on the server, regardless of success or failure.",

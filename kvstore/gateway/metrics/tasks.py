@@ -45,7 +45,7 @@ def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
 
 
 def subscription_metrics(measured: Sequence[Subscription]) -> Iterable[Metric]:
-    """Yield the metrics of both kinds of subscription. The lag of one whose keys are unknown is left out."""
+    """Yield the metrics of both kinds of subscription. The lag is omitted if the key range is unknown."""
     labels = ("subscription", "kind")
     found = {(one.name, "ordered" if one.is_ordered else "group"): one for one in measured}
     yield gauges(

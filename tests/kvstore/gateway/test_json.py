@@ -14,7 +14,7 @@ from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.documents import Documents
 from kvstore.gateway.json.mapping import MappingError, parse
-from kvstore.gateway.json.responses import Converter
+from kvstore.gateway.json.memory import Converter
 from kvstore.gateway.json.routes import ROUTES
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb

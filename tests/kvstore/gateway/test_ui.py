@@ -5,7 +5,7 @@ from pathlib import Path
 from starlette.applications import Starlette
 
 from kvstore.gateway import ui
-from kvstore.gateway.http1 import Handovers
+from kvstore.gateway.app import Handovers
 from kvstore.settings.config import resolve
 from tests.kvstore.gateway.test_gateway import ask
 from tests.kvstore.services.member import RunningMember

@@ -1,21 +1,22 @@
-"""Keeps the JSON gateway within the member's memory budget for responses (kvstore/common/memory_budget.py)."""
+"""Keeps the JSON gateway within the memory budgets for responses and incomplete requests (common/memory_budget.py)."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, final
 
 from google.protobuf.message import Message
 
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog, Reservation, ResponseBudget
-from kvstore.errors import RESPONSE_DROPPED, KvError
+from kvstore.errors import RESPONSE_DROPPED, UPLOAD_DROPPED, KvError
 from kvstore.gateway.json.mapping import IN_PLACE_BYTES, json_of
 from kvstore.mvcc.slices import in_thread
 
 PIECE_BYTES: Final = 128 << 10  # a body is sent in pieces, because what the HTTP server buffers cannot be freed
 _COPIES: Final = 6  # the parsed message, base64 strings, the JSON text and its bytes
 _ITEM_BYTES: Final = 1024  # the dictionary and the strings of one key or event
-_UNRESERVED_FRACTION: Final = 8  # of the budget; one conversion runs at a time, so this much can go without reservation
+_UNRESERVED_FRACTION: Final = 8  # conversions run one at a time, so up to 1/8 of the budget needs no reservation
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
@@ -36,7 +37,7 @@ class Converter:
             return json_of(kind.FromString(encoded), envelope)
         memory = Reservation(self._budget)
         try:
-            if not envelope:  # a stream counts its message until the next one is requested
+            if not envelope:  # a stream has already reserved its message, until the next one is requested
                 memory.add(len(encoded))
             async with self._turn:
                 message, items = await in_thread(partial(_parsed, kind, encoded))
@@ -88,3 +89,30 @@ async def send_counted(budget: ResponseBudget, send: Send, message: dict[str, An
                 backlog.close()
     except TimeoutError:
         raise Dropped from None
+
+
+async def next_chunk(
+    chunks: AsyncIterator[bytes], budget: ResponseBudget, held_bytes: int, discard: Callable[[], None]
+) -> bytes | None:
+    """Return the next chunk, or None after the last. `held_bytes` count against the budget during the wait.
+
+    If other uploads need that memory, this calls `discard` and raises KvError.
+    """
+    if not held_bytes:
+        return await anext(chunks, None)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None) as timeout:
+
+            def abort() -> None:
+                discard()
+                timeout.reschedule(0)
+
+            upload = Backlog(budget, abort)
+            try:
+                upload.hold(held_bytes)
+                chunk = await anext(chunks, None)
+                if upload.size:  # a chunk may arrive between the drop and the timeout
+                    return chunk
+            finally:
+                upload.close()
+    raise UPLOAD_DROPPED.fresh()
