@@ -46,7 +46,7 @@ def parse_point(text: str, now: datetime) -> int | datetime:
 def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
     """Parse a point in time into a client keyword argument: `from_revision` or `from_time` if `name` is "from_".
 
-    is_state: "from_" names a state, which includes the changes of that time, and not the start of a range of changes.
+    is_state: the "from_" point selects a state, so it includes all changes of that time. Otherwise it starts a range.
     """
     if not text:
         return {}
@@ -112,7 +112,7 @@ def columns(change: Change) -> tuple[str, ...]:
 
 
 def ttl_text(change: Change) -> str:
-    """Describe whether a change is an expiry, and who set or changed its TTL. Empty if no TTL concerns it."""
+    """Describe whether a change is an expiry, and who set or changed the key's TTL. Empty for a key without a TTL."""
     event = change.event
     parts = ["expired"] if event.expired else []
     if event.ttl:

@@ -1,4 +1,4 @@
-"""What export, import and make-mirror share: reading keys and their TTLs, and leaving the store's own keys alone."""
+"""Shared by export, import and make-mirror: reading keys with their TTLs, and protecting the store's own keys."""
 
 import sys
 import time
@@ -36,7 +36,7 @@ class Warnings:
 
 
 def is_protected(key: bytes, *prefixes: bytes) -> bool:
-    """Return whether writing the key would publish a message or move an offset that none of the prefixes asks for."""
+    """Return whether the key holds a message or an offset, and none of the prefixes names such keys explicitly."""
     return is_internal(key) and not any(is_internal(prefix + b"/") for prefix in prefixes)
 
 

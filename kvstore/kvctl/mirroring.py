@@ -20,7 +20,7 @@ from kvstore.kvctl.formats import quote
 TXN_BYTES_MAX: Final = 512 * 1024
 RETRY_SECONDS: Final = 1.0
 REFRESH_SECONDS: Final = 5.0
-REFRESH_KEYS: Final = 5000  # polled in turn, besides those that are about to expire
+REFRESH_KEYS: Final = 5000  # TTLs per poll, taken round-robin, in addition to those that are about to expire
 TTL_SECONDS_MIN: Final = 30.0
 DRIFT_SECONDS: Final = 1.0  # two readings of one deadline differ by the latency of the requests
 
@@ -40,8 +40,8 @@ class Mirror:
         self._target_prefix = target_prefix
         self._ops_max = ops_max
         self._ttls = ttls
-        self._deadlines: dict[bytes, float] = {}  # of the copied TTLs by source key, least recently polled first
-        self._revision = 0  # of the source, up to which changes have been copied
+        self._deadlines: dict[bytes, float] = {}  # expiry times by source key, least recently polled first
+        self._revision = 0  # the source's revision up to which changes have been copied
         self._writing = asyncio.Lock()
         self._warn = Warnings()
         self.total = 0
@@ -54,7 +54,7 @@ class Mirror:
         return revision
 
     async def resume(self) -> None:
-        """Take over the TTLs that an earlier run has copied."""
+        """Find the TTLs that an earlier run has copied, so that this run keeps renewing them."""
         if not self._ttls:
             return
         if await self._source.find_ttl(self._prefix):
@@ -149,7 +149,7 @@ class Mirror:
                 await self._revive(key, deadlines)
 
     async def _revive(self, key: bytes, deadlines: dict[bytes, float | None]) -> None:
-        """Copy a key again whose copy expired during an outage. A newer value is left to the watch, to keep order."""
+        """Write a key again if its copy expired during an outage. The watch copies newer values, to keep the order."""
         for kv in (await _retried("source", lambda: self._source.get(key))).kvs:
             if kv.mod_revision <= self._revision:
                 await self._write({key: kv.value}, deadlines)

@@ -68,7 +68,7 @@ async def backup_create(
 
 
 def check_output(path: Path, key_file: Path | None = None) -> None:
-    """Refuse a target that the finished file must not replace, such as the key or /dev/stdout."""
+    """Refuse an output path that must not be replaced, such as the key file or /dev/stdout."""
     if key_file is not None and path.exists() and path.samefile(key_file):
         raise usage(f"{path} is the key file; give the backup another name")
     if str(path) == "-" or _is_stream(path):
@@ -154,7 +154,7 @@ def _is_folder(location: str) -> bool:
         is_backup(location)
     except Transient:
         raise
-    except BucketError:  # if the store is at fault, the listing fails for the same reason
+    except BucketError:  # if the object store itself is failing, listing the folder reports the same error
         return True
     return False
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 
-REPAIR_SECONDS: Final = 600.0  # the healthy members are compared first
+REPAIR_SECONDS: Final = 600.0  # long, because the member compares the healthy members before it repairs
 TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "error")
 
 KEY_BYTES: Final = 256
@@ -34,7 +34,7 @@ VALUE_BYTES: Final = 1024
 LOADS: Final = {"s": "s", "small": "s", "m": "m", "medium": "m", "l": "l", "large": "l", "xl": "xl", "xlarge": "xl"}
 
 RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}  # puts per second, clients
-SHARE_MIN: Final = 0.9  # of the rate
+SHARE_MIN: Final = 0.9  # the fraction of the target rate that passes
 SLOWEST_SECONDS: Final = 0.5
 DEVIATION_SECONDS: Final = 0.1
 
@@ -125,7 +125,7 @@ async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[by
     if sys.stderr.isatty():
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
     for row in rows.values():
-        if "error" in row:  # the results of its other parts are meaningless
+        if "error" in row:  # the member missed a part of the keys, so its hash is meaningless
             for title in ("hash", "revision", "compact_revision"):
                 del row[title]
     return rows, disputed

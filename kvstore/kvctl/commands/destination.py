@@ -1,4 +1,4 @@
-"""The `kvctl backup` subcommands about a whole destination: its timelines, its verification, and how current it is."""
+"""The `kvctl backup` subcommands for a --backup-dir or --backup-url: status, timelines and verification."""
 
 import math
 from collections.abc import Iterable, Sequence

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 
-Keys = AsyncIterator[tuple[KeyValue, float | None]]  # each with the time at which it expires
+Keys = AsyncIterator[tuple[KeyValue, float | None]]  # each key with its expiry time, or None if it has no TTL
 
 
 async def export(

@@ -299,7 +299,7 @@ async def _differences(
     wanted: list[Difference] = []
     skipped: Counter[str] = Counter()
     async for one in found:
-        # With an earlier version, a stream would give the numbers of its deleted events to new ones.
+        # If a stream's version were set back, new events would reuse the numbers of earlier events.
         if is_internal(one.key) or one.key.startswith(STREAM_KEYS):
             skipped["hold messages, offsets or stream versions"] += 1
         elif any(kv is not None and kv.lease for kv in (one.before, one.after)):

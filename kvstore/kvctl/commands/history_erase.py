@@ -1,4 +1,4 @@
-"""`kvctl history erase` and `erasures`: remove past values for good, and report when no file holds them."""
+"""`kvctl history erase` and `erasures`: permanently remove past values, and report each member's progress."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
 
 POLL_SECONDS: Final = 0.25
-PROBLEM_SECONDS: Final = 3.0  # `erase` stops waiting when only members with a problem have been left for this long
+PROBLEM_SECONDS: Final = 3.0  # `erase` stops waiting once all pending members have reported a problem for this long
 
 Wait = Annotated[str, typer.Option(metavar="DURATION", help="Wait at most this long for the members to finish.")]
 
@@ -147,7 +147,10 @@ def _keys_text(erasure: "Erasure") -> str:
 
 
 async def _wait(client: "Client", number: int, seconds: float, problem_seconds: float) -> "Erasures":
-    """Poll until all members have finished, `seconds` have passed, or none has worked for `problem_seconds`."""
+    """Poll until all members have finished, `seconds` have passed, or all pending members are stuck.
+
+    problem_seconds: how long all pending members must report a problem to count as stuck.
+    """
     began = working_at = time.monotonic()
     shown: set[str] = set()
     while True:

@@ -91,7 +91,8 @@ class Replica:
         if first == 1:
             await self.replay(client.history(to_revision=revision))
             return
-        # Limits can make topics begin later than the other keys, which begin where a query for all keys does.
+        # A topic's limits can prune its history further than that of other keys, so topics start at `whole`.
+        # The other keys start at the oldest change that a query for all keys returns.
         async for oldest in client.history(limit=1):
             first = min(max(oldest.revision, retention.first_revision), whole)
 

@@ -20,7 +20,7 @@ from kvstore.kvctl.session import Session, ungrouped
 from kvstore.settings.values import seconds
 
 REQUEST_BYTES_MAX: Final = 1536 * 1024  # the server's default --max-request-bytes
-PREVIEW_BYTES: Final = 200  # of each value in a dry run
+PREVIEW_BYTES: Final = 200  # how much of each value a dry run prints
 
 
 async def import_(
@@ -96,15 +96,15 @@ async def import_(
         if dry_run:
             _preview(session, items, reading.format or "directory")
         else:
-            book, finished = Journal(journal or default_path(source, raw_prefix)), False
+            open_journal, finished = Journal(journal or default_path(source, raw_prefix)), False
             try:
                 with (acked or Path(os.devnull)).open("wb") as acked_file:
                     async with session.client() as client:
-                        run = Import(client, book, acked_file, left_out, retry_seconds)
+                        run = Import(client, open_journal, acked_file, left_out, retry_seconds)
                         await _put(run, raw_prefix, resume, items, total, concurrency)
                 finished = True
             finally:
-                book.close(finished)
+                open_journal.close(finished)
             counts = {"acknowledged": run.acknowledged, "resumed": run.resumed, "left_out": left_out.reasons}
             session.show(counts, run.tally())
     if left_out.reasons:

@@ -60,7 +60,7 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
         escaped(one.topic) if one.topic else text_of(one.key) + (f"..{text_of(one.range_end)}" if one.range_end else "")
     )
     waiting = f"{one.waiting}{'+' * (one.waiting >= COUNTED)}"
-    if one.is_ordered and not one.key:  # only older clients have opened it, or this user may not read its keys
+    if one.is_ordered and not one.key:  # only older clients have consumed it, or the user may not read its keys
         reads, waiting = "unknown keys", "?"
     return (
         escaped(one.name),

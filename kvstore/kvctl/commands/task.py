@@ -38,10 +38,10 @@ PAGE_TASKS: Final = 1000
 WAIT_SECONDS: Final = 30.0  # timeout of each request that waits for a task to complete
 
 POLL_SECONDS: Final = 1.0  # workers report progress at most this often
-WATCHED_MAX: Final = 100  # applies when no task ID is given
+WATCHED_MAX: Final = 100  # the most tasks that `task watch` shows when no task ID is given
 _SHARE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:%|(?:/|of) ?(\d+(?:\.\d+)?))")  # 40%, 4/10, 4 of 10
 
-RETRY_CONCURRENCY: Final = 100  # requests
+RETRY_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
 
 
 class State(StrEnum):
@@ -206,7 +206,7 @@ async def task_submit(
     async with session.client() as client:
         submitted = await client.tasks.submit([task])
         made = submitted.ids[0]
-        # A generated id is known only if the client has repeated its own request.
+        # After the client has retried its request, a generated ID is a duplicate only of that same request.
         duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
         if duplicate:
             print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)

@@ -29,7 +29,7 @@ def parse_ttl(text: str | None, origin: str) -> float | None:
 
 
 def new_ttl(text: str | None, persist: bool) -> float | None:
-    """Return the TTL that the arguments of `expire` ask for."""
+    """Return the TTL that the arguments of `expire` specify, or None for --persist."""
     if persist == (text is not None):
         raise usage("expire: give either a duration or --persist")
     return parse_ttl(text, "expire")
@@ -100,6 +100,6 @@ async def increment(
 
     ttl_seconds = parse_ttl(ttl, "increment: --ttl")
     operation = txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds)
-    async with session.client() as client:  # not as a txn, so that any other client can repeat the request
+    async with session.client() as client:  # not a txn, so that its idempotency key matches other clients' increments
         response = await client._increment(operation, idempotency_key)
     write_result(IncrementResult.of(response), session.write_out)

@@ -69,7 +69,7 @@ DIALECTS: Final = {Format.ENV_PYTHON: _read_python, Format.ENV_NODE: _read_node,
 
 
 def compared(records: Records, text: str, dialects: Iterable[Format], reading: Reading) -> Records:
-    """Yield the records, and warn about the values that one of the dialects finds to be different in the same text."""
+    """Yield the records, and warn if one of the dialects reads the same text to other values."""
     values: dict[bytes, bytes] = {}
     for record in records:
         if isinstance(record, Record):

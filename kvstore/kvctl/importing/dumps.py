@@ -173,14 +173,14 @@ def _checked_fields(entry: Node) -> Fields:
         raise ValueError("the value was erased")
     if "type" in fields and fields["type"].value == "DELETE":
         raise ValueError("this is a deletion from a history, not a key")
-    # Exports omit an empty value, so a missing one is only suspect next to a field that may have been meant for it.
+    # Exports omit empty values, so a missing value is an error only if an unknown field may have been meant as one.
     if "value" not in fields and "value_utf8" not in fields and (others := fields.keys() - _KNOWN_FIELDS):
         raise ValueError(f'neither "value" (base64) nor "value_utf8", but {min(others)!r}')
     return fields
 
 
 def _check_plain(fields: Fields, is_consul: bool, reading: Reading) -> None:
-    """Keep --no-base64 from silently storing the intact entries of a dump without decoding them."""
+    """Refuse or warn about an entry that is valid base64, which --no-base64 would store without decoding."""
     name = "value" if is_consul or "key" not in fields else "key"
     try:
         text = _decoded(fields, name).decode()

@@ -15,7 +15,7 @@ from kvstore.kvctl.failures import LeftOut
 from kvstore.kvctl.formats import quote
 from kvstore.kvctl.importing.records import Problem, Record
 
-REQUEST_OVERHEAD_BYTES: Final = 64  # of a put request, besides key and value
+REQUEST_OVERHEAD_BYTES: Final = 64  # the size of a put request without its key and value
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class Staged:
         self._db.execute("CREATE TABLE records (key BLOB UNIQUE, place TEXT, value BLOB, deadline REAL)")
 
     def add(self, record: Record) -> Problem | None:
-        """Stage a record. If its key already has another value, the earlier record is dropped and is the problem."""
+        """Stage a record. If its key already has another value, drop the earlier record and report it as a problem."""
         key = self._prefix + record.key
         if cause := refusal(key, len(record.value), self._request_bytes_max):
             return Problem(record.place, cause)

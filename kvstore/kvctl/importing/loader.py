@@ -28,7 +28,7 @@ R = TypeVar("R")
 @dataclass(slots=True)
 class Import:
     client: "Client"
-    book: Journal
+    journal: Journal
     acked_file: IO[bytes]
     left_out: LeftOut
     retry_seconds: float  # how long each put is retried
@@ -46,7 +46,7 @@ class Import:
     async def prepare(self, prefix: bytes, resume: bool) -> None:
         """Load the journal, and find out which of its keys the cluster still has."""
         first = await self._with_retries(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
-        self.done = self.book.load(first.header.cluster_id, resume)
+        self.done = self.journal.load(first.header.cluster_id, resume)
         if self.done:
             self.revisions = {kv.key: kv.mod_revision async for kv in self._keys(prefix)}
 
@@ -63,7 +63,7 @@ class Import:
             key = page.kvs[-1].key + b"\0"
 
     async def put_all(self, items: Iterator[Item], concurrency: int, progress: Progress) -> None:
-        """The workers share the iterator, so at most `concurrency` values are in memory."""
+        """Put all items. The workers share the iterator, so at most `concurrency` values are in memory."""
 
         async def worker() -> None:
             for item in items:
@@ -93,7 +93,7 @@ class Import:
             self.left_out.add(item.name, error.strerror or str(error))
         else:
             revision = result.header.revision
-            self.book.add(item.name, Entry(item.size, item.stamp, revision))
+            self.journal.add(item.name, Entry(item.size, item.stamp, revision))
             self._acknowledge(item, revision)
 
     async def _put(self, item: Item, value: bytes) -> PutResult:
@@ -107,7 +107,7 @@ class Import:
     async def _with_retries(self, call: Callable[[], Awaitable[R]]) -> R:
         """Retry `call` while the cluster is unavailable or overloaded, or the outcome is unknown.
 
-        The client retries a write only until its deadline, and not at all with etcd. This command can go on, because
+        The client retries a write only until its deadline, and not at all with etcd. The import may retry for longer:
         its puts are idempotent: the same item always yields the same key and value.
         """
         import tenacity

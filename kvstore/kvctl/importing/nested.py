@@ -26,7 +26,7 @@ def read_nested(documents: list[Node], reading: Reading) -> Records:
 
 
 def _refuse_overrides(node: Node, path: tuple[str, ...], seen: dict[tuple[str, ...], object], reading: Reading) -> None:
-    """Documents that disagree are alternatives, such as Spring's profiles, and their union would be none of them."""
+    """Refuse documents that give one path different values: they are alternatives, such as Spring's profiles."""
     content = None
     if isinstance(node.value, Mapping):
         for name, child in dict(node.value.pairs).items():
@@ -49,7 +49,7 @@ def _children(parent: Node, path: str, reading: Reading) -> Records:
     for name, node in pairs:
         key = path + name
         place = f"line {node.line}, key {key!r}" if node.line else f"key {key!r}"
-        # Two sections of one name need not share a key, but parsers differ on whether the first one counts.
+        # Refuse two sections with the same name even if no keys collide: some parsers ignore the first section.
         first = seen.setdefault(name, node)
         if first is not node and any(isinstance(one.value, Mapping | list) for one in (first, node)):
             yield Problem(place, f"line {first.line} has the same name")

@@ -15,7 +15,7 @@ from kvstore.kvctl.importing.table import find_layout, read_table
 from kvstore.kvctl.importing.text import lines, whole
 from kvstore.kvctl.importing.trees import Node, parse_json, parse_toml, parse_yaml
 
-_SNIFF_CHARACTERS: Final = 65536  # of each line
+_SNIFF_CHARACTERS: Final = 65536  # how much of each line is used to detect the format
 _SUFFIXES: Final = {
     **{"json": Format.JSON, "jsonl": Format.JSONL, "ndjson": Format.JSONL, "yaml": Format.YAML, "yml": Format.YAML},
     **{"toml": Format.TOML, "env": Format.ENV, "csv": Format.CSV, "tsv": Format.CSV, "properties": Format.PROPERTIES},
@@ -31,7 +31,7 @@ def read(text: IO[str], source: Path, reading: Reading) -> Records:
     """Yield the records of a file, and set `reading.format` if it was not given. Raises Unreadable."""
     is_detected = reading.format is None
     reading.format = reading.format or _detect(text, source, reading)
-    # Without a telling name, Java's properties look like a .env file or like YAML.
+    # Unless the file's name shows its format, Java's properties look like a .env file or like YAML.
     rivals = [Format.PROPERTIES] if is_detected and not _by_name(source) else []
     try:
         match reading.format:
@@ -96,7 +96,7 @@ def _json_cause(error: json.JSONDecodeError) -> str:
 
 
 def _detect(text: IO[str], source: Path, reading: Reading) -> Format:
-    """Return the format. JSON stands for all formats that are one JSON document."""
+    """Return the format. Dumps of etcd and Consul are returned as JSON, because only parsing tells them apart."""
     content = (line.strip() for line in lines(text))
     head = [line[:_SNIFF_CHARACTERS] for line in islice((line for line in content if line and line[0] != "#"), 100)]
     suffix = source.name.lower().rpartition(".")[2]

@@ -52,7 +52,7 @@ class Source:
             yield self._wanted(iter(staged)), len(staged)
 
     def _wanted(self, items: Iterator[Item]) -> Iterator[Item]:
-        """Leave out the items that are valid but must not be written, and report their number at the end."""
+        """Skip the items that are valid but must not be written, and report their number at the end."""
         skipped: dict[str, tuple[int, bytes]] = {}
         for item in items:
             if is_protected(item.key, self.prefix):

@@ -1,4 +1,4 @@
-"""Reads CSV as spreadsheets save it. The header tells both the delimiter and the columns of the key and the value."""
+"""Reads CSV as spreadsheets save it. The header determines the delimiter, the key column and the value column."""
 
 import csv
 import re
@@ -50,7 +50,7 @@ def _cells(line: str, delimiter: str) -> list[str]:
 
 
 def _numbered(head: list[str], delimiters: str, start: int, key: int, value: int) -> Layout | None:
-    """Without a header, the delimiter is the one that gives the first rows the same number of cells."""
+    """Return the layout of a file without a header. Its delimiter must give the first rows equal numbers of cells."""
     layouts = []
     for delimiter in delimiters:
         widths = {len(row) for row in islice(csv.reader(head, delimiter=delimiter), 10) if row}

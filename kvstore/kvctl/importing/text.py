@@ -14,7 +14,7 @@ from typing import IO, Final
 from kvstore.kvctl.importing.records import Reading, Unreadable
 
 CHUNK_BYTES: Final = 1 << 20
-CHARACTERS_MAX: Final = 256 << 20  # of a line or a document, which is held in memory
+CHARACTERS_MAX: Final = 256 << 20  # the limit for a line or a document, which is held in memory
 
 _MARKS: Final = {
     codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose mark is a prefix of this one
@@ -48,7 +48,7 @@ def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
 def lines(text: IO[str]) -> Iterator[str]:
     text.seek(0)
     while line := text.readline(CHARACTERS_MAX + 1):
-        yield _bounded(line).removeprefix("\ufeff")  # files that were joined have a mark at the start of each part
+        yield _bounded(line).removeprefix("\ufeff")  # concatenated files have a byte order mark in each part
 
 
 def whole(text: IO[str]) -> str:

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.kvctl.importing.records import Unreadable
 
 if TYPE_CHECKING:
-    import yaml  # it is slow to load, and every start of kvctl imports this module
+    import yaml  # imported lazily, because it is slow to load and kvctl's help imports this module
 
 EXPANSION_MAX: Final = 16 << 20  # how much aliases may add to a YAML file, in bytes
-_NODE_BYTES: Final = 64  # what a node counts for that limit, besides its text
+_NODE_BYTES: Final = 64  # each node counts this much against that limit, plus its text
 
 _JSON_TOKEN: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]|[^][{}\s,:"]+')
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
@@ -31,7 +31,7 @@ class Mapping:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    line: int  # 0 if the parser does not tell
+    line: int  # 0 if the parser does not report line numbers
     value: "str | bytes | list[Node] | Mapping | None"
     is_literal: bool = False  # a JSON number or boolean
 
@@ -121,7 +121,7 @@ def parse_yaml(text: str) -> list[Node]:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None
-    except (ValueError, OverflowError):  # the library converts them without a check
+    except (ValueError, OverflowError):  # PyYAML converts these numbers without checking their range
         cause = "the number in an escape sequence or a directive is too large"
         raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
     return list(map(_Yaml(EXPANSION_MAX + _NODE_BYTES * len(text)).node, documents))

@@ -6,7 +6,7 @@ import { count, plural, shown } from "../lib/format.js";
 import { formatJson } from "../lib/json.js";
 import { decode } from "./content.js";
 
-const CELLS_MAX = 250_000; // in the table of `align`; beyond this, the whole middle part is marked as changed
+const CELLS_MAX = 250_000; // limits the table of `alignMiddle`; a larger middle part is marked as changed entirely
 const WORDS_BYTES_MAX = 262_144; // a larger block of changed lines is not compared word by word
 const CONTEXT_LINES = 3;
 const LINES_MAX = 200;

@@ -156,7 +156,7 @@ export class Editor {
 
   onInput = ({ target }) => {
     this[target.name] = target.value;
-    if (target.name === "key") this.conflict = null; // it concerned another key
+    if (target.name === "key") this.conflict = null; // the conflict was about the previous key name
     update();
   };
 

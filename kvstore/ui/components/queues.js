@@ -10,7 +10,7 @@ import { attempt, messageOf, update } from "../lib/screen.js";
 import { featureLevel, perform, write } from "../lib/writes.js";
 import { confirmButton, matches } from "./widgets.js";
 
-const SCAN = 1000; // tasks in each further request, if the first one did not fill the list
+const SCAN = 1000; // the page size of further requests, if the first request did not fill the list
 const TASKS_PER_REQUEST = 5; // a list of n tasks may take n / 5 requests, which bounds the cost of a poll
 const NOT_FOUND = 5;
 
@@ -35,7 +35,7 @@ export function matchesTask({ task: { id, name, queue = "default", payload }, er
 /** Return the revision of a consumer group's message, and its index in that revision. Both are in the task ID. */
 export const offsetOf = (task) => task.id.slice(task.id.lastIndexOf("/") + 1).split(".");
 
-/** A count that links to what it counts. Zero is dimmed. */
+/** A number that links to the counted items. Zero is dimmed. */
 export function countLink(number, href, tone = "") {
   return html`<a class=${Number(number) ? tone : "zero"} href=${href}>${count(number)}</a>`;
 }
@@ -46,7 +46,7 @@ export function retryAllButton(queue, reload) {
   return confirmButton(`retry ${queue}`, "Retry all", "Retry all dead letters", retry);
 }
 
-/** The IDs are read first, so that a task which fails again meanwhile is not retried twice. */
+/** Retry all dead letters. Their IDs are read first, so that a task which fails again is not retried twice. */
 async function retryAll(queue) {
   retrying.set(queue, 0);
   try {

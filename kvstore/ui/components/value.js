@@ -14,7 +14,7 @@ import { decode, headerList } from "./content.js";
 import { Editor } from "./editor.js";
 import { confirmButton, loading } from "./widgets.js";
 
-const INITIAL_BYTES = 16_384; // of a long value, until the user asks for all of it
+const INITIAL_BYTES = 16_384; // how much of a long value is shown until the user clicks "Show all"
 
 const state = {
   key: undefined,

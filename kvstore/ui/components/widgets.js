@@ -18,7 +18,7 @@ export const showMore = (load) => html`<p><button @click=${() => attempt(load)}>
 export const matches = (...texts) =>
   texts.some((text = "") => text.toLowerCase().includes(screen.search.toLowerCase()));
 
-/** reload: reads the view's data again, if the view holds only a part of its list. */
+/** A search field. reload: reads the view's data again, for a view that holds only a part of its list. */
 export function searchField(label, reload = () => {}) {
   const onInput = ({ target }) => {
     screen.search = target.value;
@@ -73,7 +73,7 @@ export function tabs(label, options) {
   return html`<nav class="tabs" aria-label=${label}>${options.map(link)}</nav>`;
 }
 
-/** A button for a destructive action, which needs a second click. `id` distinguishes it from the view's others. */
+/** A button for a destructive action, which needs a second click. `id` must be unique within the view. */
 export function confirmButton(id, label, confirmation, action) {
   const select = (pending) => {
     screen.confirming = pending;

@@ -15,7 +15,7 @@ export function record(command) {
   recorded.length = Math.min(recorded.length, KEPT);
 }
 
-/** options: words that need no quoting. names: keys and other user data, as bytes. */
+/** Return a command line. options: words that need no quoting. names: keys and other user data, as bytes. */
 export function kvctl(options, ...names) {
   if (names.some((name) => name.includes("\0"))) return viaTransaction(options, names);
   const end = names.some((name) => name.startsWith("-")) ? ["--"] : [];

@@ -12,10 +12,10 @@ const TRANSACTIONS = 4; // keep_ttl
 
 let unconfirmed = null; // {text, key}: the last write and its idempotency key, until the member has responded
 
-/** The web UI adapts to the level, because raising it would prevent the rollback of an upgrade. */
+/** Return the cluster's feature level. Writes adapt to it, because raising it would prevent a rollback. */
 export const featureLevel = async () => (await call("cluster/features")).level ?? 0;
 
-/** Send a write. If the user repeats one whose response was lost, it has the same idempotency key and is applied once. */
+/** Send a write. If its response is lost, the user's retry reuses the idempotency key, so it is applied once. */
 export async function write(path, request, level) {
   if (level < WRITES) return call(path, request);
   const text = JSON.stringify([path, request]);
@@ -42,7 +42,7 @@ export function perform(path, request, command, reload) {
 /**
  * Change a key in one transaction, unless it has changed since `base` was read.
  * base: the key as the user last saw it, or null if it did not exist.
- * change: {value, lease, ttl}, of which the key keeps what is undefined. A null value deletes the key, the lease "0"
+ * change: {value, lease, ttl}. An undefined field stays unchanged. A null value deletes the key, the lease "0"
  *   detaches it from its lease, and a TTL of 0 milliseconds makes it permanent.
  * Returns {succeeded, current}. After a conflict, `current` is the key as it is now, or null if it does not exist.
  */

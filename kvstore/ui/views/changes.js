@@ -99,7 +99,7 @@ async function nextDifferences(signal) {
   list.more = more;
 }
 
-/** Internal keys are filtered here, because a second stream would use up another of the browser's six connections. */
+/** Add live changes. One stream covers all keys and is filtered here, because a browser has only six connections. */
 function follow(newest, signal) {
   let next = BigInt(newest) + 1n;
   const hidesInternal = canHideInternal() && !opened.internal;
@@ -126,7 +126,7 @@ function follow(newest, signal) {
       .catch((found) => (failure = found))
       .finally(() => (following = null));
     if (error) throw error;
-    await call("cluster/features", {}, signal); // a stream from a member that hangs looks like one without changes
+    await call("cluster/features", {}, signal); // detects a hung member, whose stream would only look idle
   });
 }
 

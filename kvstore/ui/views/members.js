@@ -14,7 +14,7 @@ const COLUMNS = { Member: "name", ID: "mono fit", Role: "", Lag: "", Connectivit
 export const title = "Members";
 
 let peers = [];
-let status = null; // of the member that serves the web UI
+let status = null; // the status of the member that serves the web UI
 
 export async function open(_, signal) {
   peers = [];
@@ -51,7 +51,7 @@ function summary() {
   return `${reachable}; no leader. Writes need a quorum of ${Math.floor(voters / 2) + 1} of ${plural(voters, "voter")}.`;
 }
 
-/** Say up to when the shipped log can be restored. A stale member counts first, and a standby last. */
+/** Say up to when the shipped log can be restored. The report of a stale member is preferred, a standby's last. */
 function shippedLog() {
   const rank = ({ is_stale: isStale, is_standby: isStandby }) => (isStale ? 0 : isStandby ? 2 : 1);
   const found = peers.map(({ standing }) => standing?.shipping).filter(Boolean);
@@ -94,7 +94,7 @@ function cells(peer) {
   ];
 }
 
-/** The links remain, because another member may respond. */
+/** The row of a member whose health is unknown. It keeps its links, because that member's own web UI may work. */
 function unknownCells({ member }) {
   return [nameOf(member), id(member.ID), badge("unknown"), "–", "–", "–", (member.clientURLs ?? []).map(uiLink)];
 }

@@ -42,7 +42,7 @@ const points = PLOTS.map(() => []);
 
 export async function open(_, signal) {
   record(`curl -s ${location.origin}/metrics`);
-  if (last) points.forEach((values) => values.push(null)); // or the last value would be shown as the current one
+  if (last) points.forEach((values) => values.push(null)); // a gap, so that an old value is not shown as current
   last = null; // do not compute a rate across the time in which the view was closed
   await every(POLL_MS, signal, async () => {
     const response = await fetch("../metrics", { signal });
