@@ -4,7 +4,7 @@ The JSON uses the field names and order of etcd's Go structs, and omits empty fi
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from kvstore.client.types import (
@@ -178,10 +178,9 @@ def value_text(kv: KeyValue) -> str:
     return "(erased)" if kv.erased else text_of(kv.value)
 
 
-def kvs_table(kvs: Iterable[KeyValue]) -> None:
+def kvs_table(kvs: Iterable[KeyValue], value: Callable[[KeyValue], str] = lambda kv: text_of(kv.value)) -> None:
     rows = [
-        (text_of(kv.key), value_text(kv), kv.create_revision, kv.mod_revision, kv.version, f"{kv.lease:x}")
-        for kv in kvs
+        (text_of(kv.key), value(kv), kv.create_revision, kv.mod_revision, kv.version, f"{kv.lease:x}") for kv in kvs
     ]
     write_table(("KEY", "VALUE", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE"), rows)
 

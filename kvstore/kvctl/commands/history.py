@@ -155,7 +155,7 @@ async def history_state(
                 write(text_of(kv.key) if keys_only else f"{text_of(kv.key)}\t{value_text(kv)}")
             flush()
     if session.write_out is WriteOut.TABLE:
-        kvs_table(rows)
+        kvs_table(rows, value_text)
     if past.kvs.more:
         say("There are more keys: raise --limit")
 
