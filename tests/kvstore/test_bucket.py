@@ -89,7 +89,7 @@ def test_file_url_writes_to_a_folder_and_fsyncs_new_parent_folders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[Path] = []
-    monkeypatch.setattr(disk, "sync_folder", synced.append)
+    monkeypatch.setattr(disk, "sync_directory", synced.append)
     Bucket((tmp_path / "a b").as_uri() + "/").sub("log").put("base/1", b"one")
     assert (tmp_path / "a b/log/base/1").read_bytes() == b"one"
     assert synced == [tmp_path / name for name in ("", "a b", "a b/log", "a b/log/base")]

@@ -17,6 +17,7 @@ from kvstore.backup.complete import disk
 from kvstore.backup.complete.bucket import Bucket, open_file
 from kvstore.backup.complete.codec import BackupError, Decoder, PieceFile, is_encoded
 from kvstore.backup.complete.drivers import Stored, is_fault_of_file
+from kvstore.common.fsync import sync_directory
 
 KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # time, revision
@@ -119,7 +120,7 @@ class Archive:
                 for piece in pieces:
                     disk.write_behind(file, piece)
                 disk.sync(file)
-        disk.sync_folder(folder)
+        sync_directory(folder)
 
     def _files(self, on_progress: OnProgress) -> Iterator[tuple[str, Iterator[memoryview]]]:
         body = PieceFile(self.decoder.pieces())

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from kvstore.backup.complete.codec import BackupError
+from kvstore.common.fsync import sync_directory
 from kvstore.common.room import require_disk
 from kvstore.errors import KvError
 
@@ -33,7 +34,7 @@ def make_folder(path: Path) -> None:
     if not path.is_dir():
         make_folder(path.parent)
         path.mkdir(exist_ok=True)
-        sync_folder(path.parent)
+        sync_directory(path.parent)
 
 
 @contextmanager
@@ -54,7 +55,7 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
             if _is_named(file, part):
                 part.unlink()
             raise
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def _is_named(file: IO[bytes], path: Path) -> bool:
@@ -74,12 +75,3 @@ def write_behind(file: IO[bytes], data: bytes | memoryview) -> None:
 def sync(file: IO[bytes]) -> None:
     file.flush()
     os.fsync(file.fileno())
-
-
-def sync_folder(path: Path) -> None:
-    """Fsync a directory, which makes its entries durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

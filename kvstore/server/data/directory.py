@@ -43,12 +43,12 @@ from typing import Final
 import structlog
 
 from kvstore.common.failpoints import fail
+from kvstore.common.fsync import replace_durably, sync_directory
 from kvstore.common.histogram import FSYNCS, WRITES
 from kvstore.mvcc.store import MvccStore, StoreCorrupt, StoreError, StoreOptions
 from kvstore.rpc import make_peer_channel, make_peer_server
 from kvstore.server.data.folders import CURRENT_FILE, OLD_STATE, RECOVERY, FolderError, StateFolders
 from kvstore.server.data.repair import Repair, decide, is_marked_corrupt, mark
-from kvstore.server.fsync import sync_directory
 from kvstore.server.members.auto_join import ServerFactory, check_cluster, join
 from kvstore.server.members.bootstrap import agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
@@ -409,13 +409,7 @@ def write_identity(path: Path, identity: Identity) -> None:
     fields = asdict(identity)
     for name in ("cluster_id", "member_id", "instance"):
         fields[name] = f"{fields[name]:016x}"
-    temporary = path / (MEMBER_FILE + ".new")
-    with temporary.open("w", encoding="utf-8") as file:
-        json.dump(fields, file, indent=2)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path / MEMBER_FILE)
-    sync_directory(path)
+    replace_durably(path / MEMBER_FILE, json.dumps(fields, indent=2))
 
 
 def _check_version(store: MvccStore) -> None:

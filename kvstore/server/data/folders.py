@@ -21,7 +21,6 @@ CURRENT is written before the first state directory is created, so state directo
 Data directories of older versions have one directory `state/` and no CURRENT.
 """
 
-import os
 import re
 import shutil
 from pathlib import Path
@@ -30,7 +29,8 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.failpoints import fail
-from kvstore.server.fsync import sync_directory
+from kvstore.common.fsync import sync_directory, write_synced
+from kvstore.common.room import free_disk_bytes
 from raft.types import Index
 
 log = structlog.get_logger(__name__)
@@ -109,10 +109,7 @@ class StateFolders:
     def _write(self, name: str) -> None:
         """Write CURRENT atomically and durably."""
         new = self.path / (CURRENT_FILE + ".new")
-        with new.open("w", encoding="ascii") as file:
-            file.write(f"{FORMAT} {name}\n")
-            file.flush()
-            os.fsync(file.fileno())
+        write_synced(new, f"{FORMAT} {name}\n")
         fail("snapshotBeforeCurrent")
         new.replace(self.path / CURRENT_FILE)
         sync_directory(self.path)
@@ -154,5 +151,4 @@ class StateFolders:
 
     def free_bytes(self) -> int:
         """How much space is free on the disk."""
-        found = os.statvfs(self.path)
-        return found.f_bavail * found.f_frsize
+        return free_disk_bytes(self.path)

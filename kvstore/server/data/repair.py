@@ -23,6 +23,7 @@ from typing import Final
 import structlog
 from google.protobuf.message import DecodeError
 
+from kvstore.common.fsync import replace_durably, sync_directory
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import StoreOptions
@@ -30,7 +31,6 @@ from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvstore.server.data.fetching import Ask, fetch, into
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.snapshots import FolderWriter
-from kvstore.server.fsync import sync_directory, sync_file
 from kvstore.server.members.leader_calls import HASH_KV, ChannelFactory, MemberChannels
 from kvstore.server.members.static_join import hear
 from kvstore.settings.config import ServerConfig
@@ -59,11 +59,8 @@ def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = T
     Unless the repair `is_decided`, it waits for a start with --repair-from-peers.
     """
     urls = [url for member in members for url in member.peer_urls]
-    new = path / (DAMAGED + ".new")
-    new.write_text(json.dumps({"reason": reason, "peer_urls": urls}) + "\n", encoding="utf-8")
-    sync_file(new)
-    new.replace(path / (DAMAGED if is_decided else SUSPECT))
-    sync_directory(path)
+    text = json.dumps({"reason": reason, "peer_urls": urls}) + "\n"
+    replace_durably(path / (DAMAGED if is_decided else SUSPECT), text)
 
 
 def decide(path: Path) -> None:

@@ -21,6 +21,8 @@ from typing import Final
 from kvstore.backup.etcd import file, load
 from kvstore.backup.etcd.bbolt.reader import BboltError
 from kvstore.backup.etcd.file import OnProgress, SnapshotFileError
+from kvstore.common.fsync import sync_directory
+from kvstore.common.room import free_disk_bytes
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.data.directory import (
     FEATURES_FILE,
@@ -38,7 +40,6 @@ from kvstore.server.data.directory import (
     write_identity,
 )
 from kvstore.server.data.folders import StateFolders
-from kvstore.server.fsync import sync_directory
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
 from raft.errors import RaftError
@@ -135,8 +136,7 @@ def _check_place(place: Path) -> None:
 
 def _check_room(place: Path, part: Path, needed: int) -> None:
     """The store takes about as much as the file: it holds small values twice, but RocksDB compresses."""
-    found = os.statvfs(part)
-    free = found.f_bavail * found.f_frsize
+    free = free_disk_bytes(part)
     if free < needed + ROOM_BYTES:
         raise RestoreError(
             f"{place} needs about {needed} bytes of disk, {free} are free; free up space, or use another disk"

@@ -15,8 +15,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import final
 
+from kvstore.common.fsync import sync_directory, write_synced
 from kvstore.server.data.directory import LOST_ENTRIES_FILE, Identity, write_identity
-from kvstore.server.fsync import sync_directory, sync_file
 from kvstore.server.members.peers import Peers, endpoints_of
 from kvstore.server.replica import Replica
 from raft.errors import LostEntries
@@ -72,7 +72,6 @@ class RollbackGuard:
         )
         file = replica.config.data_dir / LOST_ENTRIES_FILE
         with suppress(OSError):  # the reason matters more than a second error
-            file.write_text(f"{reason}\n", encoding="utf-8")
-            sync_file(file)
+            write_synced(file, f"{reason}\n")
             sync_directory(file.parent)
         return RolledBack(reason)

@@ -33,10 +33,10 @@ from typing import Final, TypeAlias, final
 import structlog
 
 from kvstore.common.failpoints import fail_async
+from kvstore.common.fsync import sync_directory, sync_file
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import MvccStore, StoreError, StoreOptions
 from kvstore.server.data.folders import StateFolders
-from kvstore.server.fsync import sync_directory, sync_file
 from kvstore.server.members.peers import configuration_of
 from kvstore.state.cluster.members import ClusterTable
 from raft.snapshot import (

@@ -11,7 +11,6 @@ on the list never makes one; both wait for the cluster and then join it.
 
 import asyncio
 import json
-import os
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -21,8 +20,8 @@ from typing import Final
 
 import structlog
 
+from kvstore.common.fsync import replace_durably
 from kvstore.pb.peer_pb2 import Founder, MemberView
-from kvstore.server.fsync import sync_directory
 from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
 from kvstore.server.members.features import supports_level
 from kvstore.server.members.leader_calls import ChannelFactory
@@ -170,11 +169,4 @@ def _read_promise(path: Path) -> str:
 
 
 def _write_promise(path: Path, promise: str) -> None:
-    """Atomically and durably."""
-    temporary = path / f"{PROMISE_FILE}.new"
-    with temporary.open("w", encoding="utf-8") as file:
-        json.dump({"format": FORMAT, "initial_cluster": promise}, file)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path / PROMISE_FILE)
-    sync_directory(path)
+    replace_durably(path / PROMISE_FILE, json.dumps({"format": FORMAT, "initial_cluster": promise}))

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import structlog
 
+from kvstore.common.fsync import sync_directory
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.server.data.directory import (
@@ -30,7 +31,6 @@ from kvstore.server.data.directory import (
 from kvstore.server.data.folders import FolderError, StateFolders
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import RestoreError
-from kvstore.server.fsync import sync_directory
 from kvstore.server.recovery.new_cluster import drop_unfinished, next_lineage
 from kvstore.server.recovery.replay import opened, replay
 from kvstore.server.recovery.rescue import read_tail

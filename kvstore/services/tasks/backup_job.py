@@ -25,6 +25,7 @@ from kvstore.backup.complete.codec import BackupError, missing_key
 from kvstore.backup.complete.drivers import Forbidden
 from kvstore.backup.complete.pruning import prune_files
 from kvstore.backup.complete.timeline import Timeline
+from kvstore.common.fsync import sync_directory
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.server import KvServer
 
@@ -107,7 +108,7 @@ def _refuse_if_encrypted(bucket: Bucket, timeline: str) -> None:
 
 def _move(source: Path, target: Path) -> None:
     source.replace(target)
-    disk.sync_folder(target.parent)
+    sync_directory(target.parent)
 
 
 async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:

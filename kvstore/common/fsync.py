@@ -19,3 +19,19 @@ def sync_file(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def write_synced(path: Path, text: str) -> None:
+    """Write a small file and fsync it. Its directory entry is not durable yet."""
+    with path.open("w", encoding="utf-8") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def replace_durably(path: Path, text: str) -> None:
+    """Create or replace a small file atomically and durably."""
+    new = path.with_name(path.name + ".new")
+    write_synced(new, text)
+    new.replace(path)
+    sync_directory(path.parent)
