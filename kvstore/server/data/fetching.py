@@ -25,7 +25,7 @@ from kvstore.errors import TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
 from kvstore.server.data.snapshots import CorruptFile, FolderWriter
-from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE
+from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, Ask
 from raft.errors import MalformedMessage
 from raft.snapshot import SnapshotArrival, SnapshotFile, SnapshotHeader
 from raft.transport.snapshot_codec import decode_header, decode_piece, encode_header
@@ -33,7 +33,6 @@ from raft.types import SnapshotMeta
 
 log = structlog.get_logger(__name__)
 
-Ask: TypeAlias = Callable[[int, str, bytes, float], Awaitable[bytes]]  # as LeaderCalls.ask
 Watch: TypeAlias = Callable[[int], AbstractContextManager[object]]
 Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # as SnapshotReceiver.begin
 

@@ -21,17 +21,16 @@ from pathlib import Path
 from typing import Final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from kvstore.common.fsync import replace_durably, sync_directory
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
-from kvstore.server.data.fetching import Ask, fetch, into
+from kvstore.server.data.fetching import fetch, into
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.snapshots import FolderWriter
-from kvstore.server.members.leader_calls import HASH_KV, ChannelFactory, MemberChannels
+from kvstore.server.members.leader_calls import HASH_KV, Ask, ChannelFactory, MemberChannels, query
 from kvstore.server.members.static_join import hear
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import Member
@@ -94,13 +93,13 @@ async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
     revision = 0
     for member in others:
         first = await _hash(ask, member, 0)
-        if first is not None:
+        if not isinstance(first, KvError):
             values[member], revision = (first.hash, first.compact_revision), first.hash_revision
             break
     rest = [member for member in others if member not in values]
     answers = await asyncio.gather(*[_hash(ask, member, revision) for member in rest])
     for member, answer in zip(rest, answers, strict=True):
-        if answer is not None:
+        if not isinstance(answer, KvError):
             values[member] = answer.hash, answer.compact_revision
     [(most, count)] = Counter(values.values()).most_common(1) or [((0, 0), 0)]
     if count <= len(voters) // 2:
@@ -108,12 +107,10 @@ async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
     return [member for member, value in values.items() if value == most]
 
 
-async def _hash(ask: Ask, member: int, revision: int) -> HashKVResponse | None:
+async def _hash(ask: Ask, member: int, revision: int) -> HashKVResponse | KvError:
+    """An error means that the member is unreachable, or has found its own data to be corrupt."""
     request = HashKVRequest(revision=revision).SerializeToString()
-    try:
-        return HashKVResponse.FromString(await ask(member, HASH_KV, request, HASH_SECONDS))
-    except (KvError, DecodeError):  # it does not answer, or has found out by itself that it is damaged
-        return None
+    return await query(ask, member, HASH_KV, request, HASH_SECONDS, HashKVResponse)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,9 +127,7 @@ class Repair:
         path = self.config.data_dir
         marked = json.loads((path / DAMAGED).read_bytes())
         log.warning("repairing this member from its peers before serving", reason=marked["reason"])
-        while True:
-            if await self._try(marked["peer_urls"]):
-                break
+        while not await self._try(marked["peer_urls"]):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
         (path / SUSPECT).unlink(missing_ok=True)
         (path / DAMAGED).replace(path / REPAIRED)

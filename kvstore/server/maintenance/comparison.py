@@ -15,14 +15,12 @@ from functools import partial
 from typing import Final, final
 from zlib import crc32
 
-from google.protobuf.message import DecodeError
-
 from kvstore.errors import COMPACTED, MALFORMED, TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.range_hash import hash_keys, hash_ranges
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse, RangeHash
-from kvstore.server.members.leader_calls import HASH_RANGES, LeaderCalls
+from kvstore.server.members.leader_calls import HASH_RANGES, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 
@@ -151,14 +149,11 @@ class Comparison:
         return await self._ask(member, wanted)
 
     async def _ask(self, member: int, wanted: HashRangesRequest) -> HashRangesResponse | KvError:
-        try:
-            raw = await self._calls.ask(member, HASH_RANGES, wanted.SerializeToString(), RESPONSE_SECONDS)
-            answer = HashRangesResponse.FromString(raw)
-        except DecodeError:
-            return MALFORMED
-        except KvError as error:
-            return error
-        return answer if wanted.by_key or len(answer.ranges) == len(wanted.ends) else MALFORMED
+        request = wanted.SerializeToString()
+        answer = await query(self._calls.ask, member, HASH_RANGES, request, RESPONSE_SECONDS, HashRangesResponse)
+        if isinstance(answer, KvError) or wanted.by_key or len(answer.ranges) == len(wanted.ends):
+            return answer
+        return MALFORMED
 
     async def _answer(self, request: bytes) -> bytes:
         """Answer another member's call `HashRanges`. Raises KvError."""

@@ -17,11 +17,10 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from kvstore.common.histogram import HASHES_BY_REVISION
 from kvstore.common.room import require_disk
-from kvstore.errors import CORRUPT, MALFORMED, KvError
+from kvstore.errors import CORRUPT, KvError
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.store import StoreCorrupt
@@ -31,7 +30,7 @@ from kvstore.server.data import repair
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.comparison import NOBODY, Comparison, differing
 from kvstore.server.maintenance.task_hashes import TaskHashes
-from kvstore.server.members.leader_calls import HASH_KV, REPAIR, LeaderCalls
+from kvstore.server.members.leader_calls import HASH_KV, REPAIR, LeaderCalls, parse_request, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 
@@ -84,10 +83,7 @@ class Corruption:
 
     async def answer(self, request: bytes) -> bytes:
         """Answer another member's call `HashKV`. Raises KvError: CORRUPT when this member is damaged."""
-        try:
-            revision = HashKVRequest.FromString(request).revision
-        except DecodeError:
-            raise MALFORMED.fresh() from None
+        revision = parse_request(HashKVRequest, request).revision
         if revision > self._replica.store.current_revision:
             await self._replica.linearizable()  # the asking member has it, so it is on its way here
         return (await self._own(revision)).SerializeToString()
@@ -111,19 +107,11 @@ class Corruption:
                     erasures=view.erasures,
                 )
 
-    async def _ask(self, member: int, revision: int, timeout: float) -> MemberHash | KvError:
-        request = HashKVRequest(revision=revision).SerializeToString()
-        try:
-            return MemberHash.FromString(await self._calls.ask(member, HASH_KV, request, timeout))
-        except DecodeError:
-            return MALFORMED
-        except KvError as error:
-            return error
-
     async def _others(self, revision: int, timeout: float) -> dict[int, MemberHash | KvError]:
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
-        answers = await asyncio.gather(*[self._ask(member, revision, timeout) for member in members])
-        return dict(zip(members, answers, strict=True))
+        request = HashKVRequest(revision=revision).SerializeToString()
+        queries = [query(self._calls.ask, member, HASH_KV, request, timeout, MemberHash) for member in members]
+        return dict(zip(members, await asyncio.gather(*queries), strict=True))
 
     # Repair
 

@@ -19,7 +19,6 @@ from contextlib import suppress
 from typing import Final, final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
 from kvstore.backup.etcd.save import SnapshotFiles
@@ -36,7 +35,7 @@ from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import Erasure, ErasureProgress
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.members.features import FeatureGate
-from kvstore.server.members.leader_calls import ERASED, LeaderCalls
+from kvstore.server.members.leader_calls import ERASED, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.replica import Replica
@@ -106,25 +105,26 @@ class Eraser:
         return await asyncio.gather(*[self._ask(member.id) for member in self._peers.table()])
 
     async def _ask(self, member: int) -> ErasureProgress:
-        try:
-            is_own = member == self._replica.member_id
-            found = ErasureProgress.FromString(
-                await (self._answer(b"") if is_own else self._calls.ask(member, ERASED, b"", RESPONSE_SECONDS))
-            )
-        except DecodeError:
-            found = ErasureProgress(problem=MALFORMED.message)
-        except KvError:
-            found = ErasureProgress(problem="unreachable; it erases the values when it is back")
+        if member == self._replica.member_id:
+            found: ErasureProgress | KvError = self._progress()
+        else:
+            found = await query(self._calls.ask, member, ERASED, b"", RESPONSE_SECONDS, ErasureProgress)
+        if isinstance(found, KvError):
+            unreachable = "unreachable; it erases the values when it is back"
+            found = ErasureProgress(problem=found.message if found == MALFORMED else unreachable)
         found.member, found.name = member, self._peers.name_of(member)
         return found
 
     async def _answer(self, _: bytes) -> bytes:
+        return self._progress().SerializeToString()
+
+    def _progress(self) -> ErasureProgress:
         activity = "erasing the values" if self._store.erased < self._store.erasures else self._activity
         found = ErasureProgress(finished=self.finished, activity=activity, problem=self._problem)
         if self._store.erasures and any(name.startswith("state-") for name in self._other_folders()):
             found.finished, found.activity = 0, "receiving a snapshot"  # its sender may not have finished
         found.no_room = self._no_room()
-        return found.SerializeToString()
+        return found
 
     def _no_room(self) -> str:
         """Old and new files exist side by side for a while, in the worst case for the whole store."""

@@ -17,14 +17,13 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import MALFORMED, NO_LEADER, NOT_LEADER, TOO_MANY_REQUESTS, Code, KvError
+from kvstore.errors import NO_LEADER, NOT_LEADER, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb.command_pb2 import Invitation
 from kvstore.pb.peer_pb2 import JoinRequest, JoinResponse, MemberView
-from kvstore.server.members.leader_calls import JOIN, LeaderCalls, ask_members
+from kvstore.server.members.leader_calls import JOIN, LeaderCalls, ask_members, parse_request
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
-from kvstore.settings.config import ServerConfig
 from kvstore.state.checks import good_peer_urls
 from kvstore.state.cluster.members import token_hash
 from kvstore.state.command import Op
@@ -61,12 +60,10 @@ class Admission:
     async def answer(self, request: bytes) -> bytes:
         """Answer the call `Join`, which comes from a newcomer or from the member that it has asked."""
         replica = self._replica
-        try:
-            asked = JoinRequest.FromString(request)
-        except DecodeError:
-            raise MALFORMED.fresh() from None
+        asked = parse_request(JoinRequest, request)
         urls = good_peer_urls(asked.peer_urls)
-        if not asked.token and (replica.store.auth.enabled or asks_certificates(replica.config)):
+        tls = replica.config.client_tls
+        if not asked.token and (replica.store.auth.enabled or (tls is not None and tls.client_auth)):
             self._check_proven()
         if len(urls) > URLS_MAX:
             raise _refused(f"a member can have at most {URLS_MAX} peer URLs, not {len(urls)}")
@@ -128,13 +125,16 @@ class Admission:
             view = MemberView.FromString(await ask_members(url, CALL_BACK_SECONDS, self._transport.channel_factory))
         except (KvError, DecodeError) as error:
             reason = error.message if isinstance(error, KvError) else str(error)
+            leader = self._peers.name_of(self._replica.member_id)
             raise _refused(
-                f"the leader {self._name()} cannot reach the new member at {url}; correct its "
+                f"the leader {leader} cannot reach the new member at {url}; correct its "
                 f"--initial-advertise-peer-urls, --listen-peer-urls or the firewall ({reason})"
             ) from None
         if view.cluster_id:
+            is_own = view.cluster_id == self._replica.cluster_id
+            cluster = "this cluster" if is_own else f"another cluster, {view.cluster_id:x}"
             raise _refused(
-                f"{url} is the address of a member of {self._cluster(view.cluster_id)}, not of the new one; "
+                f"{url} is the address of a member of {cluster}, not of the new one; "
                 "correct its --initial-advertise-peer-urls"
             )
         if not ticket or view.ticket != ticket:
@@ -145,16 +145,6 @@ class Admission:
                 f"the cluster is at feature level {level}, which the new member's release does not support; "
                 "upgrade the new member"
             )
-
-    def _cluster(self, cluster_id: int) -> str:
-        return "this cluster" if cluster_id == self._replica.cluster_id else f"another cluster, {cluster_id:x}"
-
-    def _name(self) -> str:
-        return self._peers.name_of(self._replica.member_id)
-
-
-def asks_certificates(config: ServerConfig) -> bool:
-    return config.client_tls is not None and config.client_tls.client_auth
 
 
 def _refused(reason: str) -> KvError:

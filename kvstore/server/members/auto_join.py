@@ -25,7 +25,6 @@ from kvstore.server.members.leader_calls import JOIN, MEMBERS, SERVICE, ChannelF
 from kvstore.server.members.peers import ReportedMembers
 from kvstore.server.members.static_join import Joining, JoinRefused, other_peer_urls
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster.members import Member
 from raft.transport.grpc import SERVER_OPTIONS, address_of
 
 log = structlog.get_logger(__name__)
@@ -51,13 +50,7 @@ async def join(config: ServerConfig, channel_factory: ChannelFactory, server_fac
     request = JoinRequest(name=config.name, peer_urls=own, ticket=ticket, token=config.join_token).SerializeToString()
     async with serve_identity(config, server_factory, ticket):
         answer = await _ask(others, request, channel_factory)
-    return Joining(
-        cluster_id=answer.view.cluster_id,
-        member_id=answer.member_id,
-        first=[Member.of(one) for one in answer.view.first],
-        has_history=answer.view.has_history_state,
-        reported=ReportedMembers(answer.view),
-    )
+    return Joining.of(answer.view, answer.member_id)
 
 
 async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory) -> None:

@@ -4,24 +4,21 @@ import asyncio
 from typing import Final, final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import MemberChange
-from kvstore.pb.peer_pb2 import MembersRequest, MemberView
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.server.members.autopilot import Autopilot, Plan, Seen
 from kvstore.server.members.failure_detector import FailureDetector
-from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
+from kvstore.server.members.features import query_members
+from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
-from kvstore.state.cluster.members import Member
 
 log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 1.0
-RESPONSE_SECONDS: Final = 1.0
 
 
 @final
@@ -60,7 +57,9 @@ class AutopilotLoop:
         wanted = replica.cluster.voters_wanted()
         # What voters want matters only where some may have to give their votes away.
         asked = members if wanted else [one for one in members if one.is_learner]
-        views = dict(zip([one.id for one in asked], await asyncio.gather(*map(self._ask, asked)), strict=True))
+        connected = [one.id for one in asked if one.name and self._peers.connected_since(one.id) is not None]
+        # A member of an older release does not report these settings, and so gets no vote.
+        views = {one: view for one, view in (await query_members(self._calls, self._peers, connected)).items() if view}
         status = replica.node.status()
         if status.term != self._term:
             self._term, self._autopilot = status.term, self._new_autopilot()
@@ -84,17 +83,6 @@ class AutopilotLoop:
         for plan in self.plans:
             if (plan.promote or plan.demote) and replica.config.autopilot:
                 await self._carry_out(plan, {one.id: one.answers for one in seen if not one.is_learner})
-
-    async def _ask(self, member: Member) -> MemberView:
-        """What it wants. An older version does not say, and gets no vote."""
-        if not member.name or self._peers.connected_since(member.id) is None:
-            return MemberView()
-        try:
-            answer = await self._calls.ask(member.id, MEMBERS, MembersRequest().SerializeToString(), RESPONSE_SECONDS)
-            return MemberView.FromString(answer)
-        except (KvError, DecodeError) as error:
-            log.debug("could not query a member's autopilot settings", peer=member.name, reason=str(error))
-            return MemberView()
 
     async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
         """voters: whom the plan was made for, and whether each answered."""

@@ -15,7 +15,6 @@ import asyncio
 from typing import Final, NamedTuple, final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -24,7 +23,7 @@ from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.peer_pb2 import ClockResponse
 from kvstore.server.background import Background
 from kvstore.server.members.features import FeatureGate
-from kvstore.server.members.leader_calls import CLOCK, LeaderCalls
+from kvstore.server.members.leader_calls import CLOCK, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.server.requests.entry_clock import SKEW_MAX_NS, Bounds, EntryClock, Nanoseconds
@@ -218,15 +217,14 @@ class Clocks:
         self._asked.add(member)
         asked = self._monotonic()
         try:
-            answer = ClockResponse.FromString(await self._calls.ask(member, CLOCK, b"", RESPONSE_SECONDS))
-        except (KvError, DecodeError) as error:
-            if isinstance(error, KvError) and error.code is Code.UNIMPLEMENTED:
-                self._older.add(member)
-        else:
-            self._older.discard(member)
-            self._readings[member] = _Reading(answer.wall, asked, self._monotonic())
+            answer = await query(self._calls.ask, member, CLOCK, b"", RESPONSE_SECONDS, ClockResponse)
         finally:
             self._asked.discard(member)
+        if isinstance(answer, ClockResponse):
+            self._older.discard(member)
+            self._readings[member] = _Reading(answer.wall, asked, self._monotonic())
+        elif answer.code is Code.UNIMPLEMENTED:
+            self._older.add(member)
 
     async def _answer(self, _request: bytes) -> bytes:
         return ClockResponse(wall=self._replica.wall_clock()).SerializeToString()

@@ -18,14 +18,13 @@ from dataclasses import dataclass
 from typing import Final, final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from kvstore.errors import CANNOT_USE, NO_LEADER, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
-from kvstore.pb.peer_pb2 import MembersRequest, MemberView
+from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.background import Background
-from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
+from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
@@ -133,7 +132,8 @@ class FeatureGate:
         await self.catch_up()
         if self.has_level:
             return
-        for member, view in (await query_started(self._replica, self._calls, self._peers)).items():
+        started = [one.id for one in self._peers.table() if one.name and one.id != self._replica.member_id]
+        for member, view in (await query_members(self._calls, self._peers, started)).items():
             name = self._peers.name_of(member)
             if view is None and not feature.skips_unreachable:  # it may still be starting, so clients retry
                 raise _refusal(Code.UNAVAILABLE, feature, f"{name} is unreachable and may run an older release")
@@ -264,19 +264,14 @@ def _refusal(code: Code, feature: Feature, reason: str) -> KvError:
     return KvError(code, f"{CANNOT_USE}{feature.name} yet: member {reason}")
 
 
-async def query_started(replica: Replica, calls: LeaderCalls, peers: Peers) -> dict[int, MemberView | None]:
-    """Return what each other member that has ever started reports about itself, or None if it does not respond."""
-    started = [one.id for one in peers.table() if one.name and one.id != replica.member_id]
-    return await query_members(calls, peers, started)
-
-
 async def query_members(calls: LeaderCalls, peers: Peers, members: Iterable[int]) -> dict[int, MemberView | None]:
-    async def query(member: int) -> tuple[int, MemberView | None]:
-        request = MembersRequest().SerializeToString()
-        try:
-            return member, MemberView.FromString(await calls.ask(member, MEMBERS, request, QUERY_SECONDS))
-        except (KvError, DecodeError) as error:
-            log.debug("could not query a member's version", peer=peers.name_of(member), reason=str(error))
-            return member, None
+    """Return what each of these members reports about itself, or None if it does not respond."""
 
-    return dict(await asyncio.gather(*map(query, members)))
+    async def view_of(member: int) -> tuple[int, MemberView | None]:
+        view = await query(calls.ask, member, MEMBERS, b"", QUERY_SECONDS, MemberView)
+        if isinstance(view, KvError):
+            log.debug("could not query a member's version", peer=peers.name_of(member), reason=str(view))
+            return member, None
+        return member, view
+
+    return dict(await asyncio.gather(*map(view_of, members)))

@@ -16,15 +16,29 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, TypeAlias, TypeVar, final
 
-from kvstore.errors import NO_LEADER, NOT_LEADER, TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError, unimplemented
+from google.protobuf.message import DecodeError, Message
+
+from kvstore.errors import (
+    MALFORMED,
+    NO_LEADER,
+    NOT_LEADER,
+    TIMEOUT,
+    TIMEOUT_CONNECTION_LOST,
+    Code,
+    KvError,
+    unimplemented,
+)
 from kvstore.rpc import peer_calls
 from kvstore.server.replica import Replica
 from raft.transport.grpc import CHANNEL_OPTIONS, METADATA_KEYS, GrpcTransport, PeerIdentity
 
 Method: TypeAlias = Callable[[bytes], Awaitable[bytes]]  # raises KvError
 ChannelFactory: TypeAlias = Callable[[str, list[tuple[str, Any]]], Any]  # takes a peer's URL and options of gRPC
+
+Ask: TypeAlias = Callable[[int, str, bytes, float], Awaitable[bytes]]  # the signature of LeaderCalls.ask
+M = TypeVar("M", bound=Message)
 
 SERVICE: Final = "kvstore.v1.Leader"
 CHANGE_MEMBERS: Final = "ChangeMembers"
@@ -207,6 +221,24 @@ class GrpcLeaderCalls(LeaderCalls):
 
     async def close(self) -> None:
         await self._channels.close()
+
+
+def parse_request(kind: type[M], request: bytes) -> M:
+    """Decode another member's request. Raises KvError: MALFORMED."""
+    try:
+        return kind.FromString(request)
+    except DecodeError:
+        raise MALFORMED.fresh() from None
+
+
+async def query(ask: Ask, member: int, method: str, request: bytes, timeout: float, kind: type[M]) -> M | KvError:
+    """Return a member's decoded response, or the error in its place: MALFORMED if the response cannot be decoded."""
+    try:
+        return kind.FromString(await ask(member, method, request, timeout))
+    except DecodeError:
+        return MALFORMED
+    except KvError as error:
+        return error
 
 
 async def ask_members(url: str, timeout: float, channel_factory: ChannelFactory) -> bytes:

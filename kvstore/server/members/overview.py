@@ -9,12 +9,11 @@ from collections.abc import Callable
 from typing import Final, final
 
 import structlog
-from google.protobuf.message import DecodeError
 
-from kvstore.errors import Code, KvError
+from kvstore.errors import Code
 from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, PeerStatus, ShippingStatus, Standing
 from kvstore.server.members.autopilot_loop import AutopilotLoop
-from kvstore.server.members.leader_calls import LOOK, LeaderCalls
+from kvstore.server.members.leader_calls import LOOK, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.version import VERSION
@@ -50,7 +49,7 @@ class Overview:
             (answers, standing) if answers else await self._ask_through(member.id, reached)
             for member, (answers, standing) in zip(members, found, strict=True)
         ]
-        standings = sorted([standing for _, standing in found if standing is not None], key=_term)
+        standings = sorted([standing for _, standing in found if standing is not None], key=lambda one: one.term)
         newest = max([one.applied for one in standings], default=0)
         steps = {step.member: step.text for one in standings for step in one.next}  # the newest leader's count
         return [
@@ -69,27 +68,22 @@ class Overview:
         request = LookRequest(about=member).SerializeToString()
         for other in others:
             if other.member and any(link.answers for link in other.links if link.member == member):
-                try:
-                    answer = await self._calls.ask(other.member, LOOK, request, RESPONSE_SECONDS)
-                    return True, Standing.FromString(answer)
-                except (KvError, DecodeError) as error:
-                    log.debug(
-                        "could not query a member through a peer",
-                        peer=self._peers.name_of(other.member),
-                        reason=str(error),
-                    )
+                found = await query(self._calls.ask, other.member, LOOK, request, RESPONSE_SECONDS, Standing)
+                if isinstance(found, Standing):
+                    return True, found
+                peer = self._peers.name_of(other.member)
+                log.debug("could not query a member through a peer", peer=peer, reason=str(found))
         return False, None
 
     async def _ask(self, member: int) -> tuple[bool, Standing | None]:
         """Whether it answers, and what."""
         if member == self._replica.member_id:
             return True, self._standing()
-        try:
-            answer = await self._calls.ask(member, LOOK, LookRequest().SerializeToString(), RESPONSE_SECONDS)
-            return True, Standing.FromString(answer)
-        except (KvError, DecodeError) as error:
-            log.debug("could not query a member's status", peer=self._peers.name_of(member), reason=str(error))
-            return isinstance(error, KvError) and error.code is Code.UNIMPLEMENTED, None  # of an older version
+        found = await query(self._calls.ask, member, LOOK, b"", RESPONSE_SECONDS, Standing)
+        if isinstance(found, Standing):
+            return True, found
+        log.debug("could not query a member's status", peer=self._peers.name_of(member), reason=str(found))
+        return found.code is Code.UNIMPLEMENTED, None  # an older release is reachable, but lacks this RPC
 
     async def answer(self, request: bytes) -> bytes:
         """Answer the call `Look`."""
@@ -115,7 +109,3 @@ class Overview:
             next=[NextStep(member=plan.member, text=plan.text) for plan in self._autopilot.plans],
             shipping=self._shipping(),
         )
-
-
-def _term(standing: Standing) -> int:
-    return standing.term

@@ -21,15 +21,14 @@ from shlex import quote
 from typing import Final, final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from kvstore.common.urls import peer_url_problem
-from kvstore.errors import MALFORMED, NO_LEADER, KvError
+from kvstore.errors import NO_LEADER, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import MemberChange, MemberPublish
 from kvstore.pb.peer_pb2 import MemberRow, MembersRequest, MemberView
-from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls
+from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls, parse_request, query
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.replica import Replica
 from kvstore.state.cluster.members import ClusterTable, Member
@@ -360,15 +359,14 @@ class Peers:
 
     async def _exchange(self, node_id: NodeId) -> None:
         request = MembersRequest(view=self.view()).SerializeToString()
-        try:
-            view = MemberView.FromString(await self._calls.ask(node_id, MEMBERS, request, LOOK_UP_SECONDS))
-            self._zones[node_id] = view.zone
-            self._learn(view)
-        except (KvError, DecodeError) as error:
-            log.debug("could not query the member list", peer=self.name_of(node_id), reason=str(error))
-            if node_id in self._connected:
-                # Ask it again, since it is connected: one of us may not know the leader's address yet.
+        view = await query(self._calls.ask, node_id, MEMBERS, request, LOOK_UP_SECONDS, MemberView)
+        if isinstance(view, KvError):
+            log.debug("could not query the member list", peer=self.name_of(node_id), reason=str(view))
+            if node_id in self._connected:  # either member may not know the leader's address yet, so query again
                 self._ask([node_id])
+            return
+        self._zones[node_id] = view.zone
+        self._learn(view)
 
     def _learn(self, view: MemberView) -> None:
         """Take over the view if its member has applied more than we have, and more than the one that told us before."""
@@ -383,10 +381,7 @@ class Peers:
 
     async def answer(self, request: bytes) -> bytes:
         """Answer the call `Members`, which may also come from a member that is about to join."""
-        try:
-            asked = MembersRequest.FromString(request)
-        except DecodeError:
-            raise MALFORMED.fresh() from None
+        asked = parse_request(MembersRequest, request)
         if asked.HasField("view"):
             self._learn(asked.view)
         return self.view().SerializeToString()

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
 from shlex import quote
-from typing import Final
+from typing import Final, Self
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -35,7 +35,7 @@ class JoinRefused(Exception):
     """This process cannot join. The text says why and what to do."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Joining:
     """What a joining member has learnt from the others."""
 
@@ -44,6 +44,11 @@ class Joining:
     first: list[Member]  # the members that the cluster began with
     has_history: bool  # as ClusterTable.bootstrap takes it
     reported: ReportedMembers
+
+    @classmethod
+    def of(cls, view: MemberView, member_id: int) -> Self:
+        first = [Member.of(one) for one in view.first]
+        return cls(view.cluster_id, member_id, first, view.has_history_state, ReportedMembers(view))
 
 
 async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> Joining:
@@ -73,13 +78,10 @@ async def hear(
 
     more: other URLs to ask.
     """
-    urls = list(
-        dict.fromkeys(
-            [*other_peer_urls(config), *[url for url in more if url not in config.initial_advertise_peer_urls]]
-        )
-    )
+    more = [url for url in more if url not in config.initial_advertise_peer_urls]
+    urls = list(dict.fromkeys([*other_peer_urls(config), *more]))
     answers = [answer for answer in await _ask(urls, channel_factory) if answer.cluster_id == cluster_id]
-    return ReportedMembers(max(answers, key=_index)) if answers else None
+    return ReportedMembers(max(answers, key=lambda view: view.index)) if answers else None
 
 
 def other_peer_urls(config: ServerConfig) -> list[str]:
@@ -106,10 +108,6 @@ async def _ask(urls: list[str], channel_factory: ChannelFactory) -> list[MemberV
     return [answer for answer in answers if answer is not None]
 
 
-def _index(answer: MemberView) -> int:
-    return answer.index
-
-
 def _joining(config: ServerConfig, answers: list[MemberView]) -> Joining:
     clusters = {answer.cluster_id for answer in answers}
     if len(clusters) > 1:
@@ -117,7 +115,7 @@ def _joining(config: ServerConfig, answers: list[MemberView]) -> Joining:
             f"--initial-cluster names members of different clusters: {', '.join(f'{one:x}' for one in clusters)}; "
             "list only this member and the members of the cluster that it joins"
         )
-    newest = max(answers, key=_index)
+    newest = max(answers, key=lambda view: view.index)
     urls = sorted(config.initial_advertise_peer_urls)
     own = next((row for row in newest.members if sorted(row.member.peerURLs) == urls), None)
     client_urls = [url for row in newest.members if row is not own for url in row.member.clientURLs]
@@ -132,10 +130,4 @@ def _joining(config: ServerConfig, answers: list[MemberView]) -> Joining:
         )
     if own.instance:
         raise JoinRefused(lost_data(f"{own.member.ID:x}", own.member.name, own.member.peerURLs, client_urls))
-    return Joining(
-        cluster_id=newest.cluster_id,
-        member_id=own.member.ID,
-        first=[Member.of(one) for one in newest.first],
-        has_history=newest.has_history_state,
-        reported=ReportedMembers(newest),
-    )
+    return Joining.of(newest, own.member.ID)
