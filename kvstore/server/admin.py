@@ -20,7 +20,6 @@ import socket
 import stat
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import asdict, fields, is_dataclass
 from enum import Enum
 from pathlib import Path
@@ -53,16 +52,15 @@ class AdminSocket:
     def __init__(self, path: Path, server: KvServer, lag: LoopLag) -> None:
         self._path = path
         self._member = server
-        self._lag = lag
         self._listener: asyncio.Server | None = None
         self._connections: set[asyncio.StreamWriter] = set()
         self._commands: dict[str, Command] = {
-            "failpoints": self._failpoints,
+            "failpoints": lambda _: {"failpoints": [asdict(point) for point in listing()]},
             "set": self._set,
             "clear": self._clear,
             "status": self._status,
-            "lag": self._report_lag,
-            "tasks": self._tasks,
+            "lag": lambda _: lag.take(),
+            "tasks": lambda _: {"tasks": sorted(map(_task_line, asyncio.all_tasks()))},
         }
 
     async def start(self) -> None:
@@ -79,8 +77,7 @@ class AdminSocket:
         self._listener.close()
         for writer in list(self._connections):
             writer.close()
-        with suppress(FileNotFoundError):
-            self._path.unlink()
+        self._path.unlink(missing_ok=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._connections) >= CONNECTIONS_MAX:
@@ -111,9 +108,6 @@ class AdminSocket:
 
     # Commands
 
-    def _failpoints(self, _: Request) -> dict[str, Any]:
-        return {"failpoints": [asdict(point) for point in listing()]}
-
     def _set(self, request: Request) -> dict[str, Any]:
         name, actions = _text(request, "name"), _text(request, "actions")
         arm(name, actions)
@@ -139,12 +133,6 @@ class AdminSocket:
             "waiting_requests": member.waiting_requests,
             "clock": {"wall_ns": time.time_ns(), "monotonic_ns": time.monotonic_ns()},
         }
-
-    def _report_lag(self, _: Request) -> dict[str, Any]:
-        return self._lag.take()
-
-    def _tasks(self, _: Request) -> dict[str, Any]:
-        return {"tasks": sorted([_task_line(task) for task in asyncio.all_tasks()])}
 
 
 def _plain(value: object) -> Any:

@@ -14,11 +14,8 @@ class Background:
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = asyncio.get_running_loop().create_task(work)
         self._running[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._running.pop)
         return task
-
-    def _ended(self, task: "asyncio.Task[None]") -> None:
-        self._running.pop(task, None)
 
     async def stop(self) -> None:
         """Cancel them all, and return when they have ended."""

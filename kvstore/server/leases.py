@@ -47,7 +47,7 @@ from kvstore.server.lessor import CHECKPOINTED, REVOKING, SLOT_SECONDS, Due, Les
 from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES, TIME_TO_LIVE, LeaderCalls
 from kvstore.server.replica import Replica
 from kvstore.server.requests.linger import BatchLinger
-from kvstore.server.requests.proposal import Proposal
+from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
@@ -307,7 +307,7 @@ class Leases:
         """Keep-alives that a follower has forwarded."""
         answer: asyncio.Future[list[int] | KvError] = asyncio.get_running_loop().create_future()
         ids = list(KeepAliveLeasesRequest.FromString(request).ids)
-        self.keep_alive(ids, lambda ttls: None if answer.done() else answer.set_result(ttls), forwarded=True)
+        self.keep_alive(ids, Answer(answer), forwarded=True)
         ttls = await answer
         if isinstance(ttls, KvError):
             raise ttls.fresh()

@@ -37,6 +37,7 @@ from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.server.auth import Auth
+from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
 from kvstore.server.data.catching_up import CatchUp
 from kvstore.server.data.directory import OpenMember
@@ -95,6 +96,12 @@ INLINE_BYTES_MAX: Final = 64 << 10  # a larger save of the log takes long enough
 PUBLISH_RETRY_SECONDS: Final = 0.5
 
 
+def _watch_limits(config: ServerConfig) -> WatchLimits:
+    return WatchLimits(
+        response_bytes_max=config.max_request_bytes, progress_seconds=config.watch_progress_notify_interval
+    )
+
+
 def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
     return NodeConfig(
         core=Config(
@@ -120,7 +127,7 @@ class KvServer:
     on_results: Callable[[], None] = staticmethod(lambda: None)  # called when clients have been answered
     leader_changes = 0  # how often a new leader became known
     _role = Role.FOLLOWER
-    _leader_id = NO_NODE
+    leader_id = NO_NODE  # while no leader is known
     _leader_since = 0.0  # when the current leader became known, in the seconds of `now`
     _beat: asyncio.TimerHandle | None = None
 
@@ -196,8 +203,8 @@ class KvServer:
         )
         self._listen()
         self.reads = ReadBarrier(self.node, config.request_timeout, self._timeout_error)
-        self._term = member.loaded.hard_state.term
-        self._tasks: list[asyncio.Task[None]] = []
+        self.raft_term = member.loaded.hard_state.term
+        self._background = Background()
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     def _make_batcher(self, bootstraps_with_features: bool) -> Batcher:
@@ -258,21 +265,12 @@ class KvServer:
     # For services
 
     @property
-    def leader_id(self) -> int:
-        """0 when none is known."""
-        return self._leader_id
-
-    @property
     def has_leader(self) -> bool:
-        return self._leader_id != NO_NODE
+        return self.leader_id != NO_NODE
 
     @property
     def leads(self) -> bool:
-        return self._leader_id == self.member_id
-
-    @property
-    def raft_term(self) -> int:
-        return self._term
+        return self.leader_id == self.member_id
 
     def status(self) -> Status:
         return self.node.status()
@@ -288,7 +286,7 @@ class KvServer:
 
     def header_message(self, revision: int) -> rpc_pb2.ResponseHeader:
         return rpc_pb2.ResponseHeader(
-            cluster_id=self.cluster_id, member_id=self.member_id, revision=revision, raft_term=self._term
+            cluster_id=self.cluster_id, member_id=self.member_id, revision=revision, raft_term=self.raft_term
         )
 
     def propose(self, proposals: list[Proposal]) -> None:
@@ -416,9 +414,7 @@ class KvServer:
             self._beat.cancel()
         await self.shipper.stop()
         await self.node.stop()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._background.stop()
         await self.membership.stop()
         await self.features.stop()
         self.catching_up.stop()
@@ -438,16 +434,13 @@ class KvServer:
             self._failed.set_result(error)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        task.add_done_callback(self._task_ended)
-        self._tasks.append(task)
+        self._background.start(work).add_done_callback(self._task_ended)
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         """An error in a background task ends the process instead of passing unnoticed."""
-        if not task.cancelled():
-            error = task.exception()
-            if error is not None and not isinstance(error, Stopped):
-                self.fail(error)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, Stopped):
+            self.fail(error)
 
     async def _watch_node(self) -> None:
         error = await self.node.wait_failed()
@@ -521,7 +514,7 @@ class KvServer:
     # Called by the node
 
     def _changed(self, status: Status) -> None:
-        self._term = status.term
+        self.raft_term = status.term
         self.headers.set_term(status.term)
         if status.role is not self._role:
             if status.role is Role.LEADER:
@@ -532,8 +525,8 @@ class KvServer:
                 log.info("campaigning", term=status.term)
             self._role = status.role
         self.leases.role_changed(status.role is Role.LEADER, status.term)
-        if status.leader_id != self._leader_id:
-            before, self._leader_id = self._leader_id, status.leader_id
+        if status.leader_id != self.leader_id:
+            before, self.leader_id = self.leader_id, status.leader_id
             if status.leader_id == NO_NODE:
                 log.warning("lost leader", leader=self.peers.name_of(before), term=status.term)
             else:
@@ -552,12 +545,6 @@ class KvServer:
         if self.leads:
             alone = len(connected) + 1 <= len(self.peers.table()) // 2
             return TIMEOUT_CONNECTION_LOST if alone else TIMEOUT
-        if self._leader_id != NO_NODE and self._leader_id not in connected:
+        if self.leader_id != NO_NODE and self.leader_id not in connected:
             return TIMEOUT_CONNECTION_LOST
         return TIMEOUT
-
-
-def _watch_limits(config: ServerConfig) -> WatchLimits:
-    return WatchLimits(
-        response_bytes_max=config.max_request_bytes, progress_seconds=config.watch_progress_notify_interval
-    )

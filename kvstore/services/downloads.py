@@ -11,13 +11,13 @@ from typing import Final, TypeVar
 import structlog
 
 from kvstore.errors import Code, KvError
+from kvstore.server.data.backups import STALL_SECONDS
 from kvstore.server.server import KvServer
 
 log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-STALL_SECONDS: Final = 600.0
 ERASURE_STALL_SECONDS: Final = 10.0  # an erasure cannot finish while the files exist
 CHECK_SECONDS: Final = 1.0
 

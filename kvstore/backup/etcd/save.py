@@ -15,13 +15,15 @@ import asyncio
 import hashlib
 import os
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from contextlib import aclosing, asynccontextmanager, closing
+from functools import partial
 from itertools import chain, count
 from pathlib import Path
 from typing import IO, Final, final
 
 import structlog
+from google.protobuf.message import Message
 
 from kvstore.backup.etcd import schema, ttls
 from kvstore.backup.etcd.bbolt.writer import HEAD_BYTES, BboltWriter
@@ -149,34 +151,29 @@ class Pinned:
             found |= {schema.SCHEDULED_COMPACTION: compacted, schema.FINISHED_COMPACTION: compacted}
         return found
 
-    def members_rows(self) -> dict[bytes, bytes]:
-        return {
+    def small_buckets(self) -> dict[bytes, dict[bytes, bytes]]:
+        """Return the rows of the buckets that fit into memory."""
+        auth, enabled = self.auth, b"\1" if self.auth.enabled else b"\0"
+        members = {
             schema.member_row(one.id): schema.member(one.id, one.name, one.peer_urls, one.client_urls, one.is_learner)
             for one in self.members
         }
-
-    def auth_rows(self) -> dict[bytes, bytes]:
         return {
-            schema.AUTH_ENABLED: b"\1" if self.auth.enabled else b"\0",
-            schema.AUTH_REVISION: schema.pack_u64(self.auth.revision),
+            schema.META: self.meta(),
+            schema.MEMBERS: members,
+            schema.MEMBERS_REMOVED: {schema.member_row(id_): schema.REMOVED for id_ in self.removed},
+            schema.AUTH: {schema.AUTH_ENABLED: enabled, schema.AUTH_REVISION: schema.pack_u64(auth.revision)},
+            schema.AUTH_USERS: _by_name(auth.users),
+            schema.AUTH_ROLES: _by_name(auth.roles),
+            schema.ALARM: {alarm.SerializeToString(): b"" for alarm in self.alarms},
+            schema.CLUSTER: {},
         }
-
-    def user_rows(self) -> dict[bytes, bytes]:
-        return {name.encode(): user.SerializeToString(deterministic=True) for name, user in self.auth.users.items()}
-
-    def role_rows(self) -> dict[bytes, bytes]:
-        return {name.encode(): role.SerializeToString(deterministic=True) for name, role in self.auth.roles.items()}
 
     async def lease_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         # Rows must be in the order of their bytes. Those of the store are, and have ids in the same encoding.
         async for leases in read_leases(self.view):
-            yield [
-                (
-                    schema.lease_row(lease),
-                    Lease(ID=lease, TTL=row.ttl, RemainingTTL=row.remaining).SerializeToString(),
-                )
-                for lease, row in leases
-            ]
+            found = [Lease(ID=lease, TTL=row.ttl, RemainingTTL=row.remaining) for lease, row in leases]
+            yield [(schema.lease_row(one.ID), one.SerializeToString()) for one in found]
 
     async def task_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         scan = self.view.scan(rows.TASK, rows.after(rows.TASK))
@@ -217,6 +214,10 @@ class Pinned:
                 yield found
 
 
+def _by_name(messages: Mapping[str, Message]) -> dict[bytes, bytes]:
+    return {name.encode(): one.SerializeToString(deterministic=True) for name, one in messages.items()}
+
+
 @final
 class SnapshotFiles:
     """Makes the snapshot files of a member. Only for the thread of its event loop."""
@@ -250,11 +251,8 @@ class SnapshotFiles:
 
     async def _make(self, spooled: SpooledFile) -> None:
         spooled.check_room(self._store.size_bytes())
-        pinned = Pinned(self._store, self._cluster)
-        try:
+        with closing(Pinned(self._store, self._cluster)) as pinned:
             await self._write(pinned, spooled)
-        finally:
-            pinned.close()
         spooled.storage_version = pinned.storage_version
         log.info("made a snapshot file", revision=pinned.view.current_revision, bytes=spooled.size)
 
@@ -262,16 +260,7 @@ class SnapshotFiles:
         await pinned.select_events()
         writer = BboltWriter()
         at = HEAD_BYTES
-        for bucket, found in (
-            (schema.META, pinned.meta()),
-            (schema.MEMBERS, pinned.members_rows()),
-            (schema.MEMBERS_REMOVED, {schema.member_row(id_): schema.REMOVED for id_ in pinned.removed}),
-            (schema.AUTH, pinned.auth_rows()),
-            (schema.AUTH_USERS, pinned.user_rows()),
-            (schema.AUTH_ROLES, pinned.role_rows()),
-            (schema.ALARM, {alarm.SerializeToString(): b"" for alarm in pinned.alarms}),
-            (schema.CLUSTER, {}),
-        ):
+        for bucket, found in pinned.small_buckets().items():
             writer.begin(bucket)
             for key, value in sorted(found.items()):
                 writer.add(key, value)
@@ -308,7 +297,7 @@ async def blobs(spooled: SpooledFile) -> AsyncGenerator[tuple[bytes, int], None]
     digest = hashlib.sha256()
     sent = 0
     while sent < spooled.size:
-        piece = await in_thread(lambda at=sent: spooled.read(at))  # type: ignore[misc]
+        piece = await in_thread(partial(spooled.read, sent))
         for start in range(0, len(piece), BLOB_BYTES):
             blob = piece[start : start + BLOB_BYTES]
             digest.update(blob)

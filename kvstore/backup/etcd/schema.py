@@ -39,7 +39,6 @@ META: Final = b"meta"
 TASKS: Final = b"kvstoreTasks"  # present only if tasks have been used; etcd and its tools ignore it
 MESSAGES: Final = b"kvstoreMessages"  # present only if there are any
 TTLS: Final = b"kvstoreTtls"  # likewise
-BUCKETS: Final = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, CLUSTER, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META)
 
 CONSISTENT_INDEX: Final = b"consistent_index"
 TERM: Final = b"term"

@@ -29,7 +29,7 @@ from kvstore.version import VERSION
 log = structlog.get_logger(__name__)
 
 BACKUPS_MAX: Final = 2  # at the same time; each takes up to a core
-STALL_SECONDS: Final = 600.0
+STALL_SECONDS: Final = 600.0  # without a read, after which a backup or a download (services/downloads.py) is abandoned
 CHECK_SECONDS: Final = 0.25
 CONFIRM_SECONDS: Final = 3.0  # how long to wait for a majority to confirm that this member is up to date
 
@@ -75,7 +75,7 @@ class _Checkpoint:
         return data
 
     async def guard(self) -> None:
-        """Abandon the backup before it harms the member."""
+        """Abandon the backup if the disk gets full or nothing is read, also if its reader is an upload that hangs."""
         try:
             while time.monotonic() - self.read_at < STALL_SECONDS:
                 await asyncio.sleep(CHECK_SECONDS)

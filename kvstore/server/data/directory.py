@@ -85,7 +85,7 @@ class BootstrapError(Exception):
     """This process must not use this directory. The text says why and what to do."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Identity:
     """The content of member.json. Ids have 64 bits and are never 0."""
 
@@ -116,6 +116,10 @@ class OpenMember:
     def release(self) -> None:
         """Release the lock. Close storage and store before."""
         os.close(self.lock)
+
+
+def new_identity(config: ServerConfig, cluster: int, member: int, instance: int) -> Identity:
+    return Identity(FORMAT, cluster, member, config.name, instance, boot=0, bootstrapped=False)
 
 
 def random_instance() -> int:
@@ -307,15 +311,7 @@ def _identify(
         own, cluster = joining.member_id, joining.cluster_id
     if found is None:
         _check_empty(path)
-        found = Identity(
-            format=FORMAT,
-            cluster_id=cluster,
-            member_id=own,
-            name=config.name,
-            instance=new_instance(),
-            boot=0,
-            bootstrapped=False,
-        )
+        found = new_identity(config, cluster, own, new_instance())
     elif not found.bootstrapped:
         found = replace(found, cluster_id=cluster, member_id=own, name=config.name)
     fail("startBeforeIdentity")

@@ -12,9 +12,9 @@ earlier, no member can mistake the remains for a data directory, and the next at
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -26,15 +26,14 @@ from kvstore.common.room import free_disk_bytes
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.data.directory import (
     FEATURES_FILE,
-    FORMAT,
     LOCK_FILE,
     LOG_DIRECTORY,
     PART,
     RESTORED_DIRECTORY,
     BootstrapError,
-    Identity,
     adopt_restored,
     first_members,
+    new_identity,
     random_instance,
     take_lock,
     write_identity,
@@ -68,7 +67,6 @@ def restore(
     skip_hash_check: bool = False,
     bump: int = 0,
     told: OnProgress = lambda _: None,
-    new_instance: Callable[[], int] = random_instance,
 ) -> Restored:
     """Create config.data_dir from the file at `path`. Blocks. Raises RestoreError.
 
@@ -86,7 +84,7 @@ def restore(
         except BboltError as error:
             raise RestoreError(str(file.unusable(path, error))) from error
         cluster = cluster_id([member.id for member in members])
-        own = complete_directory(config, part, cluster, load.INDEX, load.TERM, new_instance())
+        own = complete_directory(config, part, cluster, load.INDEX, load.TERM)
     return Restored(cluster, own, loaded)
 
 
@@ -152,7 +150,7 @@ def _remove_rest(part: Path) -> None:
             path.unlink()
 
 
-def complete_directory(config: ServerConfig, part: Path, cluster: int, index: int, term: int, instance: int) -> int:
+def complete_directory(config: ServerConfig, part: Path, cluster: int, index: int, term: int) -> int:
     """Add a log and an identity to a directory that has the state after entry index@term. Returns the member's id."""
     members = first_members(config)
     own = next(member.id for member in members if member.name == config.name)
@@ -164,28 +162,14 @@ def complete_directory(config: ServerConfig, part: Path, cluster: int, index: in
     finally:
         storage.close()
     (part / FEATURES_FILE).touch()
-    write_identity(
-        part,
-        Identity(
-            format=FORMAT,
-            cluster_id=cluster,
-            member_id=own,
-            name=config.name,
-            instance=instance,
-            boot=0,
-            bootstrapped=True,
-        ),
-    )
+    identity = new_identity(config, cluster, own, random_instance())
+    write_identity(part, replace(identity, bootstrapped=True))
     return own
 
 
 def _build_store(folder: Path, members: list[Member], path: Path, bump: int, told: OnProgress) -> load.Loaded:
-    with file.open_database(path) as reader:
-        store = MvccStore.open(folder)
-        try:
-            ClusterTable(store).bootstrap(members)
-            loaded = load.load(reader, store, bump, told)
-            asyncio.run(store.flush())
-        finally:
-            store.close()
+    with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
+        ClusterTable(store).bootstrap(members)
+        loaded = load.load(reader, store, bump, told)
+        asyncio.run(store.flush())
     return loaded

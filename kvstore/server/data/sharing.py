@@ -12,6 +12,7 @@ raft's snapshots.
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, final
 
 from kvstore.common.failpoints import fail_async
@@ -33,13 +34,13 @@ OPEN_MAX: Final = 4
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
 
 
-class _Given:
+@dataclass(slots=True)
+class _Shared:
     """A checkpoint that another member reads."""
 
-    def __init__(self, reader: FolderReader, end: Callable[[bool], None], timer: asyncio.TimerHandle) -> None:
-        self.reader = reader
-        self.end = end  # as PeerTraffic.begin returns it
-        self.timer = timer
+    reader: FolderReader
+    end: Callable[[bool], None]  # ends the transfer in the metrics (PeerTraffic.begin)
+    timer: asyncio.TimerHandle
 
 
 @final
@@ -51,7 +52,7 @@ class StateSource:
         self._snapshots = snapshots
         self._pace = Pace(replica.config.snapshot_bytes_per_second)
         self._traffic = traffic
-        self._open: dict[int, _Given] = {}  # by number
+        self._open: dict[int, _Shared] = {}  # by number
         self._number = 0
         calls.methods[OPEN_STATE] = self._answer_open
         calls.methods[READ_STATE] = self._answer_read
@@ -67,7 +68,7 @@ class StateSource:
         reader = await self._snapshots.take()
         self._number += 1
         end = self._traffic.begin("send", asked.member)
-        self._open[self._number] = _Given(reader, end, self._until_forgotten(self._number))
+        self._open[self._number] = _Shared(reader, end, self._close_later(self._number))
         header = SnapshotHeader(reader.meta, self._replica.member_id, self._replica.node.term, reader.files)
         return OpenStateResponse(number=self._number, header=encode_header(header)).SerializeToString()
 
@@ -93,12 +94,12 @@ class StateSource:
         return ReadStateResponse(piece=encode_piece(Piece(wanted.file, wanted.offset, data))).SerializeToString()
 
     async def _read(self, wanted: ReadStateRequest) -> bytes:
-        given = self._open.get(wanted.number)
-        if given is None or wanted.file >= len(given.reader.files):
+        shared = self._open.get(wanted.number)
+        if shared is None or wanted.file >= len(shared.reader.files):
             return b""
-        given.timer.cancel()
-        given.timer = self._until_forgotten(wanted.number)
-        reader = given.reader
+        shared.timer.cancel()
+        shared.timer = self._close_later(wanted.number)
+        reader = shared.reader
         file = reader.files[wanted.file]
         size = min(PIECE_BYTES_MAX, file.size - wanted.offset)
         return await in_thread(lambda: reader.read(file.name, wanted.offset, size)) if size > 0 else b""
@@ -108,15 +109,15 @@ class StateSource:
             return b""
         return await in_thread(lambda: self._snapshots.read_used(wanted.name, wanted.size, wanted.offset))
 
-    def _until_forgotten(self, number: int) -> asyncio.TimerHandle:
+    def _close_later(self, number: int) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(KEEP_SECONDS, self._close, number)
 
     def _close(self, number: int, arrived: bool = False) -> None:
-        given = self._open.pop(number, None)
-        if given is not None:
-            given.timer.cancel()
-            given.end(arrived)
-            self._snapshots.remove(given.reader)
+        shared = self._open.pop(number, None)
+        if shared is not None:
+            shared.timer.cancel()
+            shared.end(arrived)
+            self._snapshots.remove(shared.reader)
 
     def stop(self) -> None:
         for number in list(self._open):

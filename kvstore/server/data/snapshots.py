@@ -25,6 +25,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -256,10 +257,8 @@ class FolderWriter(SnapshotWriter):
             store = MvccStore.open(self.folder, replace(self._options, engine=self._options.peek))
         except StoreError as error:
             raise SnapshotFailed(str(error)) from error
-        try:
+        with closing(store):
             found = (store.applied_index, store.applied_term, ClusterTable(store).cluster_id, configuration_of(store))
-        finally:
-            store.close()
         expected = (meta.index, meta.term, self._cluster_id, (meta.configuration, meta.context))
         if found != expected:
             raise SnapshotFailed(f"the snapshot holds {found}, and was announced as {expected}")

@@ -3,14 +3,15 @@
     periodic   samples the revision at least ten times an hour, and compacts to the one that was newest a period ago
     revision   every five minutes compacts to the newest revision minus the number to keep
 
-Both policies are told the time and the revision. All members take samples, so that a new leader has them too. Only the
-leader proposes, and what it proposes is an ordinary compaction. It is off by default; reclaim.py compacts when
-the quota requires it.
+A policy's `tick` gets the monotonic time and the newest revision, and returns the revision to compact to, or 0. `done`
+reports that this compaction has succeeded. All members take samples, so that a new leader has them too. Only the leader
+proposes, and what it proposes is an ordinary compaction. It is off by default; reclaim.py compacts when the quota
+requires it.
 """
 
 import asyncio
 from collections import deque
-from typing import Final, Protocol, final
+from typing import Final, final
 
 import structlog
 
@@ -28,22 +29,12 @@ SAMPLES: Final = 10  # per period, or per hour if that is shorter
 REVISION_SECONDS: Final = 300.0
 
 
-class Policy(Protocol):
-    seconds: float  # between two ticks
-
-    def tick(self, now: float, revision: int) -> int:
-        """The revision to compact to now, 0 for none. now: monotonic seconds. revision: the newest one."""
-
-    def done(self, now: float, revision: int) -> None:
-        """The compaction to this revision has been done."""
-
-
 @final
 class Periodic:
     """Keeps the last `period` seconds."""
 
     def __init__(self, period: float, now: float) -> None:
-        self.seconds = min(period, HOUR) / SAMPLES
+        self.seconds = min(period, HOUR) / SAMPLES  # between two ticks
         self._period = period
         self._samples: deque[int] = deque(maxlen=round(period / self.seconds) + 1)  # the first one is a period old
         self._last = 0
@@ -74,6 +65,9 @@ class Newest:
 
     def done(self, now: float, revision: int) -> None:
         self._last = revision
+
+
+Policy = Periodic | Newest
 
 
 def policy(config: ServerConfig, now: float) -> Policy | None:

@@ -14,6 +14,7 @@ then do they compute the cost of each request.
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Final, TypeVar, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
@@ -101,7 +102,7 @@ class Quota:
         for call, request in calls:
             bytes_ = cost(request)
             if bytes_ and self._used + bytes_ >= self.flag and not (is_raised and call.text(IDEMPOTENCY_KEY)):
-                self._raise(_Refusal(call))
+                self._raise(partial(call.fail, NO_SPACE))
             else:
                 fitting.append((call, request))
         return fitting
@@ -114,12 +115,3 @@ class Quota:
             done()
 
         self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, raised)
-
-
-@final
-class _Refusal:
-    def __init__(self, call: Call) -> None:
-        self._call = call
-
-    def __call__(self) -> None:
-        self._call.fail(NO_SPACE)

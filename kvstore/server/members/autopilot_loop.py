@@ -59,7 +59,8 @@ class AutopilotLoop:
         asked = members if wanted else [one for one in members if one.is_learner]
         connected = [one.id for one in asked if one.name and self._peers.connected_since(one.id) is not None]
         # A member of an older release does not report these settings, and so gets no vote.
-        views = {one: view for one, view in (await query_members(self._calls, self._peers, connected)).items() if view}
+        found = await query_members(self._calls, self._peers, connected)
+        views = {one: view for one, view in found.items() if view is not None}
         status = replica.node.status()
         if status.term != self._term:
             self._term, self._autopilot = status.term, self._new_autopilot()

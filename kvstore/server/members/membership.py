@@ -68,6 +68,9 @@ VOTERS_MAX: Final = 100  # that can be wanted, as --voters-max
 SEEN_SECONDS: Final = 1.0  # how long the asked member waits to apply the change itself
 
 
+Ids = tuple[int, ...]
+
+
 @final
 class Membership:
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, failure_detector: FailureDetector) -> None:
@@ -87,7 +90,7 @@ class Membership:
 
     def check_quorum(self, learner: bool) -> None:
         """Refuse an addition without a quorum at once and with its reason, instead of timing out. Raises KvError."""
-        if not self._reaches_quorum():
+        if self._connected_voters(0) <= len(self._voters()) // 2:
             self._check_quorum_of_new(learner)
 
     async def change(self, change: MemberChange) -> ChangeMembersResponse:
@@ -177,8 +180,7 @@ class Membership:
             added = Member(id=new, peer_urls=tuple(peer_urls), is_learner=True)
             if sum([member.is_learner for member in self._peers.table()]) >= JOINED_LEARNERS_MAX:
                 await self._remove(self._longest_unreachable_learner())
-            change = MemberChange(op=MemberChange.ADD, member=added.message())
-            await self._configure(_added(change))
+            await self._configure(MemberChange(op=MemberChange.ADD, member=added.message()), learners=(new,))
             return added.id
 
     def _longest_unreachable_learner(self) -> int:
@@ -200,13 +202,11 @@ class Membership:
         """Give the vote of a silent voter to a learner, in one change. The voter becomes a learner. Raises KvError."""
         async with self._turn():
             self._check_promote(learner)
-            if unreachable not in [voter.id for voter in self._peers.voters()] or self._failure_detector.is_reached(
-                unreachable
-            ):
+            is_voter = unreachable in [voter.id for voter in self._peers.voters()]
+            if not is_voter or self._failure_detector.is_reached(unreachable):
                 raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {unreachable:x} is not an unreachable voter")
             promotion = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner), replaces=unreachable)
-            context = promotion.SerializeToString(deterministic=True)
-            await self._configure(ConfigurationChange(voters=(learner,), learners=(unreachable,), context=context))
+            await self._configure(promotion, voters=(learner,), learners=(unreachable,))
             log.info("replaced an unreachable voter with a learner", learner=f"{learner:x}", voter=f"{unreachable:x}")
 
     async def demote(self, voter: int, seen: dict[int, bool]) -> None:
@@ -220,8 +220,7 @@ class Membership:
             # Versions that do not know this change see a promotion of the leader, which has a vote already.
             own = rpc_pb2.Member(ID=self._replica.member_id)
             demotion = MemberChange(op=MemberChange.PROMOTE, member=own, replaces=voter)
-            context = demotion.SerializeToString(deterministic=True)
-            await self._configure(ConfigurationChange(learners=(voter,), context=context))
+            await self._configure(demotion, learners=(voter,))
             log.info("demoted a voter to learner", member=f"{voter:x}")
 
     async def want_voters(self, count: int) -> None:
@@ -270,50 +269,41 @@ class Membership:
             await asyncio.shield(self._detach(replica.propose_one(Op.MEMBER_UPDATE, update.SerializeToString())))
         elif op == MemberChange.ADD:
             change.member.ID = self._check_add(list(change.member.peerURLs), change.member.isLearner)
-            added = _added(change)
-            if change.member.isLearner or len(self._peers.voters()) > 1:
-                await self._configure(added)
+            if change.member.isLearner:
+                await self._configure(change, learners=(change.member.ID,))
+            elif len(self._peers.voters()) > 1:
+                await self._configure(change, voters=(change.member.ID,))
             else:
-                await self._add_second_voter(added)
+                await self._add_second_voter(change)
         elif op == MemberChange.REMOVE:
             self._check_remove(change.member.ID)
             await self._remove(change.member.ID)
         elif op == MemberChange.PROMOTE:
             self._check_promote(change.member.ID)
-            await self._configure(
-                ConfigurationChange(voters=(change.member.ID,), context=change.SerializeToString(deterministic=True))
-            )
+            await self._configure(change, voters=(change.member.ID,))
         else:
             raise KvError(Code.UNIMPLEMENTED, f"unknown membership change of type {op}: upgrade this member")
         log.info("changed the membership", change=MemberChange.Op.Name(op), member=f"{change.member.ID:x}")
-        return ChangeMembersResponse(
-            index=replica.store.applied_index,
-            member=change.member,
-            members=self._members(change),
-        ).SerializeToString()
+        members = {one.id: one.message() for one in replica.cluster.members()}
+        if op == MemberChange.ADD:  # the addition of a second voter has not been applied yet
+            members.setdefault(change.member.ID, change.member)
+        after, index = [members[one] for one in sorted(members)], replica.store.applied_index
+        return ChangeMembersResponse(index=index, member=change.member, members=after).SerializeToString()
 
     async def _remove(self, member: int) -> None:
         change = MemberChange(op=MemberChange.REMOVE, member=rpc_pb2.Member(ID=member))
-        context = change.SerializeToString(deterministic=True)
-        await self._configure(ConfigurationChange(removed=(member,), context=context))
+        await self._configure(change, removed=(member,))
         log.info("removed a member", member=f"{member:x}")
 
-    def _members(self, change: MemberChange) -> list[rpc_pb2.Member]:
-        """The members after the change."""
-        members = {one.id: one.message() for one in self._replica.cluster.members()}
-        if change.op == MemberChange.ADD:
-            members.setdefault(change.member.ID, change.member)
-        return [members[one] for one in sorted(members)]
-
-    async def _add_second_voter(self, change: ConfigurationChange) -> None:
+    async def _add_second_voter(self, change: MemberChange) -> None:
         """Add a second voter to the only one. Returns when that one has the change on its disk.
 
         From then on only both together are a quorum, so nothing is committed until the new member has started, as in
         etcd. But nobody starts it before this call has been answered. The answer is safe, because what the only voter
         has on its disk cannot be lost.
         """
-        [added] = change.voters
-        done = self._detach(self._configure(change))
+        added = change.member.ID
+        done = self._detach(self._configure(change, voters=(added,)))
         while not done.done() and not self._peers.is_pending(added):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
         if done.done():
@@ -324,14 +314,17 @@ class Membership:
         self._detached.add_done_callback(_note_failed)
         return self._detached
 
-    async def _configure(self, change: ConfigurationChange) -> None:
-        """Change raft's configuration. Returns when that has been applied here. Raises KvError."""
-        node = self._replica.node
+    async def _configure(
+        self, change: MemberChange, *, voters: Ids = (), learners: Ids = (), removed: Ids = ()
+    ) -> None:
+        """Change Raft's configuration, with `change` as its context, and wait until it is applied. Raises KvError."""
+        node, context = self._replica.node, change.SerializeToString(deterministic=True)
+        wanted = ConfigurationChange(voters=voters, learners=learners, removed=removed, context=context)
         await fail_async("memberBeforePropose")
         try:
             if node.term != self._term:  # another leader may have changed what the checks have seen
                 raise LEADER_CHANGED.fresh()
-            await node.change_configuration(change)
+            await node.change_configuration(wanted)
         except ChangeRefused as error:
             raise KvError(Code.FAILED_PRECONDITION, f"etcdserver: {error}") from None
         except NotLeader:
@@ -406,9 +399,6 @@ class Membership:
         """The voters, including those that are being added: raft counts them already."""
         return [member for member in self._peers.rows() if not member.is_learner]
 
-    def _reaches_quorum(self) -> bool:
-        return self._connected_voters(0) > len(self._voters()) // 2
-
     def _check_quorum_of_new(self, learner: bool) -> None:
         """Refuse the addition if the cluster could have no quorum in case the new member never starts."""
         if not self._replica.config.strict_reconfig_check:
@@ -444,12 +434,6 @@ class Membership:
     def _reject(self, reason: str, error: KvError) -> NoReturn:
         log.warning("refused a membership change", reason=reason)
         raise error.fresh()
-
-
-def _added(change: MemberChange) -> ConfigurationChange:
-    one, learner = (change.member.ID,), change.member.isLearner
-    context = change.SerializeToString(deterministic=True)
-    return ConfigurationChange(voters=() if learner else one, learners=one if learner else (), context=context)
 
 
 def _note_failed(done: "asyncio.Task[Any]") -> None:

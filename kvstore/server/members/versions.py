@@ -11,6 +11,7 @@ beyond ROLLBACK_VERSION only if it is created at the newest feature level, or if
 """
 
 import asyncio
+from contextlib import suppress
 from typing import Final, final
 
 import structlog
@@ -119,11 +120,9 @@ class ClusterVersions:
             self._changed.clear()
             await self.poll()
             undecided = self.state.cluster is None
-            try:
+            with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_SECONDS if undecided else POLL_SECONDS):
                     await self._changed.wait()
-            except TimeoutError:
-                continue
 
     async def poll(self) -> None:
         store = self._replica.store

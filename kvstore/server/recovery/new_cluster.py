@@ -23,7 +23,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 from kvstore.pb.rpc_pb2 import AlarmType
-from kvstore.server.data.directory import first_members, random_instance
+from kvstore.server.data.directory import first_members
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.restore import Restored, RestoreError, complete_directory, new_directory
 from kvstore.server.recovery.replay import opened
@@ -81,7 +81,7 @@ async def _build(
         loaded = _summary(store)
         notes += _alarm_notes(store)
     folder.rename(StateFolders(part).state(index))
-    own = complete_directory(config, part, cluster, index, term, random_instance())
+    own = complete_directory(config, part, cluster, index, term)
     return Restored(cluster, own, loaded), notes
 
 

@@ -82,9 +82,8 @@ async def _rebuild(chosen: Summary, target: Target, keys: Sequence[bytes], meter
             unusable.append(str(error))
             continue
         try:
-            return [f"used an older base backup, because {cause}" for cause in unusable[:1]] + await rebuilding.run(
-                folder
-            )
+            notes = await rebuilding.run(folder)
+            return [f"used an older base backup, because {cause}" for cause in unusable[:1]] + notes
         except RestoreError as error:
             raise RestoreError("; with an older base backup: ".join([*unusable[:1], str(error)])) from error
     raise RestoreError(unusable[0])

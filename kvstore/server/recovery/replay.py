@@ -1,7 +1,7 @@
 """Applies log entries to a store outside of a member, with the same applier that members use."""
 
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from struct import Struct
 from typing import Final, final
@@ -32,12 +32,9 @@ class _NoSinks:
 @asynccontextmanager
 async def opened(folder: Path) -> AsyncIterator[MvccStore]:
     """Open a store, and make its changes durable if the block succeeds. Raises StoreError."""
-    store = MvccStore.open(folder)
-    try:
+    with closing(MvccStore.open(folder)) as store:
         yield store
         await store.flush()
-    finally:
-        store.close()
 
 
 async def replay(store: MvccStore, batches: Iterable[list[Entry]]) -> int:

@@ -13,7 +13,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from struct import Struct
-from types import TracebackType
 from typing import Final, NamedTuple, Self, final
 
 from kvstore.backup.etcd.bbolt import format as fmt
@@ -69,9 +68,7 @@ class BboltReader:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     @property
@@ -170,8 +167,7 @@ class BboltReader:
                 raise BboltError(f"page {id_} is more than {DEPTH_MAX} levels deep")
             page = self._page(id_)
             if page.kind == PageKind.BRANCH:
-                below = [child for _, child in self._branch(page)]
-                waiting += [(child, depth + 1) for child in reversed(below)]
+                waiting += [(child, depth + 1) for child in reversed(self._children(page))]
                 continue
             if page.kind != PageKind.LEAF:
                 raise BboltError(f"page {id_} is neither a branch nor a leaf: its flags are {page.kind:#x}")
@@ -182,18 +178,18 @@ class BboltReader:
             elif depth:
                 raise BboltError(f"page {id_} is empty")
 
-    def _branch(self, page: _Page) -> list[tuple[bytes, int]]:
+    def _children(self, page: _Page) -> list[int]:
         if not page.count:
             raise BboltError(f"page {page.id} is empty")
-        found: list[tuple[bytes, int]] = []
+        children: list[int] = []
         last = b""
         for at, (pos, ksize, child) in _heads(page, BRANCH_ELEMENT):
             key = _slice(page, at + pos, ksize)
-            if found and key <= last:
+            if children and key <= last:
                 raise BboltError(f"the keys of page {page.id} do not ascend")
             last = key
-            found.append((key, child))
-        return found
+            children.append(child)
+        return children
 
     def _inline(self, bucket: bytes, value: bytes) -> Iterator[list[tuple[int, bytes, bytes]]]:
         """The rows of a small bucket, whose only page is in the value."""
