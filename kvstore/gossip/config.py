@@ -9,28 +9,31 @@ class Config:
     """Times are in seconds."""
 
     probe_interval: float = 1.0
-    probe_timeout: float = 0.5  # for a direct answer, before others are asked
-    helpers: int = 3  # times the logarithm of the members
-    health_max: int = 7  # a member that doubts itself gives the others up to 1 + this times as long
-    suspicion_factor: int = 4  # probes, times the logarithm of the members: how long a confirmed suspicion lasts
-    suspicion_stretch: int = 6  # times as long, if nobody confirms it
-    confirmations: int = 2  # by so many others make it as short as it gets
-    spread_interval: float = 0.2  # between messages that only carry news; without news there are none
-    spread_members: int = 3  # that get one each time
-    spread_factor: int = 4  # times the logarithm of the members: how often each update is passed on
-    updates_max: int = 32  # in a message
+    probe_timeout: float = 0.5  # how long a direct ping may take before helpers are asked to ping
+    helpers: int = 3  # members asked for an indirect ping, multiplied by log10 of the cluster size
+    health_max: int = 7  # the highest local health score; timeouts are multiplied by 1 + the score
+    suspicion_factor: int = 4  # probe intervals that a confirmed suspicion lasts, multiplied by log10 of the size
+    suspicion_stretch: int = 6  # an unconfirmed suspicion lasts this many times as long
+    confirmations: int = 2  # confirmations by other members that shorten a suspicion to its minimum
+    spread_interval: float = 0.2  # between messages that carry only updates; they are sent only if there are updates
+    spread_members: int = 3  # how many members get such a message in each interval
+    spread_factor: int = 4  # how often each update is forwarded, multiplied by log10 of the cluster size
+    updates_max: int = 32  # the most updates in one message
 
     def suspicion_seconds(self, members: int, confirmed: int) -> float:
-        """members: all, this one included. confirmed: by how many others than the first who suspected."""
+        """Return how long a suspicion lasts.
+
+        members: the cluster size, including this member. confirmed: how many members besides the first suspect it too.
+        """
         shortest = self.suspicion_factor * max(1.0, log10(members)) * self.probe_interval
         wanted = self.confirmations
         if wanted > members - 2:
-            return shortest  # there are too few to confirm anything
+            return shortest  # the cluster is too small for that many confirmations
         longest = shortest * self.suspicion_stretch
         return max(shortest, longest - (longest - shortest) * log(confirmed + 1) / log(wanted + 1))
 
     def helpers_among(self, members: int) -> int:
-        """More in a large cluster: everybody passes on each false suspicion, and too many crowd out the true ones."""
+        """Return the number of helpers. A large cluster needs more, or false suspicions crowd out the true ones."""
         return round(self.helpers * max(1.0, log10(members)))
 
     def spread_times(self, members: int) -> int:

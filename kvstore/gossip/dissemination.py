@@ -8,7 +8,7 @@ from kvstore.gossip.messages import Update
 @final
 class Broadcasts:
     def __init__(self) -> None:
-        # By how often they were passed on, and by the member they are about.
+        # The list is indexed by how often an update was sent; each dict is keyed by the member that it is about.
         self._rounds: list[dict[int, Update]] = [{}]
         self._round_of: dict[int, int] = {}
 
@@ -16,7 +16,7 @@ class Broadcasts:
         return bool(self._round_of)
 
     def add(self, update: Update) -> None:
-        """It takes the place of what was said of the same member before."""
+        """Queue an update. It replaces any earlier update about the same member."""
         self.drop(update.member)
         self._rounds[0][update.member] = update
         self._round_of[update.member] = 0
@@ -26,7 +26,7 @@ class Broadcasts:
             del self._rounds[self._round_of.pop(member)][member]
 
     def take(self, count: int, times: int) -> list[Update]:
-        """Up to `count` updates for one message. Each is taken `times` times, and then forgotten."""
+        """Return up to `count` updates for one message. An update is dropped after it was returned `times` times."""
         if not self._round_of:
             return []
         chosen: list[Update] = []

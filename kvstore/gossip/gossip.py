@@ -1,6 +1,6 @@
 """The state machine of one member: `tick` lets time pass, `receive` takes a message, and both return what to send.
 
-probe begins --timeout--> asks helpers --interval--> no answer: suspects it --------> next probe
+probe begins --timeout--> asks helpers --interval--> no ack: suspects it -----------> next probe
       |                        |                                                         ^
       +------ ACK -------------+---------------------------------------------------------+
 """
@@ -16,17 +16,17 @@ from kvstore.gossip.messages import Kind, Message, State, Update
 
 @dataclass(slots=True)
 class Record:
-    """What this member knows of another one."""
+    """What this member knows about another member."""
 
-    since: float  # when it was last found to be dead, or to be alive again
-    state: State = State.ALIVE  # until the opposite is known
-    incarnation: int = 0  # 0: nothing was heard of it yet
+    since: float  # when the member was last found to be dead, or to be alive again
+    state: State = State.ALIVE  # a member counts as alive until it is suspected
+    incarnation: int = 0  # 0 until an update about the member has arrived
 
 
 @dataclass(slots=True)
 class _Suspicion:
     began: float
-    ends: float  # then the member is dead; sooner with more accusers
+    ends: float  # when the member is declared dead; more accusers make it sooner
     accusers: set[int]
 
 
@@ -36,17 +36,17 @@ class _Probe:
     number: int
     began: float
     answered: bool = False
-    helpers: int = 0  # that were asked
-    nacks: int = 0  # how many of them have said that they get no answer either
+    helpers: int = 0  # how many members were asked for an indirect ping
+    nacks: int = 0  # how many helpers have reported that they get no ack either
 
 
 @dataclass(slots=True, frozen=True)
 class _IndirectPing:
-    """A ping for somebody else."""
+    """A ping that this member sends on behalf of another member."""
 
     requester: int
-    number: int  # that the requester has given it
-    until: float  # then the requester hears that there is no answer yet
+    number: int  # the number of the requester's probe
+    until: float  # when the requester gets a NACK if no ack has arrived
 
 
 @final
@@ -54,18 +54,19 @@ class Gossip:
     def __init__(
         self, own: int, incarnation: int, below: Callable[[int], int], now: float, config: Config | None = None
     ) -> None:
-        """incarnation: higher than any that this member has had before. below: a random number below another one."""
+        """incarnation: higher than any that this member has had. below(n): returns a random number in [0, n)."""
         self.own = own
         self.incarnation = incarnation
         self.config = Config() if config is None else config
-        self.doubt = 0  # in itself, from 0 to config.health_max: Lifeguard's local health
+        self.doubt = 0  # Lifeguard's local health score, from 0 (healthy) to config.health_max
         self.records: dict[int, Record] = {}
-        self.on_change: Callable[[int, State, State], None] | None = None  # for a member, from one state to another
+        # Called with a member, its old state and its new state.
+        self.on_change: Callable[[int, State, State], None] | None = None
         self._below = below
         self._broadcasts = Broadcasts()
         self._broadcasts.add(Update(own, State.ALIVE, incarnation, own))
-        self._everybody: list[int] = []  # in an order that changes with every choice
-        self._turn: list[int] = []  # whom to probe next, from the end
+        self._everybody: list[int] = []  # the other members; `_choose` shuffles this list
+        self._turn: list[int] = []  # the members still to probe in this round; the last one is next
         self._suspicions: dict[int, _Suspicion] = {}  # by member
         self._probe: _Probe | None = None
         self._indirect_pings: dict[int, _IndirectPing] = {}  # by the number of our own ping
@@ -75,7 +76,7 @@ class Gossip:
         self._next_spread = now
 
     def set_members(self, now: float, members: Iterable[int]) -> None:
-        """Who takes part, as the cluster has decided. Everybody else is ignored."""
+        """Set the members of the cluster. Messages from any other sender are ignored."""
         wanted = set(members) - {self.own}
         for gone in self.records.keys() - wanted:
             del self.records[gone]
@@ -89,7 +90,7 @@ class Gossip:
     # Time
 
     def tick(self, now: float) -> list[Message]:
-        """Call it often, about ten times a second."""
+        """Advance the timers, and return the messages to send. Call it about ten times a second."""
         out = self._expire_indirect_pings(now) if self._indirect_pings else []
         if self._suspicions:
             self._expire_suspicions(now)
@@ -122,14 +123,14 @@ class Gossip:
         if now < probe.began + self.config.probe_timeout * (1 + self.doubt):
             return
         if probe.member not in self.records or self.records[probe.member].state is State.DEAD:
-            return  # it can tell us itself when it is back
+            return  # a dead member announces its own return
         count = self.config.helpers_among(len(self.records) + 1)
         helpers = self._choose(count, lambda one: one != probe.member and self._is_reachable(one))
         probe.helpers = len(helpers)
         out += [self._message(helper, Kind.ASK, probe.number, probe.member) for helper in helpers]
 
     def _finish_probe(self, now: float) -> None:
-        """The time of the last probe is over."""
+        """Evaluate the last probe, whose interval has ended."""
         probe = self._probe
         record = None if probe is None else self.records.get(probe.member)
         if probe is None or record is None:
@@ -137,7 +138,7 @@ class Gossip:
         if probe.answered:
             self._doubt(-1)
         elif record.state is not State.DEAD:
-            # Helpers that do not even say that they get no answer: it may be us who cannot hear.
+            # If helpers do not even send a NACK, the fault may be this member's own.
             self._doubt(probe.helpers - probe.nacks if probe.helpers else 1)
             self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
 
@@ -185,7 +186,7 @@ class Gossip:
         if message.about not in self.records:
             return [self._message(message.sender, Kind.NACK, message.number)]
         number = self._next_number()
-        # Early enough that the requester hears of it before it judges.
+        # The NACK must reach the requester before its probe ends.
         self._indirect_pings[number] = _IndirectPing(
             message.sender, message.number, now + 0.6 * self.config.probe_timeout
         )
@@ -194,14 +195,14 @@ class Gossip:
     def _message(self, to: int, kind: Kind, number: int = 0, about: int = 0) -> Message:
         updates = self._broadcasts.take(self.config.updates_max, self.config.spread_times(len(self.records) + 1))
         record = self.records[to]
-        if record.state is not State.ALIVE:  # it has to know, so that it can object
+        if record.state is not State.ALIVE:  # the recipient must learn of the suspicion, so that it can refute it
             updates.append(Update(to, record.state, record.incarnation, self.own))
         return Message(to, self.own, self.incarnation, kind, number, about, tuple(updates))
 
     # Updates
 
     def _merge(self, now: float, update: Update) -> None:
-        """Take over what is newer than what is known, and pass it on."""
+        """Apply an update if it is newer than what this member knows, and pass it on."""
         member, state, incarnation, by = update
         if member == self.own:
             if state is not State.ALIVE and incarnation >= self.incarnation:
@@ -223,7 +224,7 @@ class Gossip:
             self._suspicions[member] = _Suspicion(now, now + self._suspicion_seconds(0), {by})
         if (state is State.DEAD) != (before is State.DEAD):
             record.since = now
-        if state is not before or not is_first:  # else it is only new to us, who have just started
+        if state is not before or not is_first:  # otherwise the update is new only because we have just started
             self._broadcasts.add(update)
         if state is not before and self.on_change is not None:
             self.on_change(member, before, state)
@@ -239,13 +240,13 @@ class Gossip:
     def _suspicion_seconds(self, confirmed: int) -> float:
         return self.config.suspicion_seconds(len(self.records) + 1, confirmed)
 
-    # Chance
+    # Random choices
 
     def _is_reachable(self, member: int) -> bool:
         return self.records[member].state is not State.DEAD
 
     def _choose(self, count: int, fits: Callable[[int], bool]) -> list[int]:
-        """Up to `count` different members that fit, by chance."""
+        """Return up to `count` distinct random members that satisfy `fits`."""
         chosen: list[int] = []
         everybody = self._everybody
         for place in range(len(everybody)):

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 
 class State(IntEnum):
-    """What is known of a member. With the same incarnation, the higher one counts."""
+    """The state of a member. Of two updates with the same incarnation, the higher state wins."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -13,25 +13,25 @@ class State(IntEnum):
 
 
 class Kind(IntEnum):
-    NEWS = 0  # only the updates
+    NEWS = 0  # carries only updates
     PING = 1
-    ACK = 2  # to a ping, or to ASK: `about` has answered
-    ASK = 3  # to ping `about`
-    NACK = 4  # to ASK: `about` has not answered yet, but the asked member does
+    ACK = 2  # the response to PING, or to ASK if the member `about` has responded
+    ASK = 3  # requests an indirect ping of the member `about`
+    NACK = 4  # the response to ASK if the member `about` has not responded in time
 
 
 class Update(NamedTuple):
     member: int
     state: State
     incarnation: int
-    by: int  # who has found it out
+    by: int  # the member that made the observation
 
 
 class Message(NamedTuple):
     to: int
     sender: int
-    incarnation: int  # of the sender: a message also says that its sender is alive
+    incarnation: int  # the sender's incarnation; every message implies that its sender is alive
     kind: Kind
-    number: int = 0  # of the ping or ASK that is meant
+    number: int = 0  # identifies the PING or ASK that this message is or responds to
     about: int = 0
     updates: tuple[Update, ...] = ()

@@ -42,7 +42,7 @@ Command = Callable[[Request], dict[str, Any]]
 
 
 class AdminError(Exception):
-    """A request that cannot be carried out. The text is sent as the answer."""
+    """A request that cannot be carried out. The message is sent as the response."""
 
 
 @final
@@ -68,7 +68,7 @@ class AdminSocket:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _remove_stale(self._path)
         self._listener = await asyncio.start_unix_server(self._serve, self._path, limit=LINE_BYTES_MAX)
-        self._path.chmod(0o600)  # until here the umask of the process has kept others out
+        self._path.chmod(0o600)  # until now, the process's umask has kept other users out
         log.warning("the admin socket is open", path=str(self._path))
 
     async def close(self) -> None:
@@ -136,7 +136,7 @@ class AdminSocket:
 
 
 def _plain(value: object) -> Any:
-    """The value in types that JSON knows, with ids in hexadecimal as in the log."""
+    """Convert a value to JSON types, with ids in hexadecimal as in the log."""
     if is_dataclass(value):
         plain = {field.name: _plain(getattr(value, field.name)) for field in fields(value)}
         return {name: f"{one:x}" if name in ID_FIELDS else one for name, one in plain.items()}
@@ -155,7 +155,7 @@ def _text(request: Request, name: str) -> str:
 
 
 def _task_line(task: "asyncio.Task[Any]") -> str:
-    """The name of the coroutine and the line that it is at."""
+    """Return the name of a task's coroutine and the line at which it waits."""
     frames = task.get_stack(limit=1)
     coroutine = task.get_coro()
     name = getattr(coroutine, "__qualname__", repr(coroutine))

@@ -48,12 +48,12 @@ if TYPE_CHECKING:
 log = structlog.get_logger(__name__)
 
 LOGIN_ATTEMPTS: Final = 5  # users and roles may change while a password is being checked
-WAITING_MAX: Final = 1000  # callers whose token this member does not know yet
-HELD_MESSAGES_MAX: Final = 1000  # of a stream of such a caller
-TOKEN_WAIT_SECONDS: Final = 5.0  # for this member to apply the entry that issued a token
+WAITING_MAX: Final = 1000  # limits the callers that wait until this member knows their token
+HELD_MESSAGES_MAX: Final = 1000  # limits the messages that are buffered for the stream of such a caller
+TOKEN_WAIT_SECONDS: Final = 5.0  # how long a call waits for this member to apply the entry that issued its token
 BEARER: Final = "Bearer "
 
-# Unavailable, so that etcd's clients open another stream, for which they log in again.
+# The code is UNAVAILABLE so that etcd's clients open another stream, for which they log in again.
 LOGGED_OUT: Final = KvError(
     Code.UNAVAILABLE, "kvstore: the credentials of this stream are no longer valid; log in again"
 )
@@ -98,12 +98,12 @@ class Auth:
     def is_on(self) -> bool:
         return self._store.auth.enabled
 
-    # Who calls
+    # Identifying the caller
 
     def identify(self, caller: Caller) -> Identity:
-        """Who is calling. NOBODY while authentication is off or if the caller shows no token or certificate.
+        """Return the caller's identity; NOBODY while authentication is off, or without a token or certificate.
 
-        Raises KvError if the token is wrong.
+        Raises KvError if the token is invalid.
         """
         table = self.table
         if not table.enabled:
@@ -121,8 +121,11 @@ class Auth:
         return NOBODY
 
     def delegate(self, caller: Caller) -> "tuple[str, Login] | None":
-        """A token for calls that this member makes on the caller's behalf, which may go on after the caller's own token
-        has expired. It is valid as long as the Login is kept, and never leaves the process. None: there is no token."""
+        """Return a token for calls that this member makes on the caller's behalf, or None if the caller has no token.
+
+        Such calls may continue after the caller's own token has expired. The new token is valid as long as the returned
+        Login is referenced, and never leaves the process.
+        """
         if not _token(caller):
             return None
         token = f"{tokens.draw()}.{self._index_of(caller)}"
@@ -142,7 +145,7 @@ class Auth:
         return None if user is None else Identity(user, table.revision)
 
     def is_ahead(self, caller: Caller) -> bool:
-        """Whether this member may know the caller's token once it has applied more."""
+        """Whether the caller's token was issued by a log entry that this member has not applied yet."""
         return self._index_of(caller) > self._store.applied_index
 
     def _index_of(self, caller: Caller) -> int:
@@ -162,7 +165,7 @@ class Auth:
         finally:
             self._waiting -= 1
 
-    # Guard: called by the front while `is_on`
+    # Guard: called by the RPC server while authentication is on
 
     def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
         if methods.METHODS[method] in methods.WITHOUT_TOKEN:
@@ -174,7 +177,7 @@ class Auth:
         return None if refused is None else self._fault_of(method, request) or refused
 
     def _fault_of(self, method: str, request: bytes) -> KvError | None:
-        """As in etcd, if the request itself is invalid, the caller is told that and not that access is denied."""
+        """Return the error of an invalid request. As in etcd, that error takes precedence over a denied permission."""
         check = _CHECKS.get(method)
         try:
             if check is not None:
@@ -237,7 +240,7 @@ class Auth:
             try:
                 return await self._token_for(Identity(name, table.revision))
             except KvError as error:
-                # Users or roles have changed since we looked; it may have been this password.
+                # Users or roles have changed during the check, perhaps this very password, so check again.
                 if error != AUTH_OLD_REVISION:
                     raise
         raise AUTH_OLD_REVISION.fresh()
@@ -266,7 +269,7 @@ class Auth:
                 changed()
 
     def forget(self) -> None:
-        """Drop all simple tokens, because nobody knows whether they are still valid."""
+        """Drop all simple tokens, because this member cannot tell whether they are still valid."""
         self._simple.clear()
 
     async def stop(self) -> None:
@@ -276,16 +279,16 @@ class Auth:
 
 @final
 class Login:
-    """The user of a stream. It outlasts the token, and ends when the user is deleted or gets a new password."""
+    """The user of a stream. A login outlasts its token, and ends when the user is deleted or gets a new password."""
 
     def __init__(self, auth: Auth, caller: Caller) -> None:
         self._auth = auth
         self._caller = caller
         self.user = ""
-        self._password = b""  # its salted hash, so it also tells a user from a later one of the same name
+        self._password = b""  # the salted hash, which also distinguishes a later user of the same name
 
     def identity(self) -> Identity:
-        """Who it is, by the newest users and roles. Raises KvError."""
+        """Return the stream's identity according to the current users and roles. Raises KvError."""
         table = self._auth.table
         if not table.enabled:
             return NOBODY
@@ -347,10 +350,10 @@ class _Early(StreamHandler):
 
 
 def jwt_tokens(options: JwtOptions | None) -> "JwtTokens | None":
-    """None for simple tokens. Raises ValueError or OSError when the keys cannot be used."""
+    """Return the JWT issuer, or None for simple tokens. Raises ValueError or OSError if the keys cannot be used."""
     if options is None:
         return None
-    from kvstore.auth.jwt import JwtTokens  # brings cryptography
+    from kvstore.auth.jwt import JwtTokens  # imported late, since it loads the cryptography package
 
     return JwtTokens(options)
 

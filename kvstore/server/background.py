@@ -8,7 +8,7 @@ from typing import Any, final
 @final
 class Background:
     def __init__(self) -> None:
-        # The loop keeps only weak references to tasks. In the order of their start, so that a simulation can repeat it.
+        # The loop keeps only weak references to tasks. A dict keeps their start order, so simulations are repeatable.
         self._running: dict[asyncio.Task[None], None] = {}
 
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
@@ -18,7 +18,7 @@ class Background:
         return task
 
     async def stop(self) -> None:
-        """Cancel them all, and return when they have ended."""
+        """Cancel all tasks, and wait until they have ended."""
         for task in list(self._running):
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)

@@ -50,7 +50,7 @@ class LoopLag:
         return worst
 
     def report(self) -> None:
-        """Log the worst since the last report."""
+        """Log the worst values since the last report."""
         structlog.get_logger("kvstore").info("loop lag", **self.take())
 
 

@@ -54,11 +54,11 @@ from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
-KEEP_ALIVES_MAX: Final = 200_000  # leases that wait for a round or for a leader
-RENEWALS_MAX: Final = 4000  # in one step, which takes about 2 ms
+KEEP_ALIVES_MAX: Final = 200_000  # limits the leases that wait for a read round or for a leader
+RENEWALS_MAX: Final = 4000  # renewals in one turn of the event loop, which take about 2 ms
 RETRY_SECONDS: Final = 0.05
-NO_LEASE: Final = -1  # the TTL that etcd answers for a lease that does not exist
-# Errors that may go away with another leader or a moment later. Asking again does no harm.
+NO_LEASE: Final = -1  # the TTL that etcd returns for a lease that does not exist
+# Errors that may go away with another leader or a moment later. A retry after them is harmless.
 TRANSIENT: Final = frozenset({NO_LEADER, NOT_LEADER, LEADER_CHANGED, TIMEOUT_LEADER_FAIL, TIMEOUT_CONNECTION_LOST})
 NOT_PROPOSED: Final = frozenset({TOO_MANY_REQUESTS, STOPPED})
 
@@ -72,7 +72,7 @@ def ttl_min(config: ServerConfig) -> int:
 
 
 def _ttls(answer: bytes, count: int) -> list[int]:
-    """The TTLs in another member's answer. Raises KvError when they cannot be read or are not `count`."""
+    """Decode the TTLs in another member's response. Raises KvError unless there are exactly `count`."""
     try:
         ttls = list(KeepAliveLeasesResponse.FromString(answer).ttls)
     except DecodeError:
@@ -92,12 +92,12 @@ class _KeepAlive:
         self.ids = ids
         self.done = done
         self.since = since
-        self.forwarded = forwarded  # by a member that believes we lead; if we do not, it asks again itself
+        self.forwarded = forwarded  # whether a follower forwarded it; that follower retries if we do not lead
         self.ttls = [0] * len(ids)
-        self.left = 0  # how many leases have no answer yet
+        self.left = 0  # how many leases have no outcome yet
 
     def settle(self, position: int, outcome: int | KvError) -> None:
-        """The answer for one lease. The first error is the answer for all of them."""
+        """Record the outcome for one lease. The first error fails the whole keep-alive."""
         if self.left <= 0:
             return
         if isinstance(outcome, KvError):
@@ -116,9 +116,10 @@ class Leases:
         self._replica = replica
         self._calls = calls
         self._timeout = replica.config.request_timeout
-        self._call_timeout = replica.config.election_timeout / 1000  # of one attempt: by then another member may lead
-        self.expired = 0  # leases that this member has found to be expired
-        self.applied_term = 0  # of the last entry before those whose changes are reported next
+        # The timeout of one attempt. After an election timeout, another member may lead.
+        self._call_timeout = replica.config.election_timeout / 1000
+        self.expired = 0  # how many expired leases this member has found
+        self.applied_term = 0  # the term of the last entry before those whose changes are reported next
         self.lessor = Lessor(replica.config.election_timeout / 1000, replica.config.lease_checkpoint)
         self.ttl_min = ttl_min(replica.config)
         self._asked: list[_KeepAlive] = []
@@ -126,7 +127,7 @@ class Leases:
         self._wakeup = asyncio.Event()
         self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
         self._leads = asyncio.Event()
-        self._proposing: set[Op] = set()  # kinds of proposals under way
+        self._proposing: set[Op] = set()  # the kinds of proposals in flight
         self._loading: set[int] | None = None  # leases that changed while the table was being read
         self._reload: asyncio.Task[None] | None = None
         self._stopped = False
@@ -141,7 +142,7 @@ class Leases:
         await self._load(self._replica.store.view())
 
     def _swapped(self) -> None:
-        """A snapshot has replaced the state."""
+        """Reload the table after a snapshot has replaced the state."""
         if self._reload is not None:
             self._reload.cancel()
         self._reload = asyncio.get_running_loop().create_task(self._load(self._replica.store.view()))
@@ -171,7 +172,7 @@ class Leases:
         await self.loaded()
 
     def changed(self, changes: list[LeaseChange]) -> None:
-        """Changes of leases have been applied."""
+        """Pass applied lease changes on to the lessor."""
         if self._loading is not None:
             self._loading.update(change.lease for change in changes)
         self.lessor.changed(changes, self._replica.now(), self.applied_term)
@@ -194,7 +195,7 @@ class Leases:
         if self._stopped:
             done(STOPPED)
         elif not ids:
-            done([])  # it would wait for ever, being answered with the last of its ids
+            done([])  # a queued keep-alive completes with its last lease, so an empty one never would
         elif self._asked_ids + len(ids) > KEEP_ALIVES_MAX:
             done(TOO_MANY_REQUESTS)
         else:
@@ -226,13 +227,13 @@ class Leases:
             await self._retry(asked, failure)
 
     async def _renew(self, asked: list[_KeepAlive]) -> None:
-        """On the leader, after a read round that began when all of them had come in."""
+        """Renew the leases on the leader, after a read round that began after all these keep-alives had arrived."""
         if not self.lessor.term:
             raise LEADER_CHANGED.fresh()
         steps, now = 0, self._replica.now()
         checkpointed: list[tuple[_KeepAlive, int]] = []
         for one in asked:
-            # Looked at in each step: after a pause we may no longer be the leader that the round confirmed.
+            # Checked each time: after a pause, this member may no longer be the leader that the round confirmed.
             if not self.lessor.term:
                 one.done(LEADER_CHANGED)
                 continue
@@ -253,7 +254,7 @@ class Leases:
             self._clear_checkpoints(checkpointed)
 
     def _clear_checkpoints(self, waiting: list[tuple[_KeepAlive, int]]) -> None:
-        """These leases are renewed, so a new leader must not count from their old checkpoints."""
+        """Clear the checkpoints of renewed leases through the log, so that a new leader does not count from them."""
         checkpoints = [LeaseCheckpoint(ID=id_) for id_ in {one.ids[position]: None for one, position in waiting}]
 
         def done(result: Result) -> None:
@@ -287,7 +288,7 @@ class Leases:
             at += len(one.ids)
 
     async def _retry(self, asked: list[_KeepAlive], error: KvError) -> None:
-        """Put the keep-alives back into the list, unless another attempt is pointless."""
+        """Queue the keep-alives again, unless another attempt is pointless."""
         now = self._replica.now()
         kept = []
         for one in asked:
@@ -304,7 +305,7 @@ class Leases:
             self._wakeup.set()
 
     async def _answer_keep_alive(self, request: bytes) -> bytes:
-        """Keep-alives that a follower has forwarded."""
+        """Serve keep-alives that a follower has forwarded."""
         answer: asyncio.Future[list[int] | KvError] = asyncio.get_running_loop().create_future()
         ids = list(KeepAliveLeasesRequest.FromString(request).ids)
         self.keep_alive(ids, Answer(answer), forwarded=True)
@@ -329,7 +330,7 @@ class Leases:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _answer_time_to_live(self, request: bytes) -> bytes:
-        """On the leader."""
+        """Serve the RPC TimeToLive on the leader."""
         wanted = LeaseTimeToLiveRequest.FromString(request)
         await self._confirm_table()
         if not self.lessor.term:
@@ -347,7 +348,7 @@ class Leases:
     # Expiry
 
     async def run_time(self) -> None:
-        """Propose what the lessor finds due, while we lead."""
+        """While this member leads, propose the revocations and checkpoints that are due."""
         while True:
             await self._leads.wait()
             due = self.lessor.tick(
@@ -382,7 +383,7 @@ class Leases:
         self._replica.propose([Proposal(op, raw, done)])
 
     def stop(self) -> None:
-        """Answer all callers that still wait."""
+        """Fail all keep-alives that still wait."""
         self._stopped = True
         asked, self._asked = self._asked, []
         for one in asked:

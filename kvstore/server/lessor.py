@@ -41,22 +41,22 @@ from kvstore.errors import LEADER_CHANGED, KvError
 from kvstore.mvcc.leases import LeaseChange, LeaseRow
 
 SLOT_SECONDS: Final = 0.25
-REVISIT_SECONDS_MAX: Final = 60.0  # until a lease is looked at again
+REVISIT_SECONDS_MAX: Final = 60.0  # the longest time until a lease is checked again
 RATE: Final = 1000  # leases revoked per second, as in etcd
-REVOKES_MAX: Final = RATE // 2  # in one proposal
-CHECKPOINT_SECONDS: Final = 300  # by which the time in the log may be too long, with `checkpoints`
-CHECKPOINTS_MAX: Final = 1000  # in one proposal
+REVOKES_MAX: Final = RATE // 2  # limits the revocations in one proposal
+CHECKPOINT_SECONDS: Final = 300  # with `checkpoints`, how far the logged remaining time may exceed the real one
+CHECKPOINTS_MAX: Final = 1000  # limits the checkpoints in one proposal
 CHECKPOINT_RETRY_SECONDS: Final = 10.0
-VISITS_MAX: Final = 2000  # leases looked at in one step, which takes about 1 ms
-STALL_SECONDS: Final = 1.0  # between two ticks: more means that this process was stalled
+VISITS_MAX: Final = 2000  # leases checked in one step, which takes about 1 ms
+STALL_SECONDS: Final = 1.0  # a longer gap between two ticks means that this process was stalled
 RETRY_SECONDS: Final = 3.0  # until a revocation with an unknown outcome is proposed again
-BYTES_PER_LEASE: Final = 200  # measured: the object, its numbers, and its places in table and wheel
+BYTES_PER_LEASE: Final = 200  # measured: the object, its numbers, and its entries in the table and the wheel
 
 UNKNOWN: Final = 0  # results of `renew` that are not a TTL
 REVOKING: Final = -1
 CHECKPOINTED: Final = -2
 
-Outcome = Callable[[int | KvError], None]  # answers a keep-alive that waits for a revocation
+Outcome = Callable[[int | KvError], None]  # completes a keep-alive that waits for a revocation
 
 
 @final
@@ -68,19 +68,19 @@ class Lease:
         self.ttl = row.ttl
         self.remaining = row.remaining
         self.expiry = 0.0
-        self.term = -1  # in which this member, as the leader, last granted or renewed the lease
+        self.term = -1  # the term in which this member, as the leader, last granted or renewed the lease
 
 
 @final
 class Due:
-    """What a tick wants to be proposed."""
+    """The revocations and checkpoints that a tick has found to be due."""
 
     __slots__ = ("checkpoints", "more", "revokes")
 
     def __init__(self, revokes: list[int], checkpoints: list[tuple[int, int]], more: bool) -> None:
         self.revokes = revokes
         self.checkpoints = checkpoints  # (lease, remaining seconds)
-        self.more = more  # there are more leases to look at: call `tick` again after a pause
+        self.more = more  # whether more leases are due for a check; if so, call `tick` again soon
 
 
 @final
@@ -88,11 +88,11 @@ class Lessor:
     """All times are seconds of one monotonic clock."""
 
     def __init__(self, extend: float, checkpoints: bool = False) -> None:
-        self._extend = extend  # an election timeout, added by a promotion because nobody led meanwhile
+        self._extend = extend  # an election timeout; a promotion adds it because there was no leader meanwhile
         self._checkpoints = checkpoints
         self._leases: dict[int, Lease] = {}
-        self.term = 0  # of our leadership, 0 if another member leads
-        self.ttls = Histogram(1, 24)  # of the leases granted
+        self.term = 0  # the term in which this member leads; 0 if it does not
+        self.ttls = Histogram(1, 24)  # the TTLs of the granted leases
         self.revoked = self.renewed = 0
         self._clear(0.0)
 
@@ -100,16 +100,17 @@ class Lessor:
         self._floor = now + self._extend
         self._slots: dict[int, list[Lease]] = {}
         self._next_slot = int(now / SLOT_SECONDS)
-        self._visits: Iterator[Lease] = iter(())  # the rest of the list from `_turns` that is being looked at
+        self._visits: Iterator[Lease] = iter(())  # the unchecked rest of the current list from `_turns`
         self._turns: deque[list[Lease]] = deque()
         self._expired: deque[Lease] = deque()
-        self._revoking: dict[int, list[Outcome]] = {}  # leases proposed for revocation, and who waits for the outcome
+        # Leases proposed for revocation, with the callbacks that wait for the outcome.
+        self._revoking: dict[int, list[Outcome]] = {}
         self._due_checkpoints: deque[Lease] = deque()
         self._checkpointing: set[int] = set()  # leases whose checkpoint may be on its way through the log
-        self._clearing: set[int] = set()  # and those whose holder was heard since: a later checkpoint would be wrong
+        self._clearing: set[int] = set()  # leases kept alive since such a checkpoint; a later checkpoint would be wrong
         self._allowance = 0.0  # revocations that the rate limit permits now
         self._last_tick = now
-        self._not_before = now  # nothing expires earlier
+        self._not_before = now  # no lease expires before this time
 
     # The table, on every member
 
@@ -125,7 +126,7 @@ class Lessor:
         self._leases = {}
 
     def changed(self, changes: list[LeaseChange], now: float, term: int) -> None:
-        """Take over changes that have been applied, in their order. None of them is from a term before `term`."""
+        """Process applied lease changes in order. None of them is from a term before `term`."""
         for id_, row, granted in changes:
             if row is None:
                 self.revoked += 1
@@ -139,7 +140,7 @@ class Lessor:
                 lease = self._leases[id_] = Lease(id_, row)
                 lease.expiry = now + row.ttl
                 if self.term:
-                    if term == self.term:  # the holder of an earlier leader's grant needs time to find this one
+                    if term == self.term:  # if an earlier leader granted the lease, its client needs time to find us
                         lease.term = term
                     self._place(lease, now)
             elif id_ in self._leases:
@@ -159,7 +160,7 @@ class Lessor:
         return BYTES_PER_LEASE * len(self._leases)
 
     def ids(self) -> list[int]:
-        """Sorted by expiry on the leader, as in etcd; by id on a follower, which knows no times."""
+        """Return the lease ids: by expiry on the leader, as in etcd, and by id on a follower, which tracks no time."""
         if not self.term:
             return sorted(self._leases)
         return [lease.id for lease in sorted(self._leases.values(), key=self._expiry)]
@@ -167,7 +168,7 @@ class Lessor:
     # Time, on the leader
 
     def promote(self, term: int, now: float) -> None:
-        """We lead in `term`. Every lease gets its full TTL from now on."""
+        """Start tracking time as the leader of `term`. Every lease gets its full TTL from now on."""
         self.demote()
         self.term = term
         self._clear(now)
@@ -212,7 +213,7 @@ class Lessor:
         lease = self._leases.get(id_)
         if lease is None:
             return None
-        # The time that a promotion adds is not shown: for a client, only a keep-alive may make it grow.
+        # The extra time from a promotion is hidden: a client must see the TTL grow only after a keep-alive.
         return max(0, int(min(self._expiry(lease) - now, lease.ttl))), lease.ttl
 
     def tick(self, now: float, *, revoke: bool = True, checkpoint: bool = True) -> Due:
@@ -235,7 +236,7 @@ class Lessor:
         return Due(self._to_revoke(now) if revoke else [], self._to_checkpoint(now) if checkpoint else [], more)
 
     def _place(self, lease: Lease, now: float, earliest: float = 0.0) -> None:
-        """Put the lease into the slot in which to look at it next."""
+        """Put the lease into the slot of its next check."""
         expiry = self._expiry(lease)
         at = min(expiry, now + REVISIT_SECONDS_MAX)
         at = min(at, expiry - (lease.remaining or lease.ttl) + self._silence(lease))
@@ -247,7 +248,7 @@ class Lessor:
             turn.append(lease)
 
     def _silence(self, lease: Lease) -> float:
-        """The seconds by which the time in the log may be too long."""
+        """Return by how many seconds the logged remaining time may exceed the real one before a checkpoint is due."""
         half = lease.ttl / 2
         return min(half, CHECKPOINT_SECONDS) if self._checkpoints else half
 
@@ -255,7 +256,7 @@ class Lessor:
         return (lease.remaining or lease.ttl) - left >= self._silence(lease)
 
     def _visit(self, now: float) -> bool:
-        """Look at leases whose turn has come, at most VISITS_MAX. True when some are left."""
+        """Check up to VISITS_MAX leases whose slot is due. Returns whether more may be left."""
         for _ in range(VISITS_MAX):
             lease = next(self._visits, None)
             while lease is None:
@@ -302,7 +303,7 @@ class Lessor:
         return found
 
     def not_revoked(self, ids: list[int], error: KvError, unknown: bool, now: float) -> None:
-        """The proposal failed. `unknown`: it may still take effect, so the leases cannot be kept alive until then."""
+        """Handle a failed revocation. If its outcome is `unknown`, the leases cannot be kept alive until a retry."""
         for id_ in ids:
             for outcome in self._revoking.get(id_, ()):
                 outcome(error)

@@ -14,8 +14,8 @@ from typing import Final, TypeVar, final
 from kvstore.errors import PASSWORD_TOO_LONG, STOPPED, TOO_MANY_REQUESTS
 
 THREADS: Final = 2
-WAITING_MAX: Final = 64  # including those being computed
-BYTES_MAX: Final = 72  # bcrypt ignores what comes after them
+WAITING_MAX: Final = 64  # limits the queued hashes, including those being computed
+BYTES_MAX: Final = 72  # bcrypt ignores the rest of a longer password
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ class Passwords:
         """Whether the password is right. hashed: a bcrypt string, b"" if there is no such user. Raises KvError."""
         return await self.run(lambda: self._fits(password.encode()[:BYTES_MAX], hashed))
 
-    # These run in a thread, which imports bcrypt when the first password comes
+    # These run in a thread, and import bcrypt only when it is first needed
 
     def _hash(self, password: bytes) -> bytes:
         import bcrypt
@@ -57,7 +57,7 @@ class Passwords:
         try:
             return bcrypt.checkpw(password, hashed)
         except ValueError:
-            return False  # what is stored is not a bcrypt string, so no password fits
+            return False  # the stored value is not a bcrypt string, so no password matches
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` in a thread. Raises KvError when too many are waiting already."""
@@ -74,7 +74,7 @@ class Passwords:
     def _done(self, done: "asyncio.Future[T]") -> None:
         self._waiting -= 1
         if not done.cancelled():
-            done.exception()  # marks it as retrieved, in case the caller is gone
+            done.exception()  # marks the exception as retrieved, in case the caller is gone
 
     def stop(self) -> None:
         self._stopped = True

@@ -24,13 +24,13 @@ class Replica(Protocol):
     cluster_id: int
     store: MvccStore
     cluster: ClusterTable  # the members as the store has them
-    node: Node  # created after the parts, so their constructors cannot use it
-    tasks: Tasks  # likewise
+    node: Node  # created after the components, so their constructors cannot use it
+    tasks: Tasks  # also created after the components
     wall_clock: Callable[[], int]  # nanoseconds since 1970; it may be wrong, so decisions use `agreed_time`
 
     @property
     def leader_id(self) -> int:
-        """0 when none is known."""
+        """The leader's member id, or 0 if no leader is known."""
 
     @property
     def leads(self) -> bool: ...
@@ -58,4 +58,4 @@ class Replica(Protocol):
     def header_message(self, revision: int) -> ResponseHeader: ...
 
     def fail(self, error: BaseException) -> None:
-        """The process must end. The first reason counts."""
+        """Make the process exit. Only the first error is reported."""

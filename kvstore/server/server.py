@@ -91,8 +91,8 @@ from raft.types import NO_NODE, Role
 
 log = structlog.get_logger(__name__)
 
-THRIFT_SECONDS: Final = 0.005  # a few entries of a lone client
-INLINE_BYTES_MAX: Final = 64 << 10  # a larger save of the log takes long enough to apply an entry meanwhile
+THRIFT_SECONDS: Final = 0.005  # the period of thrifty replication; it spans a few entries of a single client
+INLINE_BYTES_MAX: Final = 64 << 10  # a larger log write goes to a thread, since an entry can be applied meanwhile
 PUBLISH_RETRY_SECONDS: Final = 0.5
 
 
@@ -124,7 +124,8 @@ def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
 class KvServer:
     """Create it on the event loop, then `start`, and `stop` at the end."""
 
-    on_results: Callable[[], None] = staticmethod(lambda: None)  # called when clients have been answered
+    # Called after results were passed to the clients' callbacks.
+    on_results: Callable[[], None] = staticmethod(lambda: None)
     leader_changes = 0  # how often a new leader became known
     _role = Role.FOLLOWER
     leader_id = NO_NODE  # while no leader is known
@@ -277,7 +278,7 @@ class KvServer:
 
     @property
     def waiting_requests(self) -> int:
-        """Requests of our own clients that have no answer yet."""
+        """The number of requests of our own clients that have no response yet."""
         return self._batcher.waiting
 
     @property
@@ -323,7 +324,7 @@ class KvServer:
         self.reads.add(done, self.now(), reads)
 
     async def linearizable(self) -> None:
-        """Wait for the same in a coroutine. Raises KvError."""
+        """Wait until the local state holds everything that was acknowledged before this call. Raises KvError."""
         answer: asyncio.Future[KvError | None] = asyncio.get_running_loop().create_future()
         self.when_linearizable(Answer(answer))
         error = await answer
@@ -332,12 +333,12 @@ class KvServer:
 
     @property
     def is_learner(self) -> bool:
-        own = self.peers.member(self.member_id)  # known even before it has applied its own addition
+        own = self.peers.member(self.member_id)  # known even before this member has applied its own addition
         return own is not None and own.is_learner
 
     @property
     def is_new(self) -> bool:
-        """Whether its state is older than its own addition. That state may lack every key, and authentication too."""
+        """Whether this member has yet to apply its own addition. Its state may lack all keys, and authentication."""
         return not self.published.is_set() and self.peers.own is None
 
     async def move_leader(self, to: int) -> None:
@@ -353,7 +354,7 @@ class KvServer:
         if self.leader_id != to:
             raise LEADER_CHANGED.fresh()
 
-    # Life
+    # Starting and stopping
 
     async def start(self) -> None:
         """Join the cluster. Returns once everything known to be committed has been applied again."""
@@ -377,7 +378,7 @@ class KvServer:
         self._spawn(expiry.run())
         self._spawn(expiry.run_sweeps())
         self.shipper.start()
-        self._spawn(self.housekeeper.run(self.shipper))  # which compacts the log as far as it is shipped
+        self._spawn(self.housekeeper.run(self.shipper))  # the shipper compacts the log only as far as it is shipped
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
         self._spawn(count_usage(self))
@@ -393,7 +394,7 @@ class KvServer:
             self._spawn(auto_compaction.run(self, compacts))
         self._on_beat()
         await self.node.wait_applied(self._hard_commit)
-        self.auth.forget()  # a restart ends all tokens, including those that the replay has brought back
+        self.auth.forget()  # a restart invalidates all tokens, including those that the replay has brought back
         await self.corruption.start(self._spawn)
         self._spawn(self._publish())
 
@@ -405,7 +406,7 @@ class KvServer:
                 log.warning("leadership transfer failed")
 
     async def stop(self) -> None:
-        """Answer waiting callers, stop the node and make the state durable. The caller closes the store."""
+        """Fail waiting callers, stop the node and make the state durable. The caller closes the store."""
         self._batcher.stop()
         self.reads.stop()
         self.leases.stop()
@@ -425,11 +426,11 @@ class KvServer:
             await self.store.flush()
 
     async def wait_failed(self) -> BaseException:
-        """Returns when the process must end, with the reason."""
+        """Wait for a fatal error, after which the process must exit, and return it."""
         return await asyncio.shield(self._failed)
 
     def fail(self, error: BaseException) -> None:
-        """The process must end. The first reason counts."""
+        """Make the process exit. Only the first error is reported."""
         if not self._failed.done():
             self._failed.set_result(error)
 
@@ -482,7 +483,7 @@ class KvServer:
         self.peers.refresh()
         self.clocks.refresh()
         self.versions.refresh()
-        self.alarms.refresh()  # which looks at the version
+        self.alarms.refresh()  # must follow the versions, which it reads
         self.eraser.refresh()
 
     @property

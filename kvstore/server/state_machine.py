@@ -30,8 +30,8 @@ from raft.types import Entry, Index
 
 log = structlog.get_logger(__name__)
 
-# These limit what a start after a crash has to apply again, if entries are large or slow. Without them, a member that
-# fails again before it is through would begin anew each time.
+# These limit how much a restart after a crash has to replay if entries are large or slow. Without them, a member that
+# crashes again during the replay would start over each time.
 APPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
 APPLIED_SECONDS_MAX: Final = 5.0
 
@@ -55,7 +55,7 @@ class Housekeeper:
         self._entries_max = entries_max
         self._bytes_max = bytes_max
         self._bytes_due = bytes_max
-        self._entries = 0  # applied since the last flush began
+        self._entries = 0  # entries applied since the last flush began
         self._bytes = 0
         self._seconds = 0.0
         self._due = asyncio.Event()
@@ -64,22 +64,22 @@ class Housekeeper:
         self.visible()
 
     def stagger(self, member_id: int, members: list[int]) -> None:
-        """Flush once early, by this member's place among all.
+        """Schedule one early flush, at a size that depends on this member's rank by id.
 
-        Members that start together would fill and flush each memtable at the same moment, so no majority would have a
-        free disk meanwhile.
+        Otherwise members that start together would fill and flush each memtable at the same moment, and no majority
+        would have an idle disk meanwhile.
         """
         place = sum(other < member_id for other in members)
         if place:
             self._bytes_due = BUFFER_BYTES * place // len(members)
 
     def visible(self) -> None:
-        """A batch has become visible. It may have hidden some rows."""
+        """Wake the background deletion if an applied batch has left unreachable rows."""
         if self._compactor.pending or self._sweeper.pending:
             self._hidden.set()
 
     def applied(self, entries: list[Entry], seconds: float) -> None:
-        """seconds: how long it took."""
+        """Count applied entries, which took `seconds`, and schedule a flush if a limit is reached."""
         self._entries += len(entries)
         self._bytes += sum([len(entry.data) for entry in entries])
         self._seconds += seconds
@@ -90,7 +90,7 @@ class Housekeeper:
             self._due.set()
 
     def installed(self) -> None:
-        """A snapshot, which is already on the disk, has replaced the state."""
+        """Reset the counts, because a snapshot that is already durable has replaced the state."""
         self._count_anew()
         self.visible()
 
@@ -118,12 +118,12 @@ class Housekeeper:
                 with COMPACTIONS.time():
                     await self._compactor.run()
                 self.compacted_at = time.time()
-            self.visible()  # the one may have waited for the other
+            self.visible()  # the sweeper may have waited for the compactor, or the reverse
 
 
 @final
 class Machine(StateMachine):
-    """The applier behind the interface of the node."""
+    """Adapts the applier and the snapshots to the StateMachine interface of the Raft node."""
 
     def __init__(
         self, applier: Applier, housekeeper: Housekeeper, snapshots: Snapshots, now: Callable[[], float]
@@ -164,6 +164,6 @@ class Machine(StateMachine):
 
 
 def read_configuration(data: bytes) -> tuple[bool, bytes]:
-    """What the applier needs from the data of a configuration entry: whether it is a joint one, and its context."""
+    """Decode a configuration entry for the applier: whether the configuration is joint, and its context."""
     configuration, context = decode_configuration(data)
     return bool(configuration.voters_outgoing), context

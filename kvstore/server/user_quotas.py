@@ -26,11 +26,11 @@ log = structlog.get_logger(__name__)
 UNLIMITED_METHODS: Final = frozenset(
     ("/kvstore.v1.Quotas/Set", "/kvstore.v1.Quotas/Remove", "/grpc.health.v1.Health/Check")
 )
-# Besides its rate, a client may send so many messages on streams each second, and so many more for each lease.
+# On top of its rate, a client may send this many stream messages per second, plus RENEWALS_PER_SECOND for each lease.
 MESSAGES_PER_SECOND: Final = 1000
 RENEWALS_PER_SECOND: Final = 2
 LOG_SECONDS: Final = 60.0
-# Every other stream counts as one watch.
+# Streams that do not count towards the watch quota. Every other stream counts as one watch.
 UNCOUNTED_STREAMS: Final = frozenset(
     (
         "/etcdserverpb.Watch/Watch",  # each of its watches counts
@@ -39,14 +39,14 @@ UNCOUNTED_STREAMS: Final = frozenset(
         "/grpc.health.v1.Health/Watch",
     )
 )
-# With or without a quota: the counted streams of one method that each client may have, and all clients together.
+# Limits on the counted streams of one method, for each client and for all clients together. They need no quota.
 SLOTS: Final = (1_000, 2_000)
 SLOTS_BY_METHOD: Final = {
     "/kvstore.v1.History/Diff": (16, 32),  # each may take 5 MB of memory
     "/kvstore.v1.Tasks/Work": None,  # apply limits the workers, and callers without a login must not keep them out
 }
 
-Owner = tuple[str, str]  # a user and a connection, of which one is ""
+Owner = tuple[str, str]  # a user name and a connection's address, of which one is ""
 
 
 @final
@@ -138,7 +138,7 @@ class UserQuotas:
         return self._streams[owner] + sum(map(len, self._watches.get(owner, {}).values()))
 
     def admit_watch(self, user: str, sender: Sender, watches: Sized) -> None:
-        """Check that a stream may add one to its `watches`, which count from now on. Raises KvError."""
+        """Check that a stream may add a watch to its `watches`, which count from now on. Raises KvError."""
         known = self._owners.get(id(watches))
         owner = known if known is not None and known[0] == user else _owner(user, sender)
         if owner is not known:  # it is the stream's first watch, or authentication was switched on or off

@@ -21,9 +21,9 @@ from kvstore.common.fsync import sync_directory
 
 KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # time, revision
-UNCOPIED: Final = "uncopied-"  # precedes the name of a job's backup whose copy has failed
+UNCOPIED: Final = "uncopied-"  # the name prefix of a job's backup that could not be copied to its destination
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
-_SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON can express them, but they cannot be printed
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON can express surrogates, but they cannot be printed
 
 OnProgress = Callable[[int], None]  # called with the number of the store's bytes processed since the last call
 
@@ -34,20 +34,20 @@ class Header:
 
     cluster_id: int
     member: str  # the name of the member that it was taken from
-    index: int  # of the last applied log entry
+    index: int  # the index of the last applied log entry
     term: int
     revision: int
     compact_revision: int
-    time_ns: int  # when it was taken
-    version: str  # of kvstore
+    time_ns: int  # when the backup was taken
+    version: str  # the kvstore version that wrote the backup
     is_current: bool  # whether a majority confirmed that the member had every acknowledged write
     files: dict[str, int]  # the sizes of the store's files, in the order of the body
-    # Earlier releases do not write these.
-    timeline: str = ""  # of the cluster, if it has one (timeline.py)
-    lineage: str = ""  # of that timeline (lineage.py)
-    keys: int | None = None  # about how many there were, in a base backup
-    job: str = ""  # the id of the task that took it
-    attempt: int = 0  # of that task
+    # Earlier releases do not write the following fields.
+    timeline: str = ""  # the name of the cluster's timeline, if it has one (timeline.py)
+    lineage: str = ""  # that timeline's encoded lineage (lineage.py)
+    keys: int | None = None  # the approximate number of keys; only in a base backup
+    job: str = ""  # the id of the task that took the backup
+    attempt: int = 0  # the attempt number of that task
 
     @property
     def store_bytes(self) -> int:
@@ -169,7 +169,7 @@ def job_files(bucket: Bucket) -> list[Stored]:
 
 
 def describe(bucket: Bucket, name: str) -> Listed:
-    """Read the header of a backup. A file that is corrupt, missing or archived has none. Raises BucketError."""
+    """Read the header of a backup. A corrupt, missing or archived file is reported as a problem. Raises BucketError."""
     try:
         with bucket.open(name) as file:
             archive = Archive(file, bucket.url(name))

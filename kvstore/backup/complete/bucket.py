@@ -33,18 +33,18 @@ from kvstore.common.locations import parse_location
 T = TypeVar("T")
 
 ATTEMPTS: Final = 4
-RETRY_SECONDS: Final = 0.1  # before the second attempt; it triples with each one
-TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the least and the most for a small request
+RETRY_SECONDS: Final = 0.1  # the delay before the second attempt; it triples with each further attempt
+TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the lower and upper limit of a small request's timeout
 WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # the upper limit bounds the memory that shipping takes
 WINDOW_SECONDS: Final = 2.0
 DOWNLOADS: Final = 8  # small files that a reader of many fetches at the same time
-CHUNK_BYTES_MIN: Final = 5 << 20  # of a multipart upload; S3 takes no smaller ones
-CHUNKS_MAX: Final = 5_000  # S3 takes twice as many
+CHUNK_BYTES_MIN: Final = 5 << 20  # the smallest chunk of a multipart upload that S3 accepts
+CHUNKS_MAX: Final = 5_000  # chunks in one upload; S3 accepts twice as many
 
 
 @final
 class Link:
-    """What the requests so far say about the speed of a store. Threads may lose each other's updates without harm."""
+    """The speed of an object store, estimated from past requests. Threads may lose each other's updates harmlessly."""
 
     def __init__(self) -> None:
         self.window = 1 << 20  # the bytes that can be uploaded in about WINDOW_SECONDS
@@ -122,7 +122,7 @@ class Bucket:
 
         try:
             put()
-        except Transient:  # by now the deadline and the headers suit the store
+        except Transient:  # the first attempt has adapted the deadline and the headers to the store
             put()
 
     @contextmanager
@@ -177,7 +177,7 @@ class Bucket:
                 self._failed(error, failures, 0)
 
     def _failed(self, error: Transient, failures: int, size: int) -> None:
-        """Wait for the next attempt, or raise the error if there is to be none."""
+        """Wait before the next attempt, or raise the error if the attempts are used up."""
         if isinstance(error, TimedOut):
             self.link.timed_out(size)
         if failures >= ATTEMPTS:
@@ -197,7 +197,7 @@ def _whole_if_below(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[byt
 
 
 def split_location(location: str) -> tuple[Bucket, str]:
-    """Return the folder that a path or URL is in, and its last name."""
+    """Split a path or URL into its folder and its file name."""
     place = Bucket(location)
     if place.folder is None and place.location.count("/") == 2:
         raise BucketError(f"{location} is a bucket, not a file")

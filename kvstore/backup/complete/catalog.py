@@ -1,7 +1,7 @@
 """The timelines in a destination, and the choice of the one to restore. Reading blocks, and raises BackupError.
 
-A timeline is chosen without asking only if no other one has entries that its lineage does not settle, and no backup
-file has. Being the newest counts for nothing, since members that restart on empty disks ship a timeline too.
+A timeline is chosen automatically only if its lineage (lineage.py) accounts for all entries of the other timelines and
+of the backup files. The newest timeline is not preferred, since members that restart on empty disks ship one too.
 """
 
 from collections.abc import Iterator, Sequence
@@ -44,8 +44,8 @@ class Summary:
     bases: list[Base]
     parts: list[Part]
     lineage: Lineage
-    term: int  # of its last entry; 0 if that is unknown
-    keys: int | None  # about how many there were at its end
+    term: int  # the term of the last entry; 0 if it is unknown
+    keys: int | None  # the approximate number of keys at the timeline's end
 
     @property
     def name(self) -> str:
@@ -85,7 +85,7 @@ class File(NamedTuple):
 
     @property
     def source(self) -> str:
-        """The name under which a lineage settles it."""
+        """The name under which a lineage refers to this file."""
         return self.header.timeline or self.header.file_name
 
     @property
@@ -95,7 +95,8 @@ class File(NamedTuple):
     def is_covered_by(self, one: Summary) -> bool:
         header = self.header
         if not header.timeline and header.time_ns < started_at(one.name):
-            # An earlier release wrote it before the timeline began. A cluster that began empty has lower numbers.
+            # An earlier release wrote this file before the timeline began. If the timeline's cluster began empty, its
+            # first base backup has a lower index and revision than the file.
             if any(base.last >= header.index and base.revision >= header.revision for base in one.bases[:1]):
                 return True
             return one.lineage.settles(self.source, self.end)
@@ -105,13 +106,13 @@ class File(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    location: str  # of the destination
+    location: str  # the path or URL of the destination
     timelines: list[Summary]  # the oldest first
-    files: list[File]  # likewise
+    files: list[File]  # the oldest first
     named: str = ""  # the timeline whose own folder was given
 
     def choose(self, name: str = "", time: int | None = None) -> Summary:
-        """Return the timeline whose name is or ends with `name`, or else the one that leaves nothing behind.
+        """Return the timeline whose name is or ends with `name`, or else the one that accounts for all writes.
 
         time: the moment to restore, if it is not the latest. Timelines that began after it do not count.
         """
@@ -129,7 +130,7 @@ class Catalog:
         return complete
 
     def choice_needed(self, time: int | None = None) -> str:
-        """Return why no timeline can be restored without asking, or ""."""
+        """Return why the operator has to choose a timeline, or "" if one can be chosen automatically."""
         if (complete := self._complete(time)) is None:
             return f"each timeline in {self.location} lacks writes that another one has" if self.timelines else ""
         files = [one.name for one in self.files_beyond(complete) if time is None or one.header.time_ns <= time]

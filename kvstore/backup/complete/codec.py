@@ -27,7 +27,7 @@ _FIRST_LINE: Final = re.compile(rb"kvstore ([a-z]+) ([0-9]+)\n")
 _BLOCK_HEAD: Final = Struct(">IQ")
 _LEVEL: Final = -1  # the best Zstandard level without entropy coding, which would halve the speed
 _COPY_LEVEL: Final = -100_000  # hardly looks for matches
-KEYS_MAX: Final = 100  # in a key file
+KEYS_MAX: Final = 100  # the most keys in a key file
 _SAMPLE_BYTES: Final = 16 << 10
 _SAVING_MIN: Final = 0.15  # data whose sample shrinks by less is only copied
 
@@ -157,7 +157,7 @@ class Decoder:
         """Read the header. `name` is the file's name in error messages."""
         self.name = name
         self.file = file
-        self.key: bytes | None = None  # the one that fits, once a piece has been decrypted
+        self.key: bytes | None = None  # the key that decrypts the file, once a piece has been decrypted
         self._keys = keys
         first_line = file.readline(64)
         found = _FIRST_LINE.fullmatch(first_line)
@@ -253,7 +253,7 @@ class Recoder:
         self.is_complete = False
 
     def add(self, part: bytes) -> Iterator[bytes]:
-        """Yield what the new file has for the next part. Raises BackupError."""
+        """Yield the bytes of the new file that correspond to the next input part. Raises BackupError."""
         file = self._decoder.file = io.BytesIO(part)
         while file.tell() < len(part):
             data = self._decoder.next_block()

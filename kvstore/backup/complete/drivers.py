@@ -20,9 +20,9 @@ from kvstore.common.redaction import redact_urls
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore, RetryConfig
 
-CHUNKS_AT_ONCE: Final = 2  # of a multipart upload
+CHUNKS_AT_ONCE: Final = 2  # chunks of a multipart upload that are sent in parallel
 _CHUNK_RETRIES: Final = 5
-_DOWNLOAD_SECONDS: Final = 3600.0  # for one request, however steadily its data arrives
+_DOWNLOAD_SECONDS: Final = 3600.0  # the time limit of one download request, even if its data arrives steadily
 _DOWNLOAD_PIECE_BYTES: Final = 256 << 10
 
 _STATUS: Final = re.compile(r"status code: (\d{3})")
@@ -120,7 +120,7 @@ class FolderDriver:
         found = []
         with self._errors(folder) as path:
             for entry in _entries(path):
-                with suppress(FileNotFoundError):  # it was pruned meanwhile
+                with suppress(FileNotFoundError):  # the file was pruned meanwhile
                     if entry.name > after and entry.is_file() and not entry.name.endswith(disk.PART):
                         found.append(Stored(entry.name, entry.stat().st_size))
         return found
@@ -162,7 +162,7 @@ class ObjectDriver:
         with self._errors("s3:PutObject"):
             if isinstance(pieces, bytes):
                 self._client(seconds).put(path, pieces, use_multipart=False)
-            else:  # only the library can repeat a single chunk
+            else:  # only obstore can retry a single chunk
                 client = self._client(seconds, retries=_CHUNK_RETRIES)
                 client.put(path, iter(pieces), chunk_size=chunk_bytes, max_concurrency=CHUNKS_AT_ONCE)
 
@@ -192,7 +192,7 @@ class ObjectDriver:
             self._client(seconds).delete(path)
 
     def _client(self, seconds: float, *, retries: int = 0, is_download: bool = False) -> "ObjectStore":
-        """A client has one timeout and connections of its own, so timeouts are rounded up to a few values."""
+        """Return a cached client. Each has one timeout and its own connections, so timeouts are rounded up."""
         from obstore.store import from_url
 
         timeout = timedelta(seconds=2 ** math.ceil(math.log2(seconds)))
@@ -231,13 +231,14 @@ class ObjectDriver:
                 raise Transient(text) from error
             raise _classified(error, text, details, permission) from error
         except BaseException as error:
-            if type(error).__name__ != "PanicException":  # it cannot be imported, and would end a thread silently
+            # obstore's panic class cannot be imported, and a panic would end a thread silently.
+            if type(error).__name__ != "PanicException":
                 raise
             raise BucketError(f"{self._url}: cannot make a request; check the variables AWS_*") from error
 
 
 def _check_environment() -> None:
-    """The library panics at these mistakes. Raises ValueError."""
+    """Raise ValueError for mistakes in the environment variables that would make obstore panic."""
     for name in ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
         if name in os.environ and not re.fullmatch(r"https?://\S+", os.environ[name]):
             raise ValueError(f"{name} must be a URL such as https://s3.example.com")
@@ -247,7 +248,7 @@ def _check_environment() -> None:
 
 
 def _classified(error: Exception, text: str, details: str, permission: str) -> BucketError:  # noqa: PLR0911
-    """The library has few classes of errors, so most causes can be told only by their text."""
+    """Classify an error by its text, since obstore has few exception classes."""
     for sign, advice in _ADVICE.items():
         if re.search(sign, text):
             return BucketError(f"{text}; {advice}")

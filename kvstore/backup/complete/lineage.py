@@ -1,7 +1,8 @@
 """What a restored or forced cluster knows about the timelines before its own.
 
 The lineage is a row of the store that only a restore writes, and every base backup has it in its header. With it, a
-later restore can tell whether another timeline has writes that nobody has decided about (catalog.py).
+later restore can tell whether another timeline has writes that were neither restored nor deliberately discarded
+(catalog.py).
 """
 
 import json
@@ -20,11 +21,11 @@ class Position(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Lineage:
     parent: str = ""  # the timeline whose state the cluster began with
-    # For each timeline, up to where its writes are in this cluster, or were left behind because an operator said so.
+    # For each timeline, the position up to which its writes are in this cluster or were discarded by an operator.
     settled: Mapping[str, Position] = field(default_factory=dict)
 
     def settles(self, name: str, end: Position) -> bool:
-        """Whether nothing is left to decide about a timeline that ends at `end`.
+        """Whether all writes of the timeline `name`, which ends at `end`, were restored or deliberately discarded.
 
         The term matters because a forced cluster may have kept entries that a later leader had replaced.
         """
@@ -44,7 +45,7 @@ class Lineage:
 
     @classmethod
     def decode(cls, text: str) -> Self:
-        """A missing or invalid lineage settles nothing, which at worst makes a restore ask."""
+        """Decode a lineage. A missing or invalid one is taken as empty, so at worst an operator has to choose."""
         try:
             found = json.loads(text)
             settled = {name: Position(int(entry), int(term)) for name, (entry, term) in found["settled"].items()}

@@ -23,7 +23,7 @@ BASES_MIN: Final = 2  # so that one corrupt base backup loses nothing; a lack of
 DISK_SHARE: Final = 4  # a timeline takes at most a quarter of the space that would be free without it
 RESERVE_BYTES_MAX: Final = 2 << 30
 ABANDONED_SECONDS: Final = 600.0
-_BLOCK_BYTES: Final = 4096  # what even the smallest file takes
+_BLOCK_BYTES: Final = 4096  # the disk space that even the smallest file takes
 
 
 def reserve_bytes(folder: Path, store_bytes: int) -> int:
@@ -39,7 +39,7 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
     The uncopied files of failed jobs are counted apart, and a job that has failed deletes only those. Files that are
     dated after `newest` are kept and do not count, so that a wrong clock cannot push the real ones out.
     """
-    later, kept = newest, Counter([has_failed])  # by whether the job has failed
+    later, kept = newest, Counter([has_failed])  # counts files by whether their job has failed
     for name, _ in reversed(job_files(bucket)):
         is_uncopied = name.startswith(UNCOPIED)
         if name.removeprefix(UNCOPIED) >= newest.file_name or (has_failed and not is_uncopied):
@@ -56,10 +56,11 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
 
 
 def _is_same_cluster(header: Header, own: Header) -> bool:
-    """The cluster id is not enough, since members that restart on empty disks get the same one again."""
+    """Whether two backups are of one cluster. The id is not enough: members that restart on empty disks reuse it."""
     if not own.timeline or header.timeline:
         return bool(own.timeline) and header.timeline == own.timeline
-    return header.cluster_id == own.cluster_id and header.time_ns >= started_at(own.timeline)  # of an earlier release
+    # Earlier releases do not write the timeline into the header.
+    return header.cluster_id == own.cluster_id and header.time_ns >= started_at(own.timeline)
 
 
 def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Container[str] = ()) -> Base | None:

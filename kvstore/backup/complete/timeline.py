@@ -39,7 +39,7 @@ class Base(NamedTuple):
     last: int  # the index of its last entry
     revision: int
     time: int
-    size: int = 0  # of the file
+    size: int = 0  # the size of the file
 
     @property
     def name(self) -> str:
@@ -49,9 +49,9 @@ class Base(NamedTuple):
 class Part(NamedTuple):
     last: int
     first: int
-    data_bytes: int  # of its entries before compression
+    data_bytes: int  # the size of the entries before compression
     time: int
-    size: int = 0  # of the file
+    size: int = 0  # the size of the file
 
     @property
     def name(self) -> str:
@@ -59,7 +59,7 @@ class Part(NamedTuple):
 
 
 class PartHeader(NamedTuple):
-    """A fingerprint is TERM/TIME of an entry. It tells apart histories that have diverged, as a copy's has."""
+    """The header of a part. An entry's fingerprint is TERM/TIME; it reveals diverged histories, such as a clone's."""
 
     timeline: str
     previous: str  # the fingerprint of the entry before the first one, or "" if the member did not know it
@@ -131,7 +131,7 @@ class Timeline:
     """The files of one timeline."""
 
     def __init__(self, bucket: Bucket, name: str = "") -> None:
-        """name: "" for files that are not in a folder of the usual name."""
+        """`name` is "" if the files are not in a folder that is named like a timeline."""
         self.bucket = bucket
         self.name = name
 
@@ -145,7 +145,7 @@ class Timeline:
         return sorted(Base(*numbers) for numbers in self._list(_BASE, BASES))
 
     def parts(self, after: int = 0) -> list[Part]:
-        """Return the parts that have entries after the given one, ordered by their last entries."""
+        """Return the parts that have entries after index `after`, ordered by their last entries."""
         return sorted(Part(*numbers) for numbers in self._list(_PART, PARTS, f"{after + 1:020}"))
 
     def _list(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
@@ -173,7 +173,7 @@ class Timeline:
             yield PartHeader(texts[0], texts[1], texts[2], count if type(count) is int else None), decoder
 
     def write_part(self, part: Part, header: PartHeader, body: bytes, key: bytes | None) -> Part:
-        """Return the part with the size of its file."""
+        """Store a part, and return it with the size of its file."""
         data = b"".join(codec.encode(KIND, {**header._asdict(), "name": part.name}, [body], key))
         self.bucket.put(part.name, data)
         return part._replace(size=len(data))

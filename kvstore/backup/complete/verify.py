@@ -17,19 +17,19 @@ from kvstore.common.times import shown_ns
 
 T = TypeVar("T")
 
-_BATCH: Final = 256  # parts; it bounds how long an error or Ctrl-C waits
+_BATCH: Final = 256  # parts that are read together; it bounds how long an error or Ctrl-C waits
 
 
 @dataclass(slots=True)
 class Findings:
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    files: int = 0  # that were read and are intact
+    files: int = 0  # the number of files that were read and are intact
 
 
 @final
 class Verifier:
-    """A fault of one file becomes a finding. A fault of the store raises BucketError."""
+    """Verifies backups. A corrupt file becomes a finding, and a failure of the object store raises BucketError."""
 
     def __init__(self, keys: Sequence[bytes], *, is_deep: bool, on_progress: OnProgress) -> None:
         """is_deep: whether to unpack each backup and read its rows. on_progress gets the size of each file."""
@@ -83,7 +83,7 @@ class Verifier:
         self._on_progress(size)
         try:
             result = read()
-        except Missing:  # it was pruned meanwhile; if it was needed, the gap shows
+        except Missing:  # the file was pruned meanwhile; if it was needed, the gap is reported
             return None
         except BackupError as error:
             if not is_fault_of_file(error):
@@ -111,7 +111,7 @@ class Verifier:
             return header
 
     def _can_decode(self, decoder: Decoder) -> bool:
-        """Check only the checksums of an encrypted file if there is no key."""
+        """Whether the body can be decoded. Without the key of an encrypted file, verify only its checksums."""
         if self._keys and not decoder.is_encrypted:
             self._warn("some files are not encrypted, so the key does not prove who wrote them")
         if self._keys or not decoder.is_encrypted:

@@ -30,8 +30,8 @@ class SnapshotFileError(Exception):
 class SnapshotStatus:
     """What `etcdutl snapshot status` prints."""
 
-    hash: int  # of all rows of all buckets
-    revision: int  # the newest one in the bucket `key`
+    hash: int  # the CRC-32C of all rows of all buckets
+    revision: int  # the newest revision in the bucket `key`
     total_keys: int  # rows in all buckets
     total_size: int  # bytes, without the SHA-256
 

@@ -39,7 +39,7 @@ from raft.varint import varint
 
 INDEX: Final = 1
 TERM: Final = 1
-TTL_MAX: Final = 9_000_000_000  # etcd's
+TTL_MAX: Final = 9_000_000_000  # the same limit as etcd's
 _BATCH_BYTES: Final = 1 << 20
 _CHUNK: Final = 1024
 _ROW_BYTES: Final = 40  # roughly what the rows of a change take, beside its key and value
@@ -53,7 +53,7 @@ class Loaded:
     compact_revision: int
     keys: int
     leases: int
-    has_more_keys: bool = False  # than were counted
+    has_more_keys: bool = False  # whether counting stopped at `keys`
 
 
 def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgress) -> Loaded:
@@ -154,7 +154,7 @@ class _Loading:
             self._put(alarm_row(alarm), b"")
 
     def _put_live(self, keys_bytes: int, revision: int, *, is_compacted: bool) -> None:
-        """The size that the quota counts (mvcc/live.py). The file has the keys as of the compact revision."""
+        """Write the size that the quota counts (mvcc/live.py). The file has the keys as of the compact revision."""
         keys = keys_bytes + len(self._leases) * LEASE_BYTES
         if is_compacted:
             live = LiveBytes(keys=keys, base_keys=keys)
@@ -190,7 +190,7 @@ class _Loading:
             self._put(rows.TASK + TOTALS, totals.SerializeToString())
 
     def _load_ttls(self) -> int:
-        """Returns their size for the quota."""
+        """Load the TTLs of keys, and return their size for the quota."""
         size = 0
         for key, found in ttls.store_rows(value for _, value in self._rows(schema.TTLS)):
             size += ttl_bytes(key)
@@ -210,7 +210,7 @@ class _Loading:
             self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
 
     def _load_history(self, meta: dict[bytes, bytes], compact: int) -> None:
-        """Load the retention policy, and what it has pruned, from which subscriptions know that they have a gap."""
+        """Load the retention policy and the record of pruned history, from which subscriptions detect gaps."""
         if schema.HISTORY not in meta:
             return
         state = _parsed(HistoryState, schema.HISTORY, meta[schema.HISTORY])
@@ -251,7 +251,8 @@ class _Loading:
                 self._written += 2 * len(row) + len(value) + _ROW_BYTES
             elif not is_tombstone:
                 self._base_bytes += len(value) + KEY_BYTES
-            if value or revision > compact:  # etcdutl writes an empty one for --bump-revision, and compacts it
+            # For --bump-revision, etcdutl writes a row with an empty value and compacts it.
+            if value or revision > compact:
                 self._load_event(row, value, revision, sub, is_tombstone, is_latest=True)
 
     def _load_event(
@@ -292,7 +293,7 @@ class _Loading:
 
     def _put(self, row: bytes, value: bytes) -> None:
         self._batch.put(row, value)
-        self._batch_bytes += len(row) + len(value)  # the batch knows it too, but takes longer the larger it is
+        self._batch_bytes += len(row) + len(value)  # asking the batch for its size takes longer the larger it is
         if self._batch_bytes >= _BATCH_BYTES:
             self._write()
 

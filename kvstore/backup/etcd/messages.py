@@ -28,7 +28,7 @@ from kvstore.state.tasks.reads import UNSUCCESSFUL
 from kvstore.state.topics.offsets import offset_of
 
 _CHUNK: Final = 256
-_QUEUES: Final = b"q"  # the rows of queues among those of tasks
+_QUEUES: Final = b"q"  # the prefix of the queues' rows among the rows of tasks
 
 Needed = tuple[bytes, bytes | None, int]  # the keys [low, high), and the first revision that is needed of them
 

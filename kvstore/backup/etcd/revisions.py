@@ -15,13 +15,13 @@ from kvstore.mvcc.reads.versions import Versions
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 
-_BLOCK: Final = 4096  # revisions
-_GAP: Final = 64  # so many revisions are cheaper to read than to seek across
+_BLOCK: Final = 4096  # revisions in one bitmap
+_GAP: Final = 64  # reading through a gap of up to this many revisions is cheaper than a seek
 
 
 @final
 class RevisionSet:
-    """A set of revisions: bitmaps of _BLOCK each, only where there are members."""
+    """A sparse set of revisions: one bitmap for each block of _BLOCK revisions that has any."""
 
     def __init__(self) -> None:
         self._blocks: dict[int, bytearray] = {}
@@ -37,7 +37,7 @@ class RevisionSet:
         return block is not None and bool(block[revision % _BLOCK >> 3] & 1 << (revision & 7))
 
     def __iter__(self) -> Iterator[int]:
-        """In ascending order."""
+        """Yield the revisions in ascending order."""
         for number in sorted(self._blocks):
             for at, byte in enumerate(self._blocks[number]):
                 if byte:
@@ -45,7 +45,7 @@ class RevisionSet:
                     yield from [first + bit for bit in range(8) if byte & 1 << bit]
 
     def intervals(self) -> Iterator[tuple[int, int]]:
-        """Intervals [low, high) that together have all members and few other revisions. None is long."""
+        """Yield short intervals [low, high) that together cover the set and few other revisions."""
         low = high = -1
         for revision in self:
             if low < 0:
@@ -60,14 +60,14 @@ class RevisionSet:
 
 @final
 class Survivors:
-    """The events at or before the compact revision that a compaction leaves."""
+    """The events at or before the compact revision that survive the compaction."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self._compact = reader.compact_revision
-        self._first = RevisionSet()  # revisions whose first change is left
-        self._later = RevisionSet()  # revisions of which some later change is left
-        self.revisions = RevisionSet()  # revisions of which some change is left, or may be
+        self._first = RevisionSet()  # revisions whose first change survives
+        self._later = RevisionSet()  # revisions in which a later change survives
+        self.revisions = RevisionSet()  # revisions in which some change may survive
 
     async def find(self, budget: Budget) -> None:
         """Fill the sets, by a walk over all keys."""

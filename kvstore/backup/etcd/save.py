@@ -46,16 +46,16 @@ from kvstore.state.cluster.versions import long, read_versions
 log = structlog.get_logger(__name__)
 
 BLOB_BYTES: Final = 32 << 10  # as at etcd
-FILES_MAX: Final = 4  # files that are being made or sent
+FILES_MAX: Final = 4  # limits the files that are being made or sent at the same time
 FILE_PREFIX: Final = "snapshot-file-"  # some file systems need a name, which is removed at once
 ROOM_BYTES: Final = DISK_RESERVE_BYTES
-_PIECE_BYTES: Final = 1 << 20  # read or written at once
+_PIECE_BYTES: Final = 1 << 20  # bytes that are read or written at once
 _CHUNK: Final = 256  # rows
 
 
 @final
 class SpooledFile:
-    """A file without a name, on the disk of a folder."""
+    """An unnamed temporary file on the disk that holds `folder`."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -146,7 +146,7 @@ class Pinned:
         if self.has_messages:
             found[schema.MESSAGES_COMPACTION] = schema.pack_u64(state.compact_revision)
         if state.compact_revision:
-            # Finished too, because the file has nothing that this compaction would still remove.
+            # The compaction is marked as finished too, because the file has nothing that it would still remove.
             compacted = schema.revision_row(state.compact_revision, 0)
             found |= {schema.SCHEDULED_COMPACTION: compacted, schema.FINISHED_COMPACTION: compacted}
         return found
@@ -170,7 +170,7 @@ class Pinned:
         }
 
     async def lease_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
-        # Rows must be in the order of their bytes. Those of the store are, and have ids in the same encoding.
+        # bbolt needs rows in byte order. The store's lease rows have that order, since they encode ids the same way.
         async for leases in read_leases(self.view):
             found = [Lease(ID=lease, TTL=row.ttl, RemainingTTL=row.remaining) for lease, row in leases]
             yield [(schema.lease_row(one.ID), one.SerializeToString()) for one in found]
@@ -233,7 +233,7 @@ class SnapshotFiles:
 
     @asynccontextmanager
     async def file(self) -> AsyncIterator[SpooledFile]:
-        """A complete file of the state at some moment since the call. Raises KvError, StoreError, OSError."""
+        """Yield a complete file of the state at some moment after the call. Raises KvError, StoreError, OSError."""
         if len(self.open) >= FILES_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         self.open.add(label := f"{FILE_PREFIX}{next(self._numbers)}")

@@ -37,8 +37,8 @@ MEMBERS: Final = b"members"
 MEMBERS_REMOVED: Final = b"members_removed"
 META: Final = b"meta"
 TASKS: Final = b"kvstoreTasks"  # present only if tasks have been used; etcd and its tools ignore it
-MESSAGES: Final = b"kvstoreMessages"  # present only if there are any
-TTLS: Final = b"kvstoreTtls"  # likewise
+MESSAGES: Final = b"kvstoreMessages"  # present only if there are compacted messages
+TTLS: Final = b"kvstoreTtls"  # present only if keys have TTLs
 
 CONSISTENT_INDEX: Final = b"consistent_index"
 TERM: Final = b"term"
@@ -73,7 +73,7 @@ def tombstone_row(revision: int, sub: int) -> bytes:
 
 
 def split_revision(row: bytes) -> tuple[int, int, bool]:
-    """(revision, sub, whether it is a deletion). Raises BboltError."""
+    """Return the revision, the sub-revision, and whether the row is a deletion. Raises BboltError."""
     if len(row) == _REVISION.size or (len(row) == _REVISION.size + 1 and row.endswith(_TOMBSTONE)):
         revision, mark, sub = _REVISION.unpack_from(row)
         if mark == b"_" and 0 < revision <= NUMBER_MAX and sub < 2**32:

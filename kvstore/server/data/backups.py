@@ -28,7 +28,7 @@ from kvstore.version import VERSION
 
 log = structlog.get_logger(__name__)
 
-BACKUPS_MAX: Final = 2  # at the same time; each takes up to a core
+BACKUPS_MAX: Final = 2  # limits concurrent backups; each takes up to a core
 STALL_SECONDS: Final = 600.0  # without a read, after which a backup or a download (services/downloads.py) is abandoned
 CHECK_SECONDS: Final = 0.25
 CONFIRM_SECONDS: Final = 3.0  # how long to wait for a majority to confirm that this member is up to date
@@ -47,7 +47,7 @@ class _Checkpoint:
         self.header = header
         self.remaining = header.store_bytes
         self.read_at = time.monotonic()
-        self.abandoned = ""  # the reason
+        self.abandoned = ""  # why the backup was abandoned; "" while it is not
 
     def encoded(self, key: bytes | None) -> Iterator[bytes]:
         """Yield the backup file. Blocks. Raises BackupError."""
@@ -65,7 +65,8 @@ class _Checkpoint:
     def _read(self, name: str, offset: int, size: int) -> bytes:
         if self.abandoned:
             raise BackupError(self.abandoned)
-        with (self.folder / name).open("rb") as file:  # kept open, it would take space after the backup is abandoned
+        # The file is reopened for each read: an open file would keep its disk space after the backup is abandoned.
+        with (self.folder / name).open("rb") as file:
             file.seek(offset)
             data = file.read(size)
         if len(data) != size:

@@ -25,7 +25,7 @@ from raft.snapshot import SnapshotArrival, SnapshotFailed, SnapshotHeader
 
 log = structlog.get_logger(__name__)
 
-RESPONSE_SECONDS: Final = 2.0  # so that the leader soon notices when the member is gone
+RESPONSE_SECONDS: Final = 2.0  # how long a CatchUp call is held, so that the leader soon notices a lost member
 ASK_SECONDS: Final = 10.0
 
 ANOTHER_LEADER: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was superseded by another leader's request")
@@ -38,13 +38,13 @@ class CatchUp:
         self._calls = calls
         self._peers = peers
         self._fetching: asyncio.Task[KvError | None] | None = None
-        self._leader = (0, 0)  # who has asked for it, and its term
+        self._leader = (0, 0)  # the id and the term of the leader that requested the current fetch
         calls.methods[CATCH_UP] = self._answer
 
     # The leader
 
     async def depute(self, peer: int, term: int) -> bool:
-        """As raft.sending.Deputy."""
+        """Have `peer` fetch a snapshot from followers, and return whether it did. Implements raft.sending.Deputy."""
         sources = self._sources(peer)
         if not sources:
             return False
@@ -65,7 +65,7 @@ class CatchUp:
         return CatchUpResponse.FromString(await self._calls.ask(peer, CATCH_UP, request, ASK_SECONDS)).installed
 
     def _sources(self, peer: int) -> list[int]:
-        """The connected followers that keep up; who has most of the log comes first."""
+        """Return the connected followers that are replicating, the one with the longest log first."""
         connected = {member for member, answers, _ in self._peers.links() if answers}
         found = [
             (progress.match_index, member)
@@ -74,7 +74,7 @@ class CatchUp:
         ]
         return [member for _, member in sorted(found, reverse=True)]
 
-    # The member that needs it
+    # The member that needs the snapshot
 
     async def _answer(self, request: bytes) -> bytes:
         wanted = CatchUpRequest.FromString(request)
@@ -96,7 +96,7 @@ class CatchUp:
 
     async def _fetch(self, wanted: CatchUpRequest) -> KvError | None:
         async def begin(header: SnapshotHeader) -> SnapshotArrival:
-            """In the name of the leader, which waits for the acknowledgement."""
+            """Begin the snapshot as if the leader had sent it, since the leader waits for the acknowledgement."""
             return await self._replica.node.receiver.begin(replace(header, sender=wanted.leader, term=wanted.term))
 
         try:

@@ -70,14 +70,14 @@ from raft.types import Configuration, HardState, SnapshotMeta
 
 log = structlog.get_logger(__name__)
 
-FORMAT: Final = 1  # of member.json and of the directory's layout
+FORMAT: Final = 1  # the version of member.json and of the directory's layout
 MEMBER_FILE: Final = "member.json"
 LOCK_FILE: Final = "LOCK"
 LOG_DIRECTORY: Final = "log"
 LOST_ENTRIES_FILE: Final = "lost-entries"
 FORCED_FILE: Final = "forced"
 RESTORED_DIRECTORY: Final = "restored"
-PART: Final = ".part"  # ends the name of a directory that a restore has not completed
+PART: Final = ".part"  # the suffix of a directory that a restore has not completed
 FEATURES_FILE: Final = "bootstrap-with-features"  # a file, because older releases reject unknown fields in member.json
 
 
@@ -96,7 +96,7 @@ class Identity:
     instance: int
     boot: int
     bootstrapped: bool
-    joined: bool = False  # it joined a running cluster
+    joined: bool = False  # whether the member joined a running cluster
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,11 +110,11 @@ class OpenMember:
     cluster: ClusterTable
     folders: StateFolders
     lock: int  # file descriptor; the lock is held until it is closed
-    reported: ReportedMembers | None = None  # the members as another one knows them, if this one is known to be behind
-    bootstraps_with_features: bool = False  # FEATURES_FILE exists
+    reported: ReportedMembers | None = None  # a peer's member list, if this member's own list is known to be stale
+    bootstraps_with_features: bool = False  # whether FEATURES_FILE exists
 
     def release(self) -> None:
-        """Release the lock. Close storage and store before."""
+        """Release the lock. Close the log and the store first."""
         os.close(self.lock)
 
 
@@ -234,7 +234,7 @@ async def _open_healthy(
     open_: Callable[[], Awaitable[OpenMember]],
     channel_factory: ChannelFactory,
 ) -> OpenMember:
-    """Open the directory, with another member's state if its own is damaged."""
+    """Open the directory. If its state is corrupt, first replace it by another member's."""
     own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     repair = Repair(config=config, identity=own, options=options, channel_factory=channel_factory)
     if config.repair_from_peers:
@@ -303,7 +303,7 @@ def _identify(
     joining: Joining | None,
     new_instance: Callable[[], int],
 ) -> Identity:
-    """The member's identity with the next boot number, already on the disk."""
+    """Return the member's identity with the next boot number, after writing it to the disk."""
     if joining is None:
         own = next(member.id for member in members if member.name == config.name)
         cluster = cluster_id([member.id for member in members])
@@ -323,7 +323,7 @@ def _identify(
 async def _with_reported_members(
     config: ServerConfig, member: OpenMember, joining: Joining | None, channel_factory: ChannelFactory
 ) -> OpenMember:
-    """Add what others know of the members if this one is behind its own addition, as it may not know where they are."""
+    """Add a peer's member list if this member has not applied its own addition, and so may lack their addresses."""
     identity = member.identity
     if joining is not None:
         return replace(member, reported=joining.reported)
@@ -468,7 +468,7 @@ def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loa
     """Reset the log if the process ended after installing a snapshot and before resetting the log to it."""
     began_here = folders.installed_index == store.applied_index > 0
     if not began_here or not loaded.configuration.voters:
-        return loaded  # entries were applied since, so the log has been reset; or there is no log
+        return loaded  # either entries were applied since, so the log has been reset, or there is no log
     configuration, context = configuration_of(store)
     return repair_log(storage, loaded, SnapshotMeta(store.applied_index, store.applied_term, configuration, context))
 
@@ -476,7 +476,7 @@ def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loa
 def _check_whole(
     folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore, cluster: ClusterTable
 ) -> None:
-    """Check that the log goes on where the store ends, and does not end before it."""
+    """Check that the log continues where the store ends, and does not end before the store does."""
     what_to_do = f"this member has lost data and must not start again on this directory. {RECOVERY}"
     if not loaded.configuration.voters:
         raise BootstrapError(f"the log in {folders.path / LOG_DIRECTORY} is gone; {what_to_do}")

@@ -34,25 +34,25 @@ from raft.types import SnapshotMeta
 log = structlog.get_logger(__name__)
 
 Watch: TypeAlias = Callable[[int], AbstractContextManager[object]]
-Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # as SnapshotReceiver.begin
+Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # the signature of SnapshotReceiver.begin
 
-OPEN_SECONDS: Final = 600.0  # for the checksums of a large state
+OPEN_SECONDS: Final = 600.0  # a source needs this long to compute the checksums of a large state
 COMPARE_SECONDS: Final = 5.0
 READ_SECONDS: Final = 60.0  # the other member may have a speed limit
-CONCURRENT_FILES: Final = 4  # files from each member, so that a long way between them does not slow it down
-WRITE_BYTES: Final = 256 << 10  # at a time, since each one costs a change of threads
-TRIES: Final = 5  # of a piece of the first member, a second apart
+CONCURRENT_FILES: Final = 4  # files fetched in parallel from each member, to hide the network's latency
+WRITE_BYTES: Final = 256 << 10  # bytes per write, since each write costs a thread switch
+TRIES: Final = 5  # attempts, a second apart, to read a piece from the first source
 
 NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
-_PEER_ERRORS: Final = (KvError, DecodeError, MalformedMessage, CorruptFile)  # what is wrong with another member
+# The errors that are the fault of another member.
+_PEER_ERRORS: Final = (KvError, DecodeError, MalformedMessage, CorruptFile)
 
 
 async def fetch(ask: Ask, own: int, members: list[int], begin: Begin, watch: Watch = nullcontext) -> SnapshotMeta:
-    """Returns when the state has arrived and `finish` of the arrival is done.
+    """Fetch a snapshot from `members`, and return once it has arrived and the arrival's `finish` has returned.
 
-    own: this member. watch: is entered with the member that gives its state, for as long as it does.
-
-    Raises NOBODY, and what `begin` and the arrival raise when this member cannot take it.
+    own: this member's id. watch(member): a context manager that is entered while that member is the first source.
+    Raises NOBODY, or the errors of `begin` and of the arrival if this member cannot accept the snapshot.
     """
     for first in members:
         try:
@@ -79,7 +79,7 @@ async def fetch(ask: Ask, own: int, members: list[int], begin: Begin, watch: Wat
 
 @final
 class _Transfer:
-    """Of the files in one header."""
+    """Fetches the files of one checkpoint."""
 
     def __init__(self, ask: Ask, first: int, number: int, header: SnapshotHeader, arrival: SnapshotArrival) -> None:
         self._ask = ask
@@ -88,10 +88,11 @@ class _Transfer:
         self._header = header
         self._files = header.files
         self._arrival = arrival
-        self._here = list(arrival.offsets)  # bytes of each file
-        self._left = [at for at, file in enumerate(self._files) if self._here[at] < file.size]  # nobody gives them yet
-        self._common: dict[int, set[int]] = {}  # by member: the files that it has too
-        self._given: dict[int, int] = {}  # bytes by member
+        self._here = list(arrival.offsets)  # how many bytes of each file have arrived
+        # The incomplete files that are not being fetched.
+        self._left = [at for at, file in enumerate(self._files) if self._here[at] < file.size]
+        self._common: dict[int, set[int]] = {}  # by member: the files of the checkpoint that it has too
+        self._given: dict[int, int] = {}  # by member: the bytes that it has sent
 
     async def run(self, others: list[int]) -> None:
         found = await asyncio.gather(*[self._compare(other) for other in others])
@@ -102,7 +103,7 @@ class _Transfer:
         tasks = [asyncio.create_task(one) for one in work]
         try:
             await asyncio.gather(*tasks)
-            await self._take_rest()  # what others have given up
+            await self._take_rest()  # the files that other sources have failed to provide
         finally:
             for task in tasks:
                 task.cancel()
@@ -119,7 +120,7 @@ class _Transfer:
         return set(answer.common)
 
     async def _take_rest(self) -> None:
-        """The first member begins with what nobody else has."""
+        """Fetch the remaining files from the first source, beginning with those that no other source has."""
         while self._left:
             await self._take(self._left.pop(), self._first)
 
@@ -132,7 +133,7 @@ class _Transfer:
                 log.info("could not fetch a snapshot file from a member", member=f"{member:x}", reason=str(error))
                 self._left.append(at)
                 if isinstance(error, KvError) and error.code is Code.NOT_FOUND:
-                    self._common[member].discard(at)  # a compaction has removed it
+                    self._common[member].discard(at)  # a compaction has removed the file there
                 else:
                     self._common[member].clear()
 
@@ -148,12 +149,13 @@ class _Transfer:
             self._here[at] = 0
             if not began:
                 raise
-            await self._take(at, member)  # the part that was here before may have been wrong
+            await self._take(at, member)  # the part from an earlier transfer may have been the corrupt one
 
     async def _read_some(self, at: int, member: int) -> bytes:
-        """The next pieces of a file."""
+        """Read about WRITE_BYTES more of a file, in parallel pieces."""
         here = self._here[at]
-        first = await self._read(at, here, member)  # the others have its size, which the member's version decides
+        # The piece size depends on the source's release, so the first piece determines the offsets of the rest.
+        first = await self._read(at, here, member)
         end = min(here + WRITE_BYTES, self._files[at].size)
         rest = range(here + len(first), end, len(first))
         return first + b"".join(await asyncio.gather(*[self._read(at, offset, member) for offset in rest]))
@@ -183,7 +185,7 @@ class _Transfer:
 
 
 def into(writer: FolderWriter) -> Begin:
-    """Takes a state into a data directory on which no member runs."""
+    """Return a `begin` for `fetch` that writes into a data directory on which no member runs."""
 
     async def begin(header: SnapshotHeader) -> SnapshotArrival:
         here = await in_thread(lambda: writer.begin(header.meta, header.files))

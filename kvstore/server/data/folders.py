@@ -61,7 +61,7 @@ class StateFolders:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.current = path / FIRST_STATE  # the folder in use, once `find` has looked
+        self.current = path / FIRST_STATE  # the folder in use; valid after `find`
 
     @property
     def installed_index(self) -> Index:
@@ -69,7 +69,7 @@ class StateFolders:
         return int(self.current.name.partition("-")[2])
 
     def find(self) -> Path:
-        """The folder of the state. It does not exist yet in a new directory. Raises FolderError, OSError."""
+        """Return the folder of the state, which in a new directory does not exist yet. Raises FolderError, OSError."""
         name = self._read()
         if name is None:
             self._check_new()
@@ -132,12 +132,12 @@ class StateFolders:
         return self.path / f"snapshot-{number}"
 
     def arrived(self) -> Index:
-        """The index of the snapshot of which a part is here; 0 if there is none."""
+        """Return the index of the partially received snapshot, or 0 if there is none."""
         found = [_PART.fullmatch(path.name) for path in self.path.iterdir()]
         return max([int(match[1]) for match in found if match], default=0)
 
     def orphans(self) -> list[Path]:
-        """What an earlier process has left behind. Call it only before snapshots are taken, received or installed."""
+        """Return an earlier process's leftovers. Call it only before snapshots are taken, received or installed."""
         found = [path for path in self.path.iterdir() if _OURS.fullmatch(path.name)]
         return sorted(path for path in found if path not in (self.current, self.arriving(self.arrived())))
 

@@ -42,7 +42,7 @@ log = structlog.get_logger(__name__)
 DAMAGED: Final = "damaged"
 SUSPECT: Final = "suspect"
 REPAIRED: Final = "repaired"
-HASH_SECONDS: Final = 600.0  # for a member to read all of its data
+HASH_SECONDS: Final = 600.0  # a member may need this long to read all of its data
 RETRY_SECONDS: Final = 2.0
 
 NO_MAJORITY: Final = KvError(
@@ -53,9 +53,9 @@ NO_MAJORITY: Final = KvError(
 
 
 def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = True) -> None:
-    """Record that the state in this data directory is corrupt, and which members may be asked for theirs.
+    """Record that the state in this data directory is corrupt, and from which members a copy may be requested.
 
-    Unless the repair `is_decided`, it waits for a start with --repair-from-peers.
+    If `is_decided` is false, the repair waits for a start with --repair-from-peers.
     """
     urls = [url for member in members for url in member.peer_urls]
     text = json.dumps({"reason": reason, "peer_urls": urls}) + "\n"
@@ -63,7 +63,7 @@ def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = T
 
 
 def decide(path: Path) -> None:
-    """Have the corruption repaired that an earlier process has found, if there is any."""
+    """Allow the repair of any corruption that an earlier process has recorded."""
     with suppress(FileNotFoundError):
         (path / SUSPECT).replace(path / DAMAGED)
 
@@ -77,13 +77,13 @@ def is_repaired(path: Path) -> bool:
 
 
 def settle(path: Path) -> None:
-    """The new state is what the others have."""
+    """Record that the repaired state matches the peers', which completes the repair."""
     (path / REPAIRED).unlink()
     sync_directory(path)
 
 
 async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
-    """The other voters whose keys a majority of all voters has. So they can also go on without this member.
+    """Return the other voters whose keys match those of a majority, which can thus go on without this member.
 
     Raises KvError: NO_MAJORITY.
     """
@@ -115,7 +115,7 @@ async def _hash(ask: Ask, member: int, revision: int) -> HashKVResponse | KvErro
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Repair:
-    """Of one data directory, while no member runs on it."""
+    """Repairs one data directory while no member runs on it."""
 
     config: ServerConfig
     identity: PeerIdentity
@@ -149,7 +149,7 @@ class Repair:
         return False
 
     async def _take(self, ask: Ask, members: list[int]) -> bool:
-        """Use the state of these members."""
+        """Copy the state of these members and switch to it. Returns whether that succeeded."""
         folders = StateFolders(self.config.data_dir)
         folders.find()
         writer = FolderWriter(folders, self.identity.cluster_id, self.options)

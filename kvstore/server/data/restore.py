@@ -45,8 +45,9 @@ from raft.errors import RaftError
 from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration
 
-ROOM_BYTES: Final = 64 << 20  # must stay free besides what is restored
-_LEFTOVERS: Final = frozenset({"lost+found", RESTORED_DIRECTORY + PART, LOCK_FILE})  # of an empty data directory
+ROOM_BYTES: Final = 64 << 20  # disk space that must stay free after the restore
+# The names that a data directory may contain and still count as empty.
+_LEFTOVERS: Final = frozenset({"lost+found", RESTORED_DIRECTORY + PART, LOCK_FILE})
 
 
 class RestoreError(Exception):
@@ -128,12 +129,12 @@ def _check_place(place: Path) -> None:
     if place.exists() and (not place.is_dir() or set(os.listdir(place)) - _LEFTOVERS):
         raise RestoreError(f"{place} already exists; give another --data-dir, or move it away")
     if (place / LOCK_FILE).exists():
-        os.close(take_lock(place))  # a member that was refused leaves the file, and one that is starting holds it
+        os.close(take_lock(place))  # a refused member leaves the lock file behind, and a starting member holds it
     place.parent.mkdir(parents=True, exist_ok=True)
 
 
 def _check_room(place: Path, part: Path, needed: int) -> None:
-    """The store takes about as much as the file: it holds small values twice, but RocksDB compresses."""
+    """Check the disk space. The store is about as large as the file: it has small values twice, but compresses."""
     free = free_disk_bytes(part)
     if free < needed + ROOM_BYTES:
         raise RestoreError(

@@ -40,13 +40,13 @@ class RollbackGuard:
         return self._is_current() and not self._has_failed
 
     def check(self, sequence: int) -> None:
-        """Make the member exit if the log has a request of it that is newer than `sequence` of this boot."""
+        """Make the member exit if the log has one of its requests that is newer than `sequence` of this boot."""
         replica = self._replica
         seen = replica.store.seen.get(replica.member_id, (0, 0))
         if seen <= (self._identity.boot, sequence) or self._has_failed or not self._is_current():
             return
         self._has_failed = True
-        with suppress(OSError):  # then the next start finds the same
+        with suppress(OSError):  # if the write fails, the next start detects the rollback again
             write_identity(replica.config.data_dir, replace(self._identity, boot=seen[0]))
         replica.fail(
             RolledBack(
@@ -71,7 +71,7 @@ class RollbackGuard:
             "(docs/operations/membership.md#a-member-lost-its-disk)"
         )
         file = replica.config.data_dir / LOST_ENTRIES_FILE
-        with suppress(OSError):  # the reason matters more than a second error
+        with suppress(OSError):  # reporting the lost entries matters more than this write
             write_synced(file, f"{reason}\n")
             sync_directory(file.parent)
         return RolledBack(reason)

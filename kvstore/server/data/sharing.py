@@ -45,7 +45,7 @@ class _Shared:
 
 @final
 class StateSource:
-    """Answers the calls of other members."""
+    """Serves the RPCs OpenState and ReadState."""
 
     def __init__(self, replica: Replica, calls: LeaderCalls, snapshots: Snapshots, traffic: PeerTraffic) -> None:
         self._replica = replica
@@ -58,7 +58,7 @@ class StateSource:
         calls.methods[READ_STATE] = self._answer_read
 
     async def _answer_open(self, request: bytes) -> bytes:
-        """Everything that was committed before the call is part of the checkpoint."""
+        """Serve OpenState. The new checkpoint has everything that was committed before the call."""
         asked = OpenStateRequest.FromString(request)
         if asked.header:
             return await self._compare(asked.header)

@@ -7,7 +7,7 @@
 
 A kill at any step leaves either the old state or the new one (tests/e2e/test_snapshot_crash.py). After CURRENT has been
 changed and before the log has been reset, the state is ahead of the log; the next start notices that and resets the log
-(bootstrap.py).
+(directory.py).
 
 A received snapshot is checked before it is used. The node checks names and sizes. Here the free space is checked before
 the first byte, and the checksum of each file after its last one. Then the database must open, belong to this cluster,
@@ -55,17 +55,17 @@ log = structlog.get_logger(__name__)
 
 FLUSHES_MAX: Final = 4
 UNFLUSHED_BYTES_MAX: Final = 512 * 1024
-ROOM_BYTES: Final = 64 << 20  # must stay free besides the snapshot, since the log grows meanwhile
+ROOM_BYTES: Final = 64 << 20  # disk space that must stay free besides the snapshot, since the log grows meanwhile
 NO_CONFIGURATION: Final = (Configuration(()), b"")
 _HASH_BYTES: Final = 1 << 20
-_SYNC_BYTES: Final = 256 << 10  # a whole file at once would hold up every other sync of the disk
+_SYNC_BYTES: Final = 256 << 10  # syncing a whole file at once would hold up every other fsync on the disk
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last change, size
-PART: Final = ".part"  # ends the name of a file that is not whole
+PART: Final = ".part"  # the suffix of an incomplete file
 
 
 def is_fixed(name: str) -> bool:
-    """Whether RocksDB never changes such a file."""
+    """Whether RocksDB never changes a file of this name."""
     return re.fullmatch(r"[0-9]{1,20}\.(sst|blob)", name) is not None
 
 
@@ -75,7 +75,7 @@ def _checksum(path: Path) -> str:
         began = time.monotonic()
         while piece := file.read(_HASH_BYTES):
             digest.update(piece)
-            time.sleep(time.monotonic() - began)  # half a core is left to the clients
+            time.sleep(time.monotonic() - began)  # use only half a core, to leave time for clients
             began = time.monotonic()
     return digest.hexdigest()
 
@@ -93,9 +93,9 @@ class FolderReader(SnapshotReader):
         self._folder = folder
 
     def list_files(self, known: dict[FileKey, str] | None = None) -> dict[FileKey, str]:
-        """Compute the checksums. Blocks while it reads the files.
+        """Fill `files` with checksums, and return those of the immutable files. Blocks while it reads the files.
 
-        known: what this returned for an earlier checkpoint: the checksums of files that never change.
+        known: the result for an earlier checkpoint, whose checksums need not be computed again.
         """
         known, fixed = known or {}, {}
         self.files = []
@@ -120,23 +120,23 @@ class FolderReader(SnapshotReader):
 
 
 class CorruptFile(SnapshotFailed):
-    """A file is not what its checksum says. It has been removed, and can be had from another member."""
+    """A file does not match its checksum. It has been removed, and can be fetched from another member."""
 
 
 @final
 class FolderWriter(SnapshotWriter):
-    """Writes a received snapshot into a folder. It is used again until `finish` has succeeded.
+    """Writes a received snapshot into a folder. The same writer is reused until `finish` has succeeded.
 
-    A file is named by its checksum until the snapshot is whole: with `.part` while it arrives, without it once it is
-    verified and on the disk. So whatever has arrived counts for each snapshot that has the same file, whoever sends it,
-    and also after a restart. Several files may arrive at once, each of them in order.
+    A file is named by its checksum until the snapshot is complete: with `.part` while it arrives, and without once it
+    is verified and durable. So received data counts for every snapshot that has the same file, whichever member sends
+    it, and also after a restart. Several files may arrive at once, each of them in order.
 
     All methods hold the lock, since `discard` may be called at any time from another thread.
     """
 
     def __init__(self, folders: StateFolders, cluster_id: int, options: StoreOptions) -> None:
         self.finished = False
-        self.index = folders.arrived()  # of the snapshot that is here, in part or complete; 0 if there is none
+        self.index = folders.arrived()  # the index of the partial or complete snapshot here; 0 if there is none
         self._folders = folders
         self._cluster_id = cluster_id
         self._options = options
@@ -165,7 +165,7 @@ class FolderWriter(SnapshotWriter):
             return here
 
     def _keep_what_is_in(self, index: Index) -> None:
-        """Make the folder for this snapshot of that of the one before."""
+        """Reuse the folder of the previous snapshot, and keep only the files that the new snapshot has too."""
         before, self.index = self.folder, index
         if before.exists():
             before.rename(self.folder)
@@ -176,16 +176,16 @@ class FolderWriter(SnapshotWriter):
                 path.unlink()
 
     def _size(self, file: SnapshotFile) -> int:
-        """How much of it is here."""
+        """Return how many bytes of a file have already arrived."""
         if (self.folder / file.sha256).exists():
             return file.size
         part = self.folder / (file.sha256 + PART)
-        part.touch(mode=0o600)  # an empty file is never written
+        part.touch(mode=0o600)  # `write` is never called for an empty file
         size = part.stat().st_size
         if size < file.size:
             return size
         try:
-            self._verify(file)  # the process may have ended before that
+            self._verify(file)  # the process may have exited before it verified the file
         except CorruptFile:
             return 0
         return size
@@ -203,7 +203,7 @@ class FolderWriter(SnapshotWriter):
                 raise SnapshotFailed("the partial snapshot has been discarded")
             file = self._files[name]
             if (self.folder / file.sha256).exists():
-                return  # it has come under another name
+                return  # a file with the same content has already arrived
             try:
                 self._write(self.folder / (file.sha256 + PART), offset, data)
             except OSError as error:
@@ -238,7 +238,7 @@ class FolderWriter(SnapshotWriter):
             if self._meta is None:
                 raise SnapshotFailed("the partial snapshot has been discarded")
             for file in self._files.values():
-                os.link(self.folder / file.sha256, self.folder / file.name)  # there may be two of the same content
+                os.link(self.folder / file.sha256, self.folder / file.name)  # two files may have the same content
             for sha256 in {file.sha256 for file in self._files.values()}:
                 (self.folder / sha256).unlink()
             try:
@@ -264,7 +264,7 @@ class FolderWriter(SnapshotWriter):
             raise SnapshotFailed(f"the snapshot holds {found}, and was announced as {expected}")
 
     def applied(self, index: Index) -> None:
-        """The member has everything up to `index` by itself."""
+        """Discard the partial snapshot if this member has reached its index through the log."""
         with self._lock:
             if not self.finished and self.index <= index:
                 self.discard()
@@ -288,14 +288,15 @@ class Snapshots:
         self._loop = asyncio.get_running_loop()
         self.installing = False
         self._taken = 0  # numbers the checkpoints of this process
-        self._checksums: dict[FileKey, str] = {}  # of the newest one
+        self._checksums: dict[FileKey, str] = {}  # the checksums of the newest checkpoint's immutable files
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
 
     async def checkpoint(self) -> Path:
         """Return a new folder with a checkpoint of the state as it is on return. Raises StoreError."""
         await fail_async("snapshotBeforeCheckpoint")
-        for _ in range(FLUSHES_MAX):  # the checkpoint stops the loop while it writes what has come during the last one
+        # The checkpoint blocks the loop while it writes what was applied during the last flush, so keep that small.
+        for _ in range(FLUSHES_MAX):
             before = self._store.totals.rows_bytes
             await self._store.flush()
             if self._store.totals.rows_bytes - before <= UNFLUSHED_BYTES_MAX:
@@ -320,12 +321,12 @@ class Snapshots:
         return reader
 
     def sizes_used(self) -> dict[str, int]:
-        """The files of the present state. Blocks."""
+        """Return the sizes of the current state's files by name. Blocks."""
         with os.scandir(self._folders.current) as entries:
             return {entry.name: entry.stat().st_size for entry in entries}
 
     def read_used(self, name: str, size: int, offset: int) -> bytes:
-        """A piece of a file of the present state. Empty if it has none of this name and size. Blocks."""
+        """Read a piece of a file of the current state, or b"" if there is no file of this name and size. Blocks."""
         try:
             with (self._folders.current / name).open("rb", buffering=0) as file:
                 return (
@@ -335,7 +336,7 @@ class Snapshots:
             return b""
 
     def incoming(self) -> FolderWriter:
-        """The writer for the next snapshot. If it is the one that was interrupted, it goes on where that stopped."""
+        """Return the writer for the next snapshot. An interrupted snapshot continues where it stopped."""
         if self._writer.finished:
             self._writer = self._new_writer()
         return self._writer
@@ -358,11 +359,11 @@ class Snapshots:
         assert isinstance(writer, FolderWriter)
         assert writer.finished, "a snapshot that was not verified is to be installed"
         if index <= store.applied_index:
-            await in_thread(writer.discard)  # S-26: the state here is newer, and acknowledged
+            await in_thread(writer.discard)  # the local state is newer, and acknowledged (scenario S-26)
             return
         self.installing = True
         before = folders.current
-        # Then the old database has nothing left in memory that closing it would have to write.
+        # After this flush, closing the old database has nothing left to write.
         await store.flush()
         other = await in_thread(lambda: MvccStore.open(writer.folder, store.options))
         await in_thread(lambda: folders.swing(index))
@@ -376,7 +377,7 @@ class Snapshots:
         self._spawn(reader.close)
 
     def _unused(self, close: Callable[[], None], folder: Path) -> None:
-        """The old state has no readers any more. Called in any thread."""
+        """Remove the old state, which has no readers any more. Called from any thread."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._remove, folder, close)
 

@@ -19,7 +19,7 @@ from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
-ALARMS_MAX: Final = 1000  # a client may raise them for any member id, and each change reads them all
+ALARMS_MAX: Final = 1000  # a client may raise alarms for any member id, and each change reads them all
 
 
 @final
@@ -27,12 +27,13 @@ class Alarms:
     def __init__(self, replica: Replica, versions: ClusterVersions) -> None:
         self._replica = replica
         self._versions = versions
-        self._raising: dict[tuple[int, int], list[Callable[[], None]]] = {}  # (member, type) -> who waits for it
-        self._early: set[tuple[int, AlarmType.ValueType]] = set()  # found before the first cluster version
-        self.active: list[AlarmMember] = read_alarms(replica.store)  # by type, then by member
+        # By member and type: the callbacks that wait for an alarm that is being raised.
+        self._raising: dict[tuple[int, int], list[Callable[[], None]]] = {}
+        self._early: set[tuple[int, AlarmType.ValueType]] = set()  # alarms to raise once the cluster has a version
+        self.active: list[AlarmMember] = read_alarms(replica.store)  # sorted by type, then by member
 
     def refresh(self) -> None:
-        """The alarms or the cluster version may have changed in the state."""
+        """Reread the alarms. Call it when they or the cluster version may have changed."""
         before, self.active = self.active, read_alarms(self._replica.store)
         for alarm in self.active:
             if alarm not in before:
@@ -46,7 +47,7 @@ class Alarms:
                 self.raise_alarm(kind, member)
 
     async def answer(self, request: AlarmRequest) -> AlarmResponse:
-        """Returns the response without its header. Raises KvError."""
+        """Serve the Alarm RPC, and return the response without its header. Raises KvError."""
         check_alarm(request)
         if request.action == AlarmRequest.GET:
             await self._replica.linearizable()
@@ -61,8 +62,9 @@ class Alarms:
     def raise_alarm(self, kind: AlarmType.ValueType, member: int, done: Callable[[], None] = lambda: None) -> None:
         """Raise an alarm unless it is active already.
 
-        `done` is called when it is active, and also if that has failed: whoever finds the problem again will try again.
-        Before the first cluster version, members may not know alarms. Then it is raised later, and nobody waits for it.
+        `done` is called when the alarm is active, and also after a failure: the next detection of the problem tries
+        again. Before the cluster has a version, members may not support alarms. The alarm is then raised later, and
+        `done` is called at once.
         """
         if self._versions.state.cluster is None:
             self._early.add((member, kind))

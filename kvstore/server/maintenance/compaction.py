@@ -25,7 +25,7 @@ from kvstore.state.command import Op
 log = structlog.get_logger(__name__)
 
 HOUR: Final = 3600.0
-SAMPLES: Final = 10  # per period, or per hour if that is shorter
+SAMPLES: Final = 10  # samples per period, or per hour if that is shorter
 REVISION_SECONDS: Final = 300.0
 
 
@@ -36,7 +36,8 @@ class Periodic:
     def __init__(self, period: float, now: float) -> None:
         self.seconds = min(period, HOUR) / SAMPLES  # between two ticks
         self._period = period
-        self._samples: deque[int] = deque(maxlen=round(period / self.seconds) + 1)  # the first one is a period old
+        # The oldest sample is one period old.
+        self._samples: deque[int] = deque(maxlen=round(period / self.seconds) + 1)
         self._last = 0
         self._next = now + period
 
@@ -71,7 +72,7 @@ Policy = Periodic | Newest
 
 
 def policy(config: ServerConfig, now: float) -> Policy | None:
-    """The policy that the settings ask for, None if it is off."""
+    """Return the configured policy, or None if automatic compaction is off."""
     if not config.auto_compaction_retention:
         return None
     if config.auto_compaction_mode == "revision":
@@ -91,7 +92,7 @@ async def run(replica: Replica, chosen: Policy) -> None:
 async def _compact(replica: Replica, chosen: Policy, revision: int) -> None:
     began = replica.now()
     try:
-        # As the user root, which exists whenever authentication is on.
+        # Propose as the user root, which exists whenever authentication is on.
         await replica.propose_one(Op.COMPACTION, CompactionRequest(revision=revision).SerializeToString(), ROOT)
     except KvError as error:
         if error != COMPACTED:

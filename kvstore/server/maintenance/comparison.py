@@ -24,29 +24,30 @@ from kvstore.server.members.leader_calls import HASH_RANGES, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 
-RANGES_MAX: Final = 64  # compared at a time
-ENDS_BYTES_MAX: Final = 1 << 20  # of the keys that name them
-KEYS_MAX: Final = 10_000  # of one range, for which a member gives a hash each
+RANGES_MAX: Final = 64  # limits the ranges that are compared in one request
+ENDS_BYTES_MAX: Final = 1 << 20  # limits the total size of those ranges' end keys
+KEYS_MAX: Final = 10_000  # limits the keys of one range that are hashed one by one
 KEYS_BYTES_MAX: Final = 1 << 20
-WRONG_MAX: Final = 10  # keys that are named
+WRONG_MAX: Final = 10  # limits the differing keys that are reported for a member
 RESPONSE_SECONDS: Final = 60.0
-ATTEMPTS: Final = 5  # when compactions or erasures come in between
+ATTEMPTS: Final = 5  # a compaction or erasure during a comparison makes it start again
 # The channel to a member that has just restarted fails every call until its back-off ends, which takes up to 1.2 s.
 RECONNECT_ATTEMPTS: Final = 12
 RECONNECT_PAUSE_SECONDS: Final = 0.25
-NOBODY: Final = 0  # the member when nobody can tell which one is damaged
+NOBODY: Final = 0  # stands in for the member id if the corrupt member cannot be determined
 
 
 @dataclass(slots=True)
 class Found:
-    """What came of comparing the keys from one on."""
+    """The result of comparing some consecutive key ranges."""
 
     revision: int
     compact_revision: int
-    next_key: bytes = b""  # where to go on; empty: there are no more
+    next_key: bytes = b""  # where the next comparison begins; empty after the last range
     hashes: dict[int, int] = field(default_factory=dict)  # by member
-    errors: dict[int, KvError] = field(default_factory=dict)  # of members that could not be compared
-    wrong: dict[int, list[bytes]] = field(default_factory=dict)  # by member: the first keys; NOBODY: disputed ones
+    errors: dict[int, KvError] = field(default_factory=dict)  # for each member that could not be compared
+    # By member: its first differing keys. Disputed keys are under NOBODY.
+    wrong: dict[int, list[bytes]] = field(default_factory=dict)
 
 
 @final
@@ -59,7 +60,7 @@ class Comparison:
         calls.methods[HASH_RANGES] = self._answer
 
     async def run(self) -> dict[int, list[bytes]]:
-        """Compare all keys: Found.wrong of the whole. Raises KvError."""
+        """Compare all keys, and return the first differing keys of each member, as in `Found.wrong`. Raises KvError."""
         wrong: dict[int, list[bytes]] = {}
         found = await self.part(b"", 0)
         while True:
@@ -105,7 +106,7 @@ class Comparison:
         """Find the keys of this range that differ."""
         answers = {self._replica.member_id: await self._own(wanted)} | await self._others(wanted, found)
         by_member = {member: {one.end: one for one in answer.ranges} for member, answer in answers.items()}
-        # An answer that was cut off says nothing about later keys.
+        # A truncated response says nothing about later keys.
         last = min([answer.ranges[-1].end for answer in answers.values() if answer.more], default=None)
         for key in sorted(set().union(*by_member.values())):
             if last is not None and key > last:
@@ -117,15 +118,15 @@ class Comparison:
                     keys.append(key)
 
     def _judge(self, hashes: dict[int, RangeHash]) -> set[int]:
-        """Who is wrong. A member that contradicts itself is, whatever the others have."""
+        """Return the members whose data is wrong. An internally inconsistent member always is."""
         damaged = {member for member, one in hashes.items() if one.damaged}
         others = {member: one.hash for member, one in hashes.items() if member not in damaged}
         return damaged | differing(others, len(self._peers.table()))
 
-    # What members ask each other
+    # Requests between members
 
     async def _others(self, wanted: HashRangesRequest, found: Found) -> dict[int, HashRangesResponse]:
-        """The answers of all other members. Raises COMPACTED."""
+        """Return the responses of all other members, and record their errors in `found`. Raises COMPACTED."""
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         # Only the first request waits for a connection, or a member that is down would delay every part.
         ask = self._ask if wanted.key or wanted.by_key else self._ask_until_connected
@@ -156,11 +157,11 @@ class Comparison:
         return MALFORMED
 
     async def _answer(self, request: bytes) -> bytes:
-        """Answer another member's call `HashRanges`. Raises KvError."""
+        """Serve the RPC HashRanges. Raises KvError."""
         wanted = HashRangesRequest.FromString(request)
         store = self._replica.store
         if wanted.revision > store.current_revision or wanted.erasures > store.erasures:
-            await self._replica.linearizable()  # the asking member has it, so it is on its way here
+            await self._replica.linearizable()  # the caller has applied those entries, so they will arrive here too
         return (await self._own(wanted)).SerializeToString()
 
     async def _own(self, wanted: HashRangesRequest) -> HashRangesResponse:
@@ -204,7 +205,7 @@ def _fold(answer: HashRangesResponse) -> int:
 
 
 def differing(hashes: dict[int, int], members: int) -> set[int]:
-    """The members whose hash is not that of the majority; {NOBODY} if no hash has one."""
+    """Return the members whose hash differs from the majority's, or {NOBODY} if no hash has a majority."""
     [(most, count)] = Counter(hashes.values()).most_common(1) or [(0, 0)]
     if count == len(hashes):
         return set()

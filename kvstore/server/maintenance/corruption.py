@@ -36,10 +36,10 @@ from kvstore.server.replica import Replica
 
 log = structlog.get_logger(__name__)
 
-RESPONSE_SECONDS: Final = 600.0  # for a member to read all of its data
-KEY_BYTES: Final = 100  # of a key in the log
+RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its data
+KEY_BYTES: Final = 100  # how much of a key is logged
 RETRY_SECONDS: Final = 1.0
-START_SECONDS: Final = 60.0  # the same at a start, since this member does not serve meanwhile
+START_SECONDS: Final = 60.0  # the shorter timeout at startup, since this member does not serve meanwhile
 
 
 @final
@@ -53,7 +53,7 @@ class Corruption:
         self.comparison = Comparison(replica, calls, peers)
         self._one = asyncio.Lock()  # only one hash is computed at a time
         self._compared_compact_revision = 0
-        self.damaged = asyncio.Event()  # this member must stop, and start again with another one's state
+        self.damaged = asyncio.Event()  # set when this member must stop, and restart with another member's state
         calls.methods[HASH_KV] = self.answer
         calls.methods[REPAIR] = self._answer_repair
 
@@ -82,10 +82,10 @@ class Corruption:
     # On every member
 
     async def answer(self, request: bytes) -> bytes:
-        """Answer another member's call `HashKV`. Raises KvError: CORRUPT when this member is damaged."""
+        """Serve the RPC HashKV. Raises KvError: CORRUPT if this member's store is inconsistent."""
         revision = parse_request(HashKVRequest, request).revision
         if revision > self._replica.store.current_revision:
-            await self._replica.linearizable()  # the asking member has it, so it is on its way here
+            await self._replica.linearizable()  # the caller has applied that revision, so it will arrive here too
         return (await self._own(revision)).SerializeToString()
 
     async def _own(self, revision: int) -> MemberHash:
@@ -136,7 +136,7 @@ class Corruption:
         return b""
 
     async def _disarm(self) -> None:
-        """End the alarm about this member, which is repaired."""
+        """Disarm this member's CORRUPT alarm after its repair."""
         own = AlarmMember(memberID=self._replica.member_id, alarm=AlarmType.CORRUPT)
         request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=own.memberID, alarm=own.alarm)
         while own in self._alarms.active:
@@ -149,7 +149,7 @@ class Corruption:
     # At the start
 
     async def check_at_start(self) -> None:
-        """Raises StoreCorrupt when this member must not serve. Members that do not answer in time are left out."""
+        """Compare this member with its peers, except those that time out. Raises StoreCorrupt if it must not serve."""
         try:
             own = await self._own(0)
         except KvError as error:
@@ -223,7 +223,7 @@ class Corruption:
             self._alarms.raise_alarm(AlarmType.CORRUPT, member)
 
     async def _tell(self) -> None:
-        """Say in the log which keys differ."""
+        """Log which keys differ."""
         try:
             wrong = await self.comparison.run()
         except KvError as error:
@@ -238,7 +238,7 @@ class Corruption:
 
 
 def _comparable(own: MemberHash, answers: dict[int, MemberHash | KvError]) -> dict[int, int]:
-    """The hashes of the members that answered for the same revisions."""
+    """Return the hashes that have the same revision, compact revision and number of erasures as `own`."""
     return {
         member: answer.hash
         for member, answer in answers.items()

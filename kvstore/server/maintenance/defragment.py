@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 WAITING_MAX: Final = 16
 POLL_SECONDS: Final = 0.05
-PROGRESS_SECONDS: Final = 5.0  # between lines in the log about a long run
+PROGRESS_SECONDS: Final = 5.0  # the interval of progress messages in the log
 
 
 @final
@@ -57,7 +57,7 @@ class Defragmenter:
             await asyncio.sleep(POLL_SECONDS)
         engine, begun = replica.store.engine, replica.now()
         before = engine.size_bytes()
-        # The merged files exist beside the old ones for a while. They hold what is still in use, small values twice.
+        # The merged files exist beside the old ones for a while. They hold the live data, with small values twice.
         needed = min(before, 2 * replica.store.size_bytes() + history_bytes(replica.store))
         require_disk("defragment", engine.path, needed)
         require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable

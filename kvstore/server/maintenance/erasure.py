@@ -127,7 +127,7 @@ class Eraser:
         return found
 
     def _no_room(self) -> str:
-        """Old and new files exist side by side for a while, in the worst case for the whole store."""
+        """Return why the disk is too full for an erasure, or "". At worst, the whole store exists twice for a while."""
         try:
             require_disk("erase history", self._folders.path, self._store.engine.size_bytes())
         except KvError as error:
@@ -181,7 +181,7 @@ class Eraser:
             self._activity = ""
 
     async def _purge_log(self, shipper: LogShipper) -> None:
-        """`shipper` compacts the log only as far as it has been shipped."""
+        """Delete the Raft log's sealed files. Lagging members and the shipper get CATCH_UP_SECONDS to read them."""
         replica, store = self._replica, self._store
         self._activity = "deleting the Raft log's files"
         await replica.node.seal_log()

@@ -1,8 +1,8 @@
-"""The leader has expired keys deleted, and the rows of cancelled TTLs removed.
+"""The leader proposes the deletion of expired keys, and of the rows of cancelled TTLs.
 
 No request waits for this, since an expired key is absent for all of them. So while clients write, the deletions go in
-small pieces, and the writes keep their latency however many keys expire at once. A piece takes one key more for each
-TTL that was created since the last one, so the deletions catch up with any rate that clients sustain.
+small proposals, and the writes keep their latency however many keys expire at once. A proposal takes one more key for
+each TTL that was created since the last one, so the deletions catch up with any rate that clients sustain.
 """
 
 import asyncio
@@ -19,13 +19,13 @@ from kvstore.state.expiry import EXPIRED_KEYS_MAX
 
 SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
-GATHER_SECONDS: Final = 0.02  # between entries while expiry keeps up, so that not every key has an entry of its own
+GATHER_SECONDS: Final = 0.02  # the least time between proposals while expiry keeps up, so that keys share entries
 REFUSED_SECONDS: Final = 1.0
-BUSY_KEYS: Final = 48  # they take half a millisecond to delete, which every write in flight waits for
-BUSY_SECONDS: Final = 0.02  # between such pieces, so that most entries have none and keep their fast path
+BUSY_KEYS: Final = 48  # keys per proposal under load; every write in flight waits the 0.5 ms of their deletion
+BUSY_SECONDS: Final = 0.02  # the time between those proposals, so that most entries have none and keep their fast path
 IDLE_KEYS: Final = 128
-IDLE_SECONDS: Final = 0.1  # without a request of anybody else
-BATCH_SECONDS: Final = 0.004  # the least time between the entries for a backlog
+IDLE_SECONDS: Final = 0.1  # the cluster counts as idle after this long without another request
+BATCH_SECONDS: Final = 0.004  # the least time between proposals on an idle cluster
 
 SWEEP_KEYS: Final = 128
 SWEEP_BYTES: Final = 64 << 10
@@ -40,7 +40,7 @@ class KeyExpiry:
         self._replica = replica
         self._store = replica.store
         self._knows_time = knows_time
-        # As of the last piece: how many TTLs were created, and the sum of the members' request numbers.
+        # At the last proposal: how many TTLs had been created, and the sum of the members' request sequence numbers.
         self._created = self._requests = 0
         self._busy_at = 0.0
 
@@ -76,10 +76,10 @@ class KeyExpiry:
         return now < self._busy_at + IDLE_SECONDS
 
     def _next_limit(self) -> int:
-        """Return how many keys the next piece may delete."""
+        """Return how many keys the next proposal may delete."""
         now, created = self._replica.now(), self._store.deadlines.created
         requests = sum([sequence for _, sequence in self._store.seen.values()])
-        if requests != self._requests + 1:  # one is the last piece
+        if requests != self._requests + 1:  # the 1 is our own last proposal
             self._busy_at = now
         keys = (BUSY_KEYS if self._is_busy(now) else IDLE_KEYS) + max(created - self._created, 0)
         self._requests, self._created = requests, created

@@ -27,8 +27,8 @@ from kvstore.state.quota import PUT_OVERHEAD
 
 DEFAULT_BYTES: Final = 2 << 30
 DRAINING_SHARE: Final = 2  # times the quota, beyond which even the writes that drain a backlog are refused
-HIGH_SHARE: Final = 0.8  # of the quota, from which space is reclaimed
-SLACK_PARTS: Final = 16  # less than this part of the quota is not worth reclaiming
+HIGH_SHARE: Final = 0.8  # space is reclaimed from this share of the quota on
+SLACK_PARTS: Final = 16  # less than the quota divided by this is not worth reclaiming
 Message = TypeVar("Message")
 Calls = list[tuple[Call, Message]]
 
@@ -80,7 +80,7 @@ class Quota:
             self.high.set()
 
     def applied(self) -> None:
-        """A batch has become visible."""
+        """Update the used size after a batch has been applied, and raise the alarm if it has grown beyond the quota."""
         before, self._used = self._used, self._counted_bytes()
         if self.is_high:
             self.high.set()
@@ -93,9 +93,9 @@ class Quota:
             self._raise(lambda: None)
 
     def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
-        """The calls that still fit, when the quota is tight. The others are refused once the alarm is active.
+        """Return the calls that still fit when the quota is tight. The others are refused once the alarm is active.
 
-        From then on, a call with an idempotency key is left to apply, which refuses it unless it is a repeat.
+        While it is active, a call with an idempotency key is left to apply, which refuses it unless it is a repeat.
         """
         fitting = []
         is_raised = self._alarm in self._alarms.active

@@ -41,11 +41,11 @@ from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of
 from kvstore.state.topics.selection import may_read
 
-REST: Final = 9  # a measurement is followed by a pause of so many times its length, within these bounds
+REST: Final = 9  # the pause after a measurement, as a multiple of its duration, within the next two bounds
 REST_SECONDS_MIN: Final = 0.01
 REST_SECONDS_MAX: Final = 10.0
-REPORT_SECONDS: Final = 1.0  # between two proposals, unless a backlog has crossed its limit
-_ROWS: Final = 128  # read at once
+REPORT_SECONDS: Final = 1.0  # the least time between two proposals, unless a backlog has crossed its limit
+_ROWS: Final = 128  # rows that are read at once
 
 
 @final
@@ -56,14 +56,14 @@ class BacklogMeter:
         self._report_due, self._scan_due, self._tasks_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._reported_at = -REPORT_SECONDS
         self._scanned: dict[bytes, int] = {}  # by prefix: the bytes of its message ids
-        self._task_bytes: dict[bytes, int] = {}  # by prefix
+        self._task_bytes: dict[bytes, int] = {}  # by prefix: the bytes of its tasks
         self._tasks: dict[str, tuple[bytes, int]] = {}  # by id: the queue's key and the size of a task that counts
         self._tally = Tally()
         self._tallied_for: list[int] = []  # the ids of the subscriptions, which change with each seek
         self._queued: dict[bytes, tuple[bytes, int]] = {}  # by event row: the key and size of a dispatched message
 
     def applied(self) -> None:
-        """A batch has become visible."""
+        """Schedule new measurements after a batch has been applied."""
         if (self._store.quotas.prefixes or self._task_bytes) and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
             self._tasks_due.set()
             self._report_due.set()
@@ -164,7 +164,10 @@ class BacklogMeter:
         self._report_due.set()
 
     async def _id_bytes(self, prefix: bytes, budget: Budget) -> int:
-        """The ids of a topic lie beside its prefix. A shorter prefix covers them as it does other keys."""
+        """Return the size of a topic's message ids, which are stored beside the topic's prefix.
+
+        A prefix that is not a topic's gets 0: if it covers ids, it counts them like any other keys.
+        """
         if topic_prefix(prefix) != prefix:
             return 0
         ids, size = prefix[:-1] + b":ids/", 0
@@ -191,7 +194,7 @@ class BacklogMeter:
         self._report_due.set()
 
     def _recount(self, rows: TaskRows, id_: str, sizes: dict[bytes, int]) -> None:
-        """A task counts while it is unfinished or dead-lettered."""
+        """Update `sizes` for one task, which counts while it is unfinished or dead-lettered."""
         key, size = self._tasks.pop(id_, (b"", 0))
         for prefix in filter(key.startswith, sizes):
             sizes[prefix] -= size

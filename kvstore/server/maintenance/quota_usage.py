@@ -1,4 +1,4 @@
-"""The leader's task that has the existing keys of a prefix counted after its quota is set (state/quota_commands.py)."""
+"""After a prefix gets a quota, the leader proposes steps that count its existing keys (state/quota_commands.py)."""
 
 import asyncio
 from typing import Final

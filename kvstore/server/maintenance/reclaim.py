@@ -31,15 +31,15 @@ from kvstore.state.tasks.timers import may_expire_early
 
 log = structlog.get_logger(__name__)
 
-FOLLOWER_SHARE: Final = 0.9  # of the quota; the leader begins at quota.HIGH_SHARE
-TARGET_SHARE: Final = 0.7  # down to which tasks are deleted
-TOPIC_TARGET_SHARE: Final = 0.6  # the same for topic keys; it is lower because each round reads all of them
-RECENT_SHARE: Final = 0.25  # of the free space: the newest revisions, which watchers may still need
-TASK_AGE_MS_MIN: Final = 60_000  # so that a client can still fetch the result, and a retried request is recognised
-TIMERS_MAX: Final = 500  # in one proposal
+FOLLOWER_SHARE: Final = 0.9  # followers begin at this share of the quota, and the leader at quota.HIGH_SHARE
+TARGET_SHARE: Final = 0.7  # tasks are deleted until the store is down to this share of the quota
+TOPIC_TARGET_SHARE: Final = 0.6  # the target for deleting topic keys; lower, because each round reads all of them
+RECENT_SHARE: Final = 0.25  # the share of the free space that stays with recent revisions, which watchers may need
+TASK_AGE_MS_MIN: Final = 60_000  # a younger task is kept, so that its result can be fetched and a retry recognised
+TIMERS_MAX: Final = 500  # limits the timers in one proposal
 PAUSE_SECONDS: Final = 0.05
 SCAN_SECONDS: Final = 5.0  # between two searches for finished tasks
-TOPIC_REST: Final = 10  # a search for topic keys that gains little is followed by a pause of so many times its length
+TOPIC_REST: Final = 10  # the pause after a search for topic keys that gains little, as a multiple of its duration
 
 
 @final
@@ -94,7 +94,7 @@ class Reclaimer:
             try:
                 await self._replica.propose_one(Op.COMPACTION, request, ROOT)
             except KvError as error:
-                if error != COMPACTED:  # by another member
+                if error != COMPACTED:  # another member may have compacted first
                     raise
             log.info("compacted because the quota is nearly reached", revision=revisions[at])
 
@@ -119,7 +119,7 @@ class Reclaimer:
             if timers := [row[1:] for row, value in rows if may_expire_early(TaskRows(store), value)]:
                 await replica.propose_one(Op.TASK, TaskCommand(due=TasksDue(early=timers)).SerializeToString())
             await budget.pause_if_spent()
-            await self._compact()  # a long search must not keep the keys waiting
+            await self._compact()  # a long search must not delay the compaction of keys
         if store.task_bytes < before:
             log.warning(
                 "deleted finished tasks early because the quota is nearly reached", bytes=before - store.task_bytes

@@ -23,7 +23,7 @@ from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
-RESPONSE_SECONDS: Final = 600.0  # for a member to read all of its tasks
+RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its tasks
 _CHUNK: Final = 128
 _MARK: Final = Struct(">Q")
 _HASH: Final = Struct(">I")
@@ -46,11 +46,11 @@ class TaskHashes:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._found: dict[int, asyncio.Task[int]] = {}  # by mark: that of the newest one
+        self._found: dict[int, asyncio.Task[int]] = {}  # the hash computation for the newest mark, keyed by that mark
         calls.methods[HASH_TASKS] = self._answer
 
     def marked(self, mark: int) -> None:
-        """The entry with this mark has just been applied."""
+        """Start hashing the state, because the entry with this mark has just been applied."""
         for task in self._found.values():
             task.cancel()
         view = self._replica.store.view()
@@ -59,11 +59,11 @@ class TaskHashes:
         self._found = {mark: hashing}
 
     async def _answer(self, request: bytes) -> bytes:
-        await self._replica.linearizable()  # by then the mark is here too
+        await self._replica.linearizable()  # afterwards, this member has applied the mark too
         return _HASH.pack(await self.own(_MARK.unpack(request)[0]))
 
     async def own(self, mark: int) -> int:
-        """This member's hash at the mark. Raises KvError if a newer mark has taken its place."""
+        """Return this member's hash at the mark. Raises KvError if a newer mark has replaced it."""
         found = self._found.get(mark)
         if found is not None:
             await asyncio.wait([found])
@@ -72,7 +72,7 @@ class TaskHashes:
         return found.result()
 
     async def compare(self) -> dict[int, int]:
-        """The hashes of all members that answer, this one's too; none where there are no tasks, or no majority."""
+        """Return the hashes of all members that respond, including this one; {} without tasks or without a quorum."""
         if self._replica.store.format < schema.FORMAT_TASKS:
             return {}
         mark = secrets.randbits(64)

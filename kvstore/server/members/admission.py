@@ -31,12 +31,12 @@ from raft.transport.grpc import GrpcTransport
 
 log = structlog.get_logger(__name__)
 
-CALL_BACK_SECONDS: Final = 2.0  # for one of the newcomer's URLs
+CALL_BACK_SECONDS: Final = 2.0  # the timeout for each of the new member's URLs
 URLS_MAX: Final = 4
-WAITING_MAX: Final = 16  # newcomers at once
-INVITED_SECONDS: Final = 3600  # unless it is said otherwise
+WAITING_MAX: Final = 16  # limits the join requests that are handled at the same time
+INVITED_SECONDS: Final = 3600  # how long an invitation is valid by default
 INVITED_SECONDS_MAX: Final = 30 * 86400
-INVITED_MAX: Final = 1000  # open at once
+INVITED_MAX: Final = 1000  # limits the open invitations
 
 
 @final
@@ -58,7 +58,7 @@ class Admission:
         calls.methods[JOIN] = self.answer
 
     async def answer(self, request: bytes) -> bytes:
-        """Answer the call `Join`, which comes from a newcomer or from the member that it has asked."""
+        """Serve the RPC Join, which comes from a new member or is forwarded by the member that it contacted."""
         replica = self._replica
         asked = parse_request(JoinRequest, request)
         urls = good_peer_urls(asked.peer_urls)
@@ -96,7 +96,7 @@ class Admission:
         return token
 
     def _check_proven(self) -> None:
-        """The port that the newcomer has called has checked its certificate, if it is set up to."""
+        """Refuse a new member without a token, unless the peer port has verified its certificate."""
         tls = self._replica.config.peer_tls
         if tls is None or not tls.client_auth:
             raise _refused(
@@ -113,7 +113,8 @@ class Admission:
         except KvError as error:
             if error.code is Code.UNIMPLEMENTED:
                 if self._replica.leader_id not in self._transport.connected():
-                    raise NO_LEADER.fresh() from None  # it has lost its data, and waits at its old address to join
+                    # The leader has lost its data, and waits at its old address to join.
+                    raise NO_LEADER.fresh() from None
                 leader = self._peers.name_of(self._replica.leader_id)
                 raise _refused(
                     f"the leader {leader} runs a release without --join; upgrade it, or make another member the leader"

@@ -29,13 +29,13 @@ from raft.transport.grpc import SERVER_OPTIONS, address_of
 
 log = structlog.get_logger(__name__)
 
-RESPONSE_SECONDS: Final = 15.0  # the leader calls back, and writes to its log
-POLL_SECONDS: Final = 1.0  # for whether a member is there, and between two attempts
-WAIT_SECONDS: Final = 30.0  # for what may pass by itself, such as an election
+RESPONSE_SECONDS: Final = 15.0  # the timeout of Join, during which the leader calls back and writes to its log
+POLL_SECONDS: Final = 1.0  # the timeout of a check for a member, and the pause between two attempts
+WAIT_SECONDS: Final = 30.0  # how long transient errors are retried, such as those during an election
 ANY_HOST: Final = ("0.0.0.0", "::")
 TRANSIENT_CODES: Final = frozenset((Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED))
 
-ServerFactory = Callable[[list[tuple[str, Any]]], Any]  # of the peers' port
+ServerFactory = Callable[[list[tuple[str, Any]]], Any]  # creates the server for the peer port
 
 
 async def join(config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory) -> Joining:
@@ -69,7 +69,7 @@ async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: 
 
 
 async def reachable_at(config: ServerConfig) -> tuple[str, ...]:
-    """The peer URLs of this member if none are given: where it listens, with the address that it calls others from."""
+    """Return the default peer URLs: the listen URLs, with a wildcard host replaced by our outgoing address."""
     urls = []
     for url in config.listen_peer_urls:
         parts = urlsplit(url)
@@ -81,7 +81,7 @@ async def reachable_at(config: ServerConfig) -> tuple[str, ...]:
 
 
 def _own_address(url: str) -> str:
-    """From which we reach the URL's host. To connect a datagram socket sends nothing. Raises JoinRefused."""
+    """Return our address towards the URL's host. Connecting a UDP socket sends nothing. Raises JoinRefused."""
     parts = urlsplit(url)
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_DGRAM)[0]
@@ -106,7 +106,8 @@ async def serve_identity(
     try:
         for url in config.listen_peer_urls:
             try:
-                server.add_insecure_port(address_of(url))  # with TLS if the factory knows certificates
+                # Despite the method's name, the port uses TLS if the factory has certificates.
+                server.add_insecure_port(address_of(url))
             except RuntimeError as error:
                 raise JoinRefused(f"cannot listen on {url}: {error}") from None
         await server.start()
@@ -116,7 +117,7 @@ async def serve_identity(
 
 
 async def _ask(urls: list[str], request: bytes, channel_factory: ChannelFactory) -> JoinResponse:
-    """Ask one after the other, until one has let us in or nothing would change by asking again."""
+    """Send Join to each URL in turn, until a member admits this one or a retry is pointless."""
     loop = asyncio.get_running_loop()
     until = loop.time() + WAIT_SECONDS
     while True:
@@ -135,7 +136,7 @@ async def _ask(urls: list[str], request: bytes, channel_factory: ChannelFactory)
 
 
 def _checked(answer: bytes) -> JoinResponse:
-    """Raises KvError."""
+    """Decode and validate the response to Join. Raises KvError."""
     try:
         response = JoinResponse.FromString(answer)
         ReportedMembers(response.view)
@@ -145,7 +146,7 @@ def _checked(answer: bytes) -> JoinResponse:
 
 
 async def _explained(url: str, error: KvError, channel_factory: ChannelFactory) -> str:
-    """Why this member did not let us in, for the operator."""
+    """Explain to the operator why the member at `url` did not admit this one."""
     if error.code is Code.UNIMPLEMENTED:
         seen = await look((url,), channel_factory)
         if not seen:
@@ -163,7 +164,7 @@ async def _explained(url: str, error: KvError, channel_factory: ChannelFactory) 
 
 
 async def look(urls: tuple[str, ...], channel_factory: ChannelFactory) -> dict[str, MemberView]:
-    """Who answers at these URLs."""
+    """Return the member view of each URL that responds."""
 
     async def one(url: str) -> MemberView | None:
         try:

@@ -28,8 +28,8 @@ from dataclasses import dataclass
 from typing import Final, final
 
 CUT_OFF: Final = "the leader does not reach it, but others do"
-PAUSE_SECONDS: Final = 5.0  # after so long without a look nobody knows what has happened meanwhile
-STEADY_SECONDS: Final = 3.0  # how long the other voters have to keep up before one that answers loses its vote
+PAUSE_SECONDS: Final = 5.0  # after a longer gap between two polls, earlier observations are discarded
+STEADY_SECONDS: Final = 3.0  # how long the other voters must keep up before a reachable voter is demoted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,41 +39,41 @@ class Seen:
     id: int
     name: str
     is_learner: bool
-    answers: bool  # to the leader
+    answers: bool  # whether it responds to the leader
     leads: bool = False
-    is_reached: bool = False  # by another member, if not by the leader
+    is_reached: bool = False  # whether any member reaches it, even if the leader does not
     zone: str = ""  # members of one zone may be lost together
-    match_index: int  # what it has of the leader's log
-    vote_after: float = 0.0  # how many seconds it wants to keep up before it gets a vote; 0: it does not ask for one
-    forwards: bool = False  # as a learner it would go on to serve its clients
+    match_index: int  # the last entry of the leader's log that it has
+    vote_after: float = 0.0  # seconds that it must keep up before its promotion; 0: no automatic promotion
+    forwards: bool = False  # whether it would still serve its clients as a learner
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What happens to a member next."""
+    """The autopilot's next step for one member."""
 
     member: int
-    promote: bool = False  # now
-    demote: bool = False  # now
-    text: str  # with the reason
-    replaces: int = 0  # the voter whose vote it takes over; 0: there is one vote more
+    promote: bool = False  # whether to promote it now
+    demote: bool = False  # whether to demote it now
+    text: str  # describes the step and its reason
+    replaces: int = 0  # the voter that it replaces; 0 if the promotion adds a voter
 
 
 @final
 class Autopilot:
     def __init__(self, voters_max: int, replace_after: float = 0.0) -> None:
-        """replace_after: how many seconds a voter has to be silent before it is replaced; 0: never."""
+        """replace_after: how many seconds a voter must be unreachable before it is replaced; 0: never."""
         self._voters_max = voters_max
         self._replace_after = replace_after
-        self._unreachable_since: dict[int, float] = {}  # by voter: since when
+        self._unreachable_since: dict[int, float] = {}  # keyed by voter
         self._looked = float("-inf")
-        self._last_index = 0  # of the leader's log at that time
-        self._keeps_up: dict[int, float] = {}  # by member: since when
+        self._last_index = 0  # the leader's last log index at the previous poll
+        self._keeps_up: dict[int, float] = {}  # by member: since when it has kept up
 
     def look(self, now: float, last_index: int, members: Iterable[Seen], wanted: int = 0) -> list[Plan]:
-        """A plan for each learner, each silent voter, and one that is too many. At most one happens now.
+        """Return a plan for each learner, each unreachable voter and one surplus voter. At most one plan acts now.
 
-        wanted: how many voters there should be; 0: nobody has said it, so there may be `voters_max`.
+        wanted: the target number of voters; 0 if none is set, which allows up to `voters_max`.
         """
         if now - self._looked > PAUSE_SECONDS:
             self._keeps_up.clear()
@@ -98,7 +98,7 @@ class Autopilot:
         return _one_at_a_time(plans)
 
     def _in_zone(self, now: float, learner: Seen, voters: list[Seen]) -> int:
-        """How many voters the learner would have beside it in its zone, without those that it could replace."""
+        """Return the number of voters in the learner's zone, not counting those that are due for replacement."""
         return sum([one.zone == learner.zone and not self._is_lost(now, one) for one in voters])
 
     def _is_lost(self, now: float, voter: Seen) -> bool:
@@ -123,7 +123,7 @@ class Autopilot:
         return Plan(member=voter.id, text=text + _what_to_do(voter))
 
     def _of_surplus(self, now: float, voters: list[Seen], too_many: str) -> Plan:
-        """Which of the voters, who all answer, becomes a learner."""
+        """Choose the voter to demote when there are too many and all are reachable."""
         others = [one for one in voters if not one.leads]
         able = [one for one in others if one.forwards]
         if not able:
@@ -158,7 +158,7 @@ class Autopilot:
         return Plan(member=learner.id, promote=not waits, text=text)
 
     def _not_ready(self, now: float, last_index: int, learner: Seen) -> str:
-        """Why the learner cannot become a voter now; "" if it can."""
+        """Return why the learner cannot become a voter now, or "" if it can."""
         if not learner.answers:
             return f"stays a learner{f': {CUT_OFF}' if learner.is_reached else _what_to_do(learner)}"
         if not learner.vote_after:
@@ -170,7 +170,7 @@ class Autopilot:
         return f"becomes a voter in {left:.0f} s if it keeps up" if left > 0 else ""
 
     def _no_room(self, learner: Seen, voters: list[Seen], away: list[Seen], wanted: int) -> str:
-        """Why there should not be one voter more; "" if there may be."""
+        """Return why no voter should be added, or "" if one may be."""
         if len(voters) >= (wanted or self._voters_max) and not (len(voters) == wanted and _spreads(learner, voters)):
             why = f", and {wanted} are wanted" if wanted else " (--voters-max)"
             return f"is a standby learner: there are {len(voters)} voters{why}"
@@ -179,15 +179,15 @@ class Autopilot:
 
 
 def _spreads(learner: Seen, voters: list[Seen]) -> bool:
-    """Whether its zone needs a vote more than that of a voter which could give its own away."""
+    """Whether promoting the learner and demoting some voter would spread the votes more evenly over the zones."""
     zones = [one.zone for one in voters]
-    least = zones.count(learner.zone) + 2  # with one less, the two zones would only change places
+    least = zones.count(learner.zone) + 2  # with a smaller difference, the two zones would only swap their counts
     able = [one.zone for one in voters if one.zone and one.forwards and not one.leads]
     return bool(learner.zone) and any(zones.count(zone) >= least for zone in able)
 
 
 def _one_at_a_time(plans: list[Plan]) -> list[Plan]:
-    """Only the first change happens now: what comes after it is decided on what it leaves."""
+    """Keep only the first change. Later ones are decided again once its result is known."""
     happen = [plan for plan in plans if plan.promote or plan.demote]
     return [
         Plan(member=plan.member, text=f"becomes a {'voter' if plan.promote else 'learner'} after the others")

@@ -38,7 +38,7 @@ class AutopilotLoop:
         self._failure_detector = failure_detector
         self._autopilot = self._new_autopilot()
         self._term = 0
-        self.plans: list[Plan] = []  # of the last look; empty while another member leads
+        self.plans: list[Plan] = []  # the plans of the last poll; empty while another member leads
 
     def _new_autopilot(self) -> Autopilot:
         return Autopilot(self._replica.config.voters_max, self._replica.config.replace_after)
@@ -55,7 +55,7 @@ class AutopilotLoop:
         replica = self._replica
         members = self._peers.table()
         wanted = replica.cluster.voters_wanted()
-        # What voters want matters only where some may have to give their votes away.
+        # The settings of voters matter only with a target number of voters, since only then may some be demoted.
         asked = members if wanted else [one for one in members if one.is_learner]
         connected = [one.id for one in asked if one.name and self._peers.connected_since(one.id) is not None]
         # A member of an older release does not report these settings, and so gets no vote.
@@ -86,7 +86,7 @@ class AutopilotLoop:
                 await self._carry_out(plan, {one.id: one.answers for one in seen if not one.is_learner})
 
     async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
-        """voters: whom the plan was made for, and whether each answered."""
+        """Execute a plan. voters: the voters for which it was made, and whether each was reachable."""
         log.info("autopilot is changing the voters", peer=self._peers.name_of(plan.member), next=plan.text)
         try:
             if plan.demote:

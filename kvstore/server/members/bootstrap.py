@@ -32,7 +32,7 @@ from kvstore.state.cluster.members import cluster_id, member_id
 log = structlog.get_logger(__name__)
 
 PROMISE_FILE: Final = "founding.json"
-FORMAT: Final = 1  # of that file
+FORMAT: Final = 1  # the format version of that file
 
 
 class Action(Enum):
@@ -46,13 +46,13 @@ class Action(Enum):
 @dataclass(frozen=True, slots=True)
 class Step:
     action: Action
-    text: str = ""  # the list to promise or to found; else the reason
+    text: str = ""  # the member list for PROMISE and BOOTSTRAP; otherwise the reason
 
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
     config: ServerConfig  # with all initial members as its --initial-cluster
-    has_older_member: bool  # one of them runs a release without the newest feature level
+    has_older_member: bool  # whether an initial member runs a release without the newest feature level
 
 
 async def agree_on_members(
@@ -94,7 +94,7 @@ async def agree_on_members(
 
 
 def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView], *, may_restore: bool = False) -> Step:
-    """What to do after a look at the addresses. seen: those that have answered."""
+    """Decide the next step after polling the initial members. seen: the responses by URL."""
     clusters = {view.cluster_id: url for url, view in seen.items() if view.cluster_id}
     if clusters:
         return _beside(own, clusters, may_restore)
@@ -116,7 +116,7 @@ def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView], *, may_
 
 
 def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
-    """Why the founders do not know each other yet; "" if they do."""
+    """Return why the initial members cannot agree on a list yet, or "" if they can."""
     missing = [url for url in own.addresses if url not in seen]
     if missing:
         return f"no member is reachable at {', '.join(missing)}"
@@ -132,12 +132,15 @@ def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
 
 
 def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Step:
-    """Some founders are members already. A restored cluster has another id, which the restore itself compares."""
+    """Decide the next step when some initial members already belong to a cluster.
+
+    A restored cluster has another id than the promised one; the restore itself compares that id.
+    """
     if not own.promise:
         return Step(Action.JOIN)
     promised = cluster_id([member_id([url], own.token) for _, url in members_of(own.promise)])
     if promised in clusters or may_restore:
-        return Step(Action.BOOTSTRAP, own.promise)  # all have promised, or there would be no cluster
+        return Step(Action.BOOTSTRAP, own.promise)  # the cluster exists, so all initial members have promised
     [*_, (other, url)] = clusters.items()
     return Step(
         Action.REFUSE,
@@ -147,7 +150,7 @@ def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Ste
 
 
 def members_of(promise: str) -> list[tuple[str, str]]:
-    """Names and URLs."""
+    """Return the name and the URL of each member in a promised list."""
     return [(name, url) for name, _, url in (part.partition("=") for part in promise.split(","))]
 
 

@@ -33,10 +33,10 @@ log = structlog.get_logger(__name__)
 
 SECOND: Final = 1_000_000_000
 TICK_SECONDS: Final = 0.25
-STARTING_TICK_SECONDS: Final = 0.05  # instead, until this member knows the time
+STARTING_TICK_SECONDS: Final = 0.05  # replaces TICK_SECONDS until this member knows the time
 ASK_SECONDS: Final = 2.0
 RESPONSE_SECONDS: Final = 1.0
-READING_NS: Final = 10 * SECOND  # for how long a reading counts
+READING_NS: Final = 10 * SECOND  # how long a reading of a peer's clock stays valid
 START_SECONDS: Final = 2.0
 BEHIND_NS: Final = 60 * SECOND  # a clock that is this far before the last entry is evidently wrong
 
@@ -54,7 +54,7 @@ class _Reading(NamedTuple):
     answered: int
 
     def at(self, now: int, own_wall: int) -> int:
-        """Return what the clock shows now. A difference from our own that the round trip can explain is none."""
+        """Estimate the peer's clock now. If the round trip can explain its difference from ours, return ours."""
         return min(max(own_wall, self.wall + now - self.answered), self.wall + now - self.asked)
 
 
@@ -70,10 +70,10 @@ class Clocks:
         self._monotonic = monotonic
         self._entry_clock = EntryClock(monotonic)
         self._readings: dict[int, _Reading] = {}
-        self._older: set[int] = set()  # members of a version that does not know the call
-        self._asked: set[int] = set()  # members whose answer is under way
+        self._older: set[int] = set()  # members whose release lacks the Clock RPC
+        self._asked: set[int] = set()  # members to which a request is in flight
         self._asking = Background()
-        self._is_set = False  # the entry clock has been set since this member started
+        self._is_set = False  # whether the entry clock has been set since this member started
         self._ready_term = 0  # the term in which this member has last begun to make entries
         self._holds_since: float | None = None
         self._skewed: set[int] = set()  # members whose skew has been logged
@@ -87,7 +87,7 @@ class Clocks:
         self._offset = read_offset(self._replica.store)
 
     def saw_fresh_entry(self) -> None:
-        """An entry that was made after this member's start has been applied, so the log's time is the present."""
+        """Note that an entry made after this member's start has been applied, so the log's time is current."""
         self._is_set = True
 
     # The times
@@ -118,7 +118,7 @@ class Clocks:
         return self.log_time() - self._offset
 
     def agreed_time(self) -> int:
-        """Without readings of a majority, this is the earlier one of the cluster time and our own clock."""
+        """Return the time that a majority confirms; without one, the earlier of the cluster time and our own clock."""
         bounds = self._bounds(0)
         if bounds is not None:
             return bounds.earliest if bounds.earliest == bounds.latest else bounds.nearest(self.cluster_time())
@@ -149,7 +149,7 @@ class Clocks:
         return Bounds.of(self._voter_clocks(offset), len(self._voters))
 
     def _led_term(self) -> int:
-        """A leader counts as one only once it has caught up: before, its table may lack most of the voters."""
+        """Return the term in which this member leads, or 0. Also 0 until it has caught up and so knows the voters."""
         replica = self._replica
         return replica.node.term if replica.leads and replica.store.applied_term == replica.node.term else 0
 
@@ -166,7 +166,7 @@ class Clocks:
         return self._is_set
 
     def _start_without_agreement(self) -> bool:
-        """Once waiting does not help, start from the earliest plausible clock: the time can still jump forward."""
+        """Whether to stop waiting. If so, start from the earliest plausible clock: time can still jump forward."""
         now, applied_time = self._replica.now(), self._replica.store.last_entry_time
         if self._holds_since is None:
             self._holds_since = now
@@ -207,7 +207,7 @@ class Clocks:
             self._log_skews()
 
     async def measure(self) -> None:
-        """Ask all members now, learners included."""
+        """Read the clocks of all members now, including learners."""
         await asyncio.gather(*[self._ask(member.id) for member in self._peers.table()])
         self.refresh()
 
@@ -231,7 +231,7 @@ class Clocks:
 
     def _log_skews(self) -> None:
         if self._bounds(0) is None:
-            return  # nobody can tell whose clock is wrong
+            return  # without a majority, it is unknown whose clock is wrong
         for member, skew in self.skews().items():
             if abs(skew) > SKEW_MAX_NS and member not in self._skewed:
                 self._skewed.add(member)

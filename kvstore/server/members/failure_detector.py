@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 
 TICK_SECONDS: Final = 0.1
 RESPONSE_SECONDS: Final = 1.0
-INCARNATIONS: Final = 1 << 32  # of one boot
+INCARNATIONS: Final = 1 << 32  # the number of incarnations that are reserved for each boot
 
 
 @final
@@ -36,12 +36,13 @@ class FailureDetector:
         self._peers = peers
         self._gossip = Gossip(replica.member_id, boot * INCARNATIONS, rng.below, replica.now())
         self._gossip.on_change = self._changed
-        self._older: dict[int, float | None] = {}  # members without gossip, and since when they were connected then
+        # Members whose release has no gossip, each with the time at which its connection opened.
+        self._older: dict[int, float | None] = {}
         self._sending = Background()
         calls.methods[GOSSIP] = self.answer
 
     def is_reached(self, member: int) -> bool:
-        """Whether this member or another one gets answers from it."""
+        """Whether this member or any other reaches `member`."""
         if self._peers.answers(member):
             return True
         record = self._gossip.records.get(member)
@@ -79,14 +80,14 @@ class FailureDetector:
             log.warning("dropped a malformed gossip message", peer=self._peers.name_of(message.to), reason=str(error))
 
     async def answer(self, request: bytes) -> bytes:
-        """Answer the call `Gossip`."""
+        """Serve the RPC Gossip."""
         try:
             return _encode(self._receive(request))
         except DecodeError:
             raise MALFORMED.fresh() from None
 
     def _receive(self, data: bytes) -> list[Message]:
-        """Returns what to answer at once; what is for others is sent. Raises DecodeError."""
+        """Process messages, return the replies to their sender, and send the other output. Raises DecodeError."""
         answers = []
         for message in _decode(data):
             for out in self._gossip.receive(self._replica.now(), message):

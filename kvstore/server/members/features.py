@@ -33,7 +33,7 @@ from kvstore.state.command import Op
 log = structlog.get_logger(__name__)
 
 QUERY_SECONDS: Final = 1.0  # timeout for one member's response
-RETRY_SECONDS: Final = 5.0  # between attempts that no request waits for
+RETRY_SECONDS: Final = 5.0  # the least time between background attempts
 CHECK_SECONDS: Final = 1.0  # how often a leader at an older level checks whether there are tasks
 BOOTSTRAP_RETRY_SECONDS: Final = 0.05
 BOOTSTRAP_SECONDS: Final = 3.0  # how long the first entry waits for a member that is connected but does not respond
@@ -46,8 +46,8 @@ class Feature:
     name: str  # for error messages
     is_reported: Callable[[MemberView], bool]  # whether a member's response says that it supports the feature
     store_format: int = schema.FORMAT_FEATURE_LEVEL  # no member without the feature can open a store of this format
-    prefers_level: bool = False  # it is safer at the newest level, so using it raises the level if possible
-    skips_unreachable: bool = False  # members without the feature ignore it instead of exiting
+    prefers_level: bool = False  # whether using it raises the level if possible, because it is safer at the newest
+    skips_unreachable: bool = False  # true if members without the feature ignore it instead of exiting
 
 
 TASKS: Final = Feature("tasks", lambda view: view.has_tasks, schema.FORMAT_TASKS, prefers_level=True)
@@ -78,9 +78,9 @@ class FeatureGate:
         self._peers = peers
         self._published = published
         self._background = Background()
-        self._confirmed: set[Feature] = set()  # all members have reported these
+        self._confirmed: set[Feature] = set()  # the features that all members have reported
         self._poll_at = 0.0  # when `poll` may query the members again
-        self._first_attempt: asyncio.Future[None] | None = None  # to raise the level
+        self._first_attempt: asyncio.Future[None] | None = None  # done after the first attempt to raise the level
         self._attempt_at = 0.0  # when `prefer_level` may try again
         self._not_raised = ""  # why the last attempt failed
         self._bootstrap_term = 0  # the term in which this member last queried the others about the first entry
@@ -143,7 +143,7 @@ class FeatureGate:
             self._confirmed.add(feature)
 
     async def catch_up(self) -> None:
-        """A member that has just started may not have applied the entry with the level yet. Raises KvError."""
+        """Wait until this member has caught up after its start, so that it knows the feature level. Raises KvError."""
         try:
             async with asyncio.timeout(self._replica.config.request_timeout):
                 await self._published.wait()
@@ -240,7 +240,7 @@ class FeatureGate:
         return self._bootstrap_level
 
     async def _decide_first_level(self, term: int) -> None:
-        """Members that support the level must be a quorum, because an older member that was missed will exit."""
+        """Decide the level of a new cluster. A quorum must support it, because an undetected older member will exit."""
         replica, peers = self._replica, self._peers
         deadline = replica.now() + BOOTSTRAP_SECONDS
         while replica.leads and replica.node.term == term:

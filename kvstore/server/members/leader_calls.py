@@ -73,21 +73,21 @@ ANSWERED_BY_ALL: Final = (
     CATCH_UP,
 )
 METHODS: Final = (CHANGE_MEMBERS, KEEP_ALIVE_LEASES, TIME_TO_LIVE, *ANSWERED_BY_ALL)
-FOR_JOINING_MEMBERS: Final = (MEMBERS, JOIN)  # they know neither the cluster's id nor their own
-FORMAT: Final = 1  # of this service
+FOR_JOINING_MEMBERS: Final = (MEMBERS, JOIN)  # joining members know neither the cluster's id nor their own
+FORMAT: Final = 1  # the version of this service's protocol
 
 
 class LeaderCalls(ABC):
-    """Makes and answers the calls of one member. A subclass adds the network: `ask` must reach the other's `answer`."""
+    """Sends and serves a member's peer RPCs. A subclass implements `ask`, which must reach the peer's `answer`."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self.methods: dict[str, Method] = {}  # what this member can answer, by name
+        self.methods: dict[str, Method] = {}  # the handlers of this member, by RPC name
 
     async def call(self, method: str, request: bytes, timeout: float) -> bytes:
-        """The leader's answer. The leader may be this member itself.
+        """Call the leader, which may be this member itself, and return its response.
 
-        Raises KvError: NO_LEADER, one that means "unknown" (TIMEOUT...), or what the leader raised.
+        Raises KvError: NO_LEADER, a timeout (the outcome is unknown), or the leader's error.
         """
         replica = self._replica
         asked = replica.leader_id
@@ -110,7 +110,7 @@ class LeaderCalls(ABC):
         return await self.ask(leader, method, request, timeout)
 
     async def answer(self, method: str, request: bytes) -> bytes:
-        """This member's answer to a call from the network. Raises KvError."""
+        """Serve a call from the network. Raises KvError."""
         handler = self.methods.get(method)
         if handler is None:
             raise unimplemented(f"{SERVICE}/{method}")
@@ -120,16 +120,16 @@ class LeaderCalls(ABC):
 
     @abstractmethod
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
-        """Ask over the network. Raises KvError: TIMEOUT or TIMEOUT_CONNECTION_LOST if no answer came."""
+        """Call a member over the network. Raises KvError: TIMEOUT or TIMEOUT_CONNECTION_LOST if no response came."""
 
     @abstractmethod
     async def close(self) -> None:
-        """There will be no more calls."""
+        """Release the connections. No call may follow."""
 
 
 @final
 class MemberChannels:
-    """Asks other members over gRPC, in the name of this one.
+    """The gRPC channels over which this member calls the others.
 
     A channel is opened when it is needed, and replaced when the member's URL has changed. The channel to a removed
     member is closed by a later call.
@@ -142,10 +142,10 @@ class MemberChannels:
         self._channel_factory = channel_factory
         self._urls_of = urls_of
         self._channels: dict[int, tuple[str, Any]] = {}  # by member: URL and channel
-        self._waiting: Counter[int] = Counter()  # calls without an answer, by member
+        self._waiting: Counter[int] = Counter()  # the number of calls in flight, by member
 
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
-        """As LeaderCalls.ask."""
+        """Implements LeaderCalls.ask."""
         own = self._identity
         identity = (FORMAT, own.cluster_id, own.node_id, member, own.instance)
         metadata = [(key, f"{value:x}") for key, value in zip(METADATA_KEYS, identity, strict=True)]
@@ -166,7 +166,7 @@ class MemberChannels:
             self._waiting[member] -= 1
 
     async def _close_removed(self) -> None:
-        """A channel with a call stays open, since a leader still answers the request that has removed it."""
+        """Close idle channels to removed members. A removed leader still responds to the request that removed it."""
         removed = [one for one in self._channels if not self._waiting[one] and not self._urls_of(one)]
         for _, channel in [self._channels.pop(one) for one in removed]:
             await channel.close()
@@ -179,7 +179,7 @@ class MemberChannels:
 
 @final
 class GrpcLeaderCalls(LeaderCalls):
-    """Over gRPC."""
+    """Carries the peer RPCs over gRPC."""
 
     def __init__(
         self,
@@ -187,7 +187,7 @@ class GrpcLeaderCalls(LeaderCalls):
         transport: GrpcTransport,
         urls_of: Callable[[int], list[str]],
     ) -> None:
-        """transport: its port and its kind of channels carry the calls."""
+        """The calls use the port and the channel factory of `transport`."""
         super().__init__(replica)
         self._transport = transport
         self._identity = transport.identity
@@ -242,12 +242,12 @@ async def query(ask: Ask, member: int, method: str, request: bytes, timeout: flo
 
 
 async def ask_members(url: str, timeout: float, channel_factory: ChannelFactory) -> bytes:
-    """Ask the member at a peer URL for its MemberView, encoded. Raises KvError."""
+    """Request the encoded MemberView of the member at a peer URL. Raises KvError."""
     return await ask_peer(url, MEMBERS, b"", timeout, channel_factory)
 
 
 async def ask_peer(url: str, method: str, request: bytes, timeout: float, channel_factory: ChannelFactory) -> bytes:
-    """Ask whoever is at a peer URL, without saying who we are. Raises KvError."""
+    """Call the process at a peer URL without identifying this member. Raises KvError."""
     channel = channel_factory(url, CHANNEL_OPTIONS)
     try:
         return await peer_calls.call(channel, f"/{SERVICE}/{method}", request, timeout, [])

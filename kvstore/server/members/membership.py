@@ -54,18 +54,18 @@ from raft.types import ConfigurationChange
 
 log = structlog.get_logger(__name__)
 
-# A member is healthy after being connected for so long. At etcd it is 5 s, and etcd's tests ask 5 s after the start.
-# But a connection takes a moment to open, above all with TLS, so it would be too young then.
+# A member counts as healthy after being connected for this long. etcd uses 5 s, and its tests change the membership 5 s
+# after the start. A connection takes a moment to open, above all with TLS, so 5 s would fail those tests.
 HEALTH_SECONDS_MAX: Final = 4.0
-HEALTH_ELECTIONS: Final = 5  # or after so many election timeouts, if that is shorter
-READY_PERCENT: Final = 90  # of the leader's log that a learner must have before it is promoted
+HEALTH_ELECTIONS: Final = 5  # the same period in election timeouts; the shorter of the two applies
+READY_PERCENT: Final = 90  # the share of the leader's log that a learner must have before it is promoted
 RETRY_SECONDS: Final = 0.05
-WAITING_MAX: Final = 16  # changes that wait at the leader
-# Learners that --join may bring. Raft sets no limit, and only one of them gets a snapshot at a time. For those that are
-# added by hand etcd's limit stays, since its users expect the refusal.
+WAITING_MAX: Final = 16  # limits the changes that wait at the leader
+# The limit for learners that come with --join. Raft sets no limit, and only one learner gets a snapshot at a time.
+# Learners that are added by hand keep etcd's limit, since etcd's users expect the refusal.
 JOINED_LEARNERS_MAX: Final = 16
-VOTERS_MAX: Final = 100  # that can be wanted, as --voters-max
-SEEN_SECONDS: Final = 1.0  # how long the asked member waits to apply the change itself
+VOTERS_MAX: Final = 100  # the highest target number of voters, as for --voters-max
+SEEN_SECONDS: Final = 1.0  # how long the member that got the request waits to apply the change itself
 
 
 Ids = tuple[int, ...]
@@ -80,7 +80,7 @@ class Membership:
         self._failure_detector = failure_detector
         self._one_at_a_time = asyncio.Lock()
         self._waiting = 0
-        self._term = 0  # in which the current change is checked
+        self._term = 0  # the term in which the current change was validated
         self._detached: asyncio.Task[Any] | None = None  # a change that goes on without its caller
         config = replica.config
         self._health_seconds = min(HEALTH_SECONDS_MAX, HEALTH_ELECTIONS * config.election_timeout / 1000)
@@ -103,7 +103,7 @@ class Membership:
                 answer = await self._calls.call(CHANGE_MEMBERS, request, deadline - replica.now())
                 break
             except KvError as error:
-                # With these errors nothing was done: there is an election, so wait for its end.
+                # These errors mean that nothing was done because of an election, so retry until it is over.
                 if error not in (NO_LEADER, NOT_LEADER) or replica.now() + RETRY_SECONDS >= deadline:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
@@ -118,17 +118,17 @@ class Membership:
     # On the leader
 
     async def answer(self, request: bytes) -> bytes:
-        """Answer the call `ChangeMembers`."""
+        """Serve the RPC ChangeMembers."""
         return await self.make(MemberChange.FromString(request))
 
     async def make(self, change: MemberChange) -> bytes:
-        """Make the change, after those that wait; returns an encoded ChangeMembersResponse. Raises KvError."""
+        """Make the change after all waiting ones, and return an encoded ChangeMembersResponse. Raises KvError."""
         async with self._turn():
             return await self._change(change)
 
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
-        """One change after the other. Raises KvError if too many wait."""
+        """Serialize membership changes. Raises KvError if too many wait."""
         if self._waiting >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         self._waiting += 1
@@ -158,10 +158,10 @@ class Membership:
             raise STOPPED.fresh() from None
 
     async def admit(self, peer_urls: list[str], token: str = "") -> int:
-        """Add a learner that has asked for it itself and can be reached; returns its id. Raises KvError.
+        """Add a reachable member that has requested to join as a learner, and return its id. Raises KvError.
 
-        It does not count for the quorum, so it may come while voters are down. That is when it is needed.
-        token: of an invitation, which must be good then.
+        A learner does not count for the quorum, so it may join while voters are down, which is when it is needed.
+        token: the token of an invitation; if one is given, it must be valid.
         """
         async with self._turn():
             known = next((one for one in self._peers.table() if not set(peer_urls).isdisjoint(one.peer_urls)), None)
@@ -184,9 +184,9 @@ class Membership:
             return added.id
 
     def _longest_unreachable_learner(self) -> int:
-        """The learner that has been silent for longest: it makes room for a new one. Raises KvError if there is none.
+        """Return the learner to remove to make room for a new one. Raises KvError if none has long been unreachable.
 
-        A voter that was replaced is one, so without this nobody could be replaced any more after some time.
+        Replaced voters become learners, so without removals the limit would eventually prevent all replacements.
         """
         config = self._replica.config
         latest = self._replica.now() - config.replace_after
@@ -199,7 +199,7 @@ class Membership:
         return min(unreachable)[1]
 
     async def replace(self, unreachable: int, learner: int) -> None:
-        """Give the vote of a silent voter to a learner, in one change. The voter becomes a learner. Raises KvError."""
+        """Promote a learner and demote an unreachable voter in one change. Raises KvError."""
         async with self._turn():
             self._check_promote(learner)
             is_voter = unreachable in [voter.id for voter in self._peers.voters()]
@@ -210,21 +210,21 @@ class Membership:
             log.info("replaced an unreachable voter with a learner", learner=f"{learner:x}", voter=f"{unreachable:x}")
 
     async def demote(self, voter: int, seen: dict[int, bool]) -> None:
-        """Make a learner of a voter. Raises KvError.
+        """Demote a voter to a learner. Raises KvError.
 
-        seen: the voters and whether each answered, when that was decided. Nothing is done if it is otherwise now.
+        seen: the voters and whether each was reachable at the decision. Nothing is done if that has changed.
         """
         async with self._turn():
             if seen != {one.id: self._peers.answers(one.id) for one in self._peers.voters()}:
                 raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
-            # Versions that do not know this change see a promotion of the leader, which has a vote already.
+            # Releases that do not know demotions see a promotion of the leader, which is a voter already.
             own = rpc_pb2.Member(ID=self._replica.member_id)
             demotion = MemberChange(op=MemberChange.PROMOTE, member=own, replaces=voter)
             await self._configure(demotion, learners=(voter,))
             log.info("demoted a voter to learner", member=f"{voter:x}")
 
     async def want_voters(self, count: int) -> None:
-        """Say how many voters the autopilot keeps; 0: nobody says how many. On any member. Raises KvError."""
+        """Set the autopilot's target number of voters; 0 removes the target. Works on any member. Raises KvError."""
         if count > VOTERS_MAX:
             raise KvError(Code.INVALID_ARGUMENT, f"kvstore: there can be at most {VOTERS_MAX} voters, not {count}")
         publish = self._peers.publication()
@@ -244,7 +244,7 @@ class Membership:
         )
 
     def _check_unstarted(self, known: Member, peer_urls: list[str]) -> None:
-        """Only a learner that has never started may be taken over: nobody counts on what it has acknowledged."""
+        """Refuse to reuse a member's id, except that of a learner that never started, and so acknowledged nothing."""
         if known.is_learner and not known.instance and sorted(known.peer_urls) == sorted(peer_urls):
             return
         if not known.instance and sorted(known.peer_urls) == sorted(peer_urls):
@@ -296,11 +296,11 @@ class Membership:
         log.info("removed a member", member=f"{member:x}")
 
     async def _add_second_voter(self, change: MemberChange) -> None:
-        """Add a second voter to the only one. Returns when that one has the change on its disk.
+        """Add a second voter to a cluster with one voter. Returns when the change is on this member's disk.
 
         From then on only both together are a quorum, so nothing is committed until the new member has started, as in
-        etcd. But nobody starts it before this call has been answered. The answer is safe, because what the only voter
-        has on its disk cannot be lost.
+        etcd. But the operator starts it only after this call has returned. Returning early is safe, because what the
+        only voter has on its disk cannot be lost.
         """
         added = change.member.ID
         done = self._detach(self._configure(change, voters=(added,)))
@@ -340,7 +340,7 @@ class Membership:
     # etcd's checks
 
     def _check_add(self, peer_urls: list[str], learner: bool) -> int:
-        """Returns the id for the new member."""
+        """Validate an addition, and return the id for the new member."""
         members = self._peers.table()
         self._check_quorum_of_new(learner)
         new = self._new_id(peer_urls)
@@ -353,11 +353,11 @@ class Membership:
         return new
 
     def _new_id(self, peer_urls: list[str]) -> int:
-        """Made of the URLs and the time, as in etcd, but never that of a removed member."""
+        """Derive an id from the URLs and the time, as etcd does, but never that of a removed member."""
         removed = self._replica.cluster.removed()
         seconds = self._replica.wall_clock() // 1_000_000_000
         while (new := member_id(peer_urls, str(seconds))) in removed or not new:
-            seconds += 1  # it was removed and is added again within a second
+            seconds += 1  # the member was removed and is added again within a second
         return new
 
     def _check_remove(self, removed: int) -> None:
@@ -437,6 +437,6 @@ class Membership:
 
 
 def _note_failed(done: "asyncio.Task[Any]") -> None:
-    """The caller may be gone, so only the log can tell of the failure."""
+    """Log the failure of a detached change, whose caller may be gone."""
     if not done.cancelled() and done.exception() is not None:
         log.warning("could not complete a membership change", reason=str(done.exception()))

@@ -41,7 +41,7 @@ class Overview:
         calls.methods[LOOK] = self.answer
 
     async def look(self) -> list[PeerStatus]:
-        """All members, by id."""
+        """Return the status of all members, sorted by id."""
         members = self._peers.listed()
         found = await asyncio.gather(*[self._ask(member.id) for member in members])
         reached = [standing for _, standing in found if standing is not None]
@@ -51,7 +51,8 @@ class Overview:
         ]
         standings = sorted([standing for _, standing in found if standing is not None], key=lambda one: one.term)
         newest = max([one.applied for one in standings], default=0)
-        steps = {step.member: step.text for one in standings for step in one.next}  # the newest leader's count
+        # The plans of the newest leader override older ones.
+        steps = {step.member: step.text for one in standings for step in one.next}
         return [
             PeerStatus(
                 member=member.message(),
@@ -64,7 +65,7 @@ class Overview:
         ]
 
     async def _ask_through(self, member: int, others: list[Standing]) -> tuple[bool, Standing | None]:
-        """The same by way of one that reaches it."""
+        """Query an unreachable member through another member that reaches it. Returns the same as `_ask`."""
         request = LookRequest(about=member).SerializeToString()
         for other in others:
             if other.member and any(link.answers for link in other.links if link.member == member):
@@ -76,7 +77,7 @@ class Overview:
         return False, None
 
     async def _ask(self, member: int) -> tuple[bool, Standing | None]:
-        """Whether it answers, and what."""
+        """Return whether a member is reachable, and its status if it reports one."""
         if member == self._replica.member_id:
             return True, self._standing()
         found = await query(self._calls.ask, member, LOOK, b"", RESPONSE_SECONDS, Standing)
@@ -86,7 +87,7 @@ class Overview:
         return found.code is Code.UNIMPLEMENTED, None  # an older release is reachable, but lacks this RPC
 
     async def answer(self, request: bytes) -> bytes:
-        """Answer the call `Look`."""
+        """Serve the RPC Look."""
         about = LookRequest.FromString(request).about
         if about in (0, self._replica.member_id):
             return self._standing().SerializeToString()

@@ -43,12 +43,12 @@ log = structlog.get_logger(__name__)
 
 REMOVED_FILE: Final = "removed"  # in the data directory of a removed member
 VOTED_FILE: Final = "was-voter"  # in the data directory of a member that was added later and has been a voter
-REMOVED_GRACE_SECONDS: Final = 1.0  # before a removed member ends, so that it can answer the call and others take over
-LEAVING_ELECTIONS: Final = 2  # for how many election timeouts we still talk to a removed member
+REMOVED_GRACE_SECONDS: Final = 1.0  # delays a removed member's exit, so that it can respond and others can take over
+LEAVING_ELECTIONS: Final = 2  # for how many election timeouts the streams to a removed member stay open
 NEVER: Final = 2**64
-LOOK_UP_SECONDS: Final = 1.0  # for a member's answer, and between two rounds of asking
+LOOK_UP_SECONDS: Final = 1.0  # the timeout of a Members call, and the pause between two rounds of such calls
 EMPTY_START: Final = "start it with an empty --data-dir and --initial-cluster-state=existing"
-# A refused member recognises the reason by these beginnings. Older versions compare the whole text of their time, so
+# A refused member recognises the reason by these prefixes. Older releases compare the whole text that they know, so
 # these words must stay, and anything new comes after them.
 _REMOVED: Final = "this member has been removed from the cluster, for ever"
 _LOST_DATA: Final = "this member has started from another data directory before"
@@ -60,7 +60,7 @@ REMOVED: Final = (
 
 
 def endpoints_of(client_urls: Sequence[str]) -> str:
-    """The option that makes kvctl ask these members, since none may listen at its default endpoint."""
+    """Return the option that points kvctl at these members, since none may listen at its default endpoint."""
     return f" --endpoints={','.join(client_urls)}" if client_urls else ""
 
 
@@ -92,7 +92,7 @@ def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
 
 
 def _with_vote(member: Member, configuration: Configuration) -> Member:
-    """Raft's configuration says who votes. Rows that older versions have written do not tell who has lost a vote."""
+    """Mark a member as a learner if Raft's configuration says so. Older releases did not record demotions in rows."""
     if member.is_learner or member.id not in configuration.learners or member.id in configuration.voters_outgoing:
         return member
     return replace(member, is_learner=True)
@@ -100,7 +100,7 @@ def _with_vote(member: Member, configuration: Configuration) -> Member:
 
 @final
 class ReportedMembers:
-    """The members as some member had them at `index`."""
+    """The member list that a peer had at log index `index`."""
 
     __slots__ = ("index", "members", "removed")
 
@@ -131,14 +131,15 @@ class Peers:
         is_initial = any(one.id == replica.member_id for one in replica.cluster.first())
         self._was_voter = is_initial or (replica.config.data_dir / VOTED_FILE).exists()
         self.traffic = PeerTraffic(transport)
-        self._pending: list[tuple[Index, Member]] = []  # each until that index has been applied
+        self._pending: list[tuple[Index, Member]] = []  # each member is pending until its index has been applied
         self._to_ask: set[NodeId] = set()
-        self._wanted = asyncio.Event()  # set while there are members to ask
-        self._leaving: dict[NodeId, tuple[Member, float]] = {}  # removed members, and how long to talk to them
+        self._wanted = asyncio.Event()  # set while `_to_ask` is not empty
+        # Removed members, each with the time until which its streams stay open.
+        self._leaving: dict[NodeId, tuple[Member, float]] = {}
         self._refusals: dict[NodeId, PeerRefused] = {}  # by the peer that refuses us
-        self._connected: dict[NodeId, float] = {}  # since when
-        self._zones: dict[NodeId, str] = {}  # as each has said when it last connected
-        self._changed: dict[NodeId, float] = {}  # when it was connected, disconnected, or first heard of
+        self._connected: dict[NodeId, float] = {}  # since when each connected peer has been connected
+        self._zones: dict[NodeId, str] = {}  # the zone that each peer reported when it last connected
+        self._changed: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
         self._table: dict[NodeId, Member] = {}
         self._members: dict[NodeId, Member] = {}
         self._removed: set[NodeId] = set()
@@ -152,11 +153,11 @@ class Peers:
         return list(self._table.values())
 
     def row(self, node_id: NodeId) -> Member | None:
-        """From the applied state only."""
+        """Look up a member in the applied state only."""
         return self._table.get(node_id)
 
     def member(self, node_id: NodeId) -> Member | None:
-        """From the applied state, or from another member that is ahead of us."""
+        """Look up a member in the applied state, or in the list of a peer that is ahead of this member."""
         return self._members.get(node_id)
 
     @property
@@ -186,23 +187,23 @@ class Peers:
         return self._connected.get(node_id)
 
     def answers(self, node_id: NodeId) -> bool:
-        """Whether it answers this member, which may be itself."""
+        """Whether a member is connected to this member, or is this member."""
         return node_id == self._replica.member_id or node_id in self._connected
 
     def links(self) -> list[tuple[NodeId, bool, float]]:
-        """Each other member, whether it is connected, and since when it has been so."""
+        """Return each other member, whether it is connected, and when that last changed."""
         own = self._replica.member_id
         return [(one, one in self._connected, self._changed[one]) for one in self._members if one != own]
 
     def zone_of(self, node_id: NodeId) -> str:
-        """ "" if it has none, or was never connected."""
+        """Return a member's zone, or "" if it has none or was never connected."""
         return self._replica.config.zone if node_id == self._replica.member_id else self._zones.get(node_id, "")
 
     def publication(self) -> MemberPublish:
-        """What this member has told the cluster of itself, to tell it again with something new. Raises KvError."""
+        """Return this member's published attributes, as the basis of a new MemberPublish. Raises KvError."""
         own = self.own
         if own is None or not own.name:
-            raise NO_LEADER.fresh()  # it has not got through to the others yet
+            raise NO_LEADER.fresh()  # this member's first publication has not been applied yet
         return MemberPublish(member=own.id, name=own.name, client_urls=own.client_urls, instance=own.instance)
 
     def is_pending(self, node_id: NodeId) -> bool:
@@ -217,8 +218,8 @@ class Peers:
     def listed(self) -> list[Member]:
         """The members as clients see them, by id.
 
-        A second voter is listed as soon as its addition has been answered, although that is applied only once the new
-        member has started: what the only voter has on its disk cannot be undone.
+        A second voter is listed as soon as the request to add it has returned, although the addition is applied only
+        once the new member has started: what the only voter has on its disk cannot be undone.
         """
         rows = self.rows() if len(self.voters()) == 1 else self.table()
         return sorted(rows, key=lambda member: member.id)
@@ -231,7 +232,8 @@ class Peers:
         before, self._table = self._table, {one.id: _with_vote(one, configuration) for one in cluster.members()}
         self._note_own_vote()
         self._removed = set(cluster.removed())
-        for gone in sorted(self._removed.intersection(configuration.members())):  # an earlier release has promoted it
+        # An earlier release could promote a member that had been removed.
+        for gone in sorted(self._removed.intersection(configuration.members())):
             log.warning("a removed member still counts for the quorum; remove it again", member=f"{gone:x}")
         self._members = dict(self._table)
         if self._reported is not None and self._reported.index <= applied:
@@ -258,7 +260,7 @@ class Peers:
                 (self._replica.config.data_dir / VOTED_FILE).touch()
 
     def _let_leave(self, removed: list[Member]) -> None:
-        """Keep the streams to removed members a little longer: the leader tells them (raft/core/membership.py)."""
+        """Keep streams to removed members open briefly, for the leader to notify them (raft/core/membership.py)."""
         replica = self._replica
         now = replica.now()
         self._leaving = {one: left for one, left in self._leaving.items() if left[1] > now}
@@ -267,7 +269,7 @@ class Peers:
             self._leaving[member.id] = (member, now + seconds)
 
     def tick(self, now: float) -> None:
-        """Called often: drop members whose time to leave is over, and notice who has connected or disconnected."""
+        """Close the streams to removed members when their time is up, and notice connects and disconnects."""
         if self._leaving and min([until for _, until in self._leaving.values()]) <= now:
             self.refresh()
         connected = self._transport.connected()
@@ -275,10 +277,10 @@ class Peers:
             self._note_connected(connected, now)
 
     def on_configuration(self, configurations: list[tuple[Index, Configuration, bytes]]) -> None:
-        """The configurations in the log have changed."""
+        """Update the pending members after the configurations in the log have changed."""
         pending = []
         for index, configuration, context in configurations:
-            # The table does not follow a joint configuration, so that one stays here until its C_new is in the log.
+            # The table ignores a joint configuration, so its members stay pending until C_new is in the log.
             until = NEVER if configuration.voters_outgoing and index == configurations[-1][0] else index
             if context and until > self._replica.store.applied_index:
                 change = MemberChange.FromString(context)
@@ -299,10 +301,10 @@ class Peers:
             del self._connected[node_id]
             self._changed[node_id] = now
 
-    # Who may talk to whom
+    # Rejecting peers and being rejected
 
     def check(self, peer: PeerIdentity) -> str | None:
-        """Why `peer`, a member of this cluster, may not talk to us; None if it may."""
+        """Return why `peer`, a member of this cluster, is rejected, or None if it is accepted."""
         if peer.node_id in self._removed:
             return REMOVED
         member = self._members.get(peer.node_id)
@@ -314,14 +316,14 @@ class Peers:
         return lost_data(f"{member.id:x}", member.name, member.peer_urls, self._replica.config.advertise_client_urls)
 
     def refused(self, error: PeerRefused) -> None:
-        """A peer refuses to talk to us."""
+        """Handle a peer's rejection of this member."""
         text = str(error)
         if _REMOVED in text:
             self._end_for_ever()
         elif _LOST_DATA in text:
             self._replica.fail(error)
         elif SOMEBODY_ELSE in text:
-            # Another member listens there now, so our table is old. A member that is ahead will tell us.
+            # Another member listens at that address now, so our table is stale. Get a newer list from the peers.
             self._ask(list(self._members))
         else:
             self._refusals[int(text.partition(" ")[0], 16)] = error
@@ -369,7 +371,7 @@ class Peers:
         self._learn(view)
 
     def _learn(self, view: MemberView) -> None:
-        """Take over the view if its member has applied more than we have, and more than the one that told us before."""
+        """Adopt a peer's member list if it is newer than both our own and the last one that was adopted."""
         known = self._replica.store.applied_index if self._reported is None else self._reported.index
         if view.cluster_id == self._replica.cluster_id and view.index > max(known, self._replica.store.applied_index):
             try:
@@ -380,14 +382,14 @@ class Peers:
             self.refresh()
 
     async def answer(self, request: bytes) -> bytes:
-        """Answer the call `Members`, which may also come from a member that is about to join."""
+        """Serve the RPC Members, which may also come from a member that is about to join."""
         asked = parse_request(MembersRequest, request)
         if asked.HasField("view"):
             self._learn(asked.view)
         return self.view().SerializeToString()
 
     def view(self) -> MemberView:
-        """The members as this one knows them."""
+        """Return this member's view of the cluster, with the features that its release supports."""
         cluster = self._replica.cluster
         return MemberView(
             cluster_id=self._replica.cluster_id,
@@ -410,7 +412,7 @@ class Peers:
         )
 
     def _judge(self) -> None:
-        """End the process if so many peers refuse us that the others cannot be a quorum."""
+        """Exit if so many peers reject this member that the rest cannot be a quorum."""
         left = len(self._members) - len(self._refusals)
         if self.own is not None and self._refusals and left <= len(self._members) // 2:
             text = str(next(iter(self._refusals.values())))

@@ -27,8 +27,8 @@ from kvstore.state.cluster.members import Member
 
 log = structlog.get_logger(__name__)
 
-RESPONSE_SECONDS: Final = 2.0  # for one member
-ROUNDS: Final = 3  # how often all are asked, a second apart, since they may just be starting
+RESPONSE_SECONDS: Final = 2.0  # the timeout for one member
+ROUNDS: Final = 3  # rounds of requests, a second apart, since the members may just be starting
 
 
 class JoinRefused(Exception):
@@ -42,7 +42,7 @@ class Joining:
     cluster_id: int
     member_id: int
     first: list[Member]  # the members that the cluster began with
-    has_history: bool  # as ClusterTable.bootstrap takes it
+    has_history: bool  # whether the cluster began with the history's state row (ClusterTable.bootstrap)
     reported: ReportedMembers
 
     @classmethod
@@ -74,9 +74,9 @@ async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> 
 async def hear(
     config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory, more: Iterable[str] = ()
 ) -> ReportedMembers | None:
-    """The members as the others of --initial-cluster or --join know them, if any of them answers.
+    """Return the newest member list among the members in --initial-cluster or --join, or None if none responds.
 
-    more: other URLs to ask.
+    more: further URLs to query.
     """
     more = [url for url in more if url not in config.initial_advertise_peer_urls]
     urls = list(dict.fromkeys([*other_peer_urls(config), *more]))
@@ -96,9 +96,9 @@ async def _ask(urls: list[str], channel_factory: ChannelFactory) -> list[MemberV
     async def one(url: str) -> MemberView | None:
         try:
             view = MemberView.FromString(await ask_members(url, RESPONSE_SECONDS, channel_factory))
-            ReportedMembers(view)  # an invalid view does not count as an answer
+            ReportedMembers(view)  # raises ValueError for an invalid view, which does not count as a response
             if not view.cluster_id:
-                return None  # it waits to join, too
+                return None  # that process is itself waiting to join
         except (KvError, DecodeError, ValueError) as error:
             log.debug("could not query the member list", url=url, reason=str(error))
             return None

@@ -1,6 +1,6 @@
 """Measures the traffic between this member and its peers for /metrics: bytes, snapshots and round trips.
 
-A round trip is a leader's heartbeat and its answer, so only the leader measures any.
+A round trip is a leader's heartbeat and its response, so only the leader measures round trips.
 """
 
 from collections import Counter, defaultdict
@@ -19,19 +19,19 @@ class Transfers:
     def __init__(self) -> None:
         self.under_way = 0
         self.failures = 0
-        self.seconds = Histogram(0.1, 10)  # how long successful ones took
+        self.seconds = Histogram(0.1, 10)  # the durations of successful transfers
 
 
 @final
 class PeerTraffic:
     def __init__(self, transport: Any) -> None:
-        """Subscribes to the transport. With one that reports nothing, all numbers stay zero."""
+        """Subscribe to the transport. If it does not call these hooks, all numbers stay zero."""
         self.sent_bytes: Counter[int] = Counter()  # by peer
         self.received_bytes: Counter[int] = Counter()
         self.disconnects: Counter[int] = Counter()
         self.round_trips: defaultdict[int, Histogram] = defaultdict(lambda: Histogram(0.0001, 16))
         self.snapshots: defaultdict[tuple[str, int], Transfers] = defaultdict(Transfers)  # by direction and peer
-        self._asked: dict[int, float] = {}  # by peer: when the heartbeat was sent whose answer is awaited
+        self._asked: dict[int, float] = {}  # by peer: when the heartbeat was sent whose response is awaited
         transport.on_sent = self._sent
         transport.on_received = self._received
         transport.on_snapshot = self.transfer
@@ -39,7 +39,7 @@ class PeerTraffic:
     def _sent(self, peer: int, messages: list[Message], size: int) -> None:
         self.sent_bytes[peer] += size
         last = messages[-1]
-        if isinstance(last, Heartbeat) and not last.quiet:  # a quiet one is not answered
+        if isinstance(last, Heartbeat) and not last.quiet:  # a quiet heartbeat gets no response
             self._asked.setdefault(peer, Histogram.now())
 
     def _received(self, peer: int, messages: list[Message], size: int) -> None:
@@ -62,7 +62,7 @@ class PeerTraffic:
         end(True)
 
     def begin(self, way: str, peer: int) -> Callable[[bool], None]:
-        """The same, until the returned function is called with whether it has arrived."""
+        """Begin to count a snapshot transfer. Call the returned function at its end, with whether it succeeded."""
         transfers, began = self.snapshots[way, peer], Histogram.now()
         transfers.under_way += 1
 

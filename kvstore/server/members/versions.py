@@ -39,7 +39,7 @@ from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
 log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 5.0
-RETRY_SECONDS: Final = 0.2  # instead, until there is a first decision
+RETRY_SECONDS: Final = 0.2  # replaces POLL_SECONDS until the cluster has a version
 OWN: Final = parse_minor(ETCD_VERSION) or (0, 0)
 ROLLBACK_VERSION: Final = (3, 6)  # what earlier builds of kvstore report
 
@@ -52,11 +52,11 @@ class ClusterVersions:
         self._peers = peers
         self._changed = asyncio.Event()
         self._decided = asyncio.Event()
-        self._limit = ROLLBACK_VERSION  # up to which an existing cluster's version rises by itself
+        self._limit = ROLLBACK_VERSION  # an existing cluster's version rises automatically up to this one
         self.refresh()
 
     def refresh(self) -> None:
-        """The version or the members may have changed in the state."""
+        """Reread the version. Call it when the version or the members may have changed."""
         self.state = read_versions(self._replica.store.get)
         if self.state.target is not None:  # cancelling the downgrade restores the version before it
             self._limit = max(self._limit, (self.state.target[0], self.state.target[1] + 1))
@@ -69,7 +69,7 @@ class ClusterVersions:
 
     @property
     def cluster(self) -> str:
-        """The version for clients. Some of them parse it, so before the first decision it is the most likely one."""
+        """The version shown to clients. Some parse it, so before the first decision it is the most likely version."""
         return CLUSTER_VERSION if self.state.cluster is None else long(self.state.cluster)
 
     @property
@@ -78,7 +78,7 @@ class ClusterVersions:
         return DowngradeInfo(enabled=target is not None, targetVersion="" if target is None else long(target))
 
     async def wait_decided(self) -> None:
-        """Call it before proposing a request that older versions do not know. Raises KvError."""
+        """Wait until the cluster has a version, before proposing what older releases do not know. Raises KvError."""
         try:
             async with asyncio.timeout(self._replica.config.request_timeout):
                 await self._decided.wait()
@@ -86,14 +86,15 @@ class ClusterVersions:
             raise NOT_CAPABLE.fresh() from None
 
     async def downgrade(self, request: DowngradeRequest) -> DowngradeResponse:
-        """Returns the response without its header. Raises KvError."""
+        """Serve the Downgrade RPC, and return the response without its header. Raises KvError."""
         await self._replica.linearizable()
         try:
             return await self._downgrade(request)
         except KvError as error:
             if error != NO_INFLIGHT_DOWNGRADE:
                 raise
-            return DowngradeResponse.FromString(downgrade_body(self.state))  # as in etcd 3.6: it is over already
+            # As in etcd 3.6, cancelling a downgrade that is already over succeeds.
+            return DowngradeResponse.FromString(downgrade_body(self.state))
 
     async def _downgrade(self, request: DowngradeRequest) -> DowngradeResponse:
         check_downgrade(self.state, request)

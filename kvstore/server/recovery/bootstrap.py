@@ -45,8 +45,8 @@ from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
 log = structlog.get_logger(__name__)
 
 WARN_SECONDS: Final = 5.0  # how long a member that would only warn waits for its destination
-SURVIVOR_POLLS: Final = 30  # for members that were added later, which may still be starting
-BUMP_REVISION: Final = 1_000_000_000  # clients remember revisions that were lost
+SURVIVOR_POLLS: Final = 30  # how often to poll members that were added later, which may still be starting
+BUMP_REVISION: Final = 1_000_000_000  # clients may remember revisions that were lost
 PAGE: Final = "docs/operations/disaster-recovery.md"
 
 
@@ -91,7 +91,7 @@ async def _list(root: Bucket, config: ServerConfig) -> list[str]:
 
     try:
         return await asyncio.wait_for(in_daemon_thread(find), WARN_SECONDS if only_warns else None)
-    except (BackupError, OSError) as error:  # a TimeoutError is one too
+    except (BackupError, OSError) as error:  # TimeoutError is an OSError too
         problem = f"cannot tell whether {root.location} holds the backups of an earlier cluster"
         if not only_warns:
             raise BootstrapError(f"{problem}: {error}") from error
@@ -137,7 +137,7 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
 
 
 async def _restore(config: ServerConfig, root: Bucket, running: int, channel_factory: ChannelFactory) -> None:
-    """running: the id of the cluster that the peers have restored already, or 0."""
+    """Restore the latest state into this member's directory. running: the id of the peers' restored cluster, or 0."""
     folder = config.data_dir / RESTORED_DIRECTORY
     unchecked = folder.with_suffix(".unchecked")
     remove = partial(shutil.rmtree, unchecked, ignore_errors=True)
@@ -162,7 +162,7 @@ async def _restore(config: ServerConfig, root: Bucket, running: int, channel_fac
 def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, Summary, list[Member]]:
     """Restore the latest state. Also returns its timeline, and the members that its cluster had. Blocks."""
     catalog = read_catalog(root.location)
-    if running:  # what that cluster has stored by now did not count when the peers chose
+    if running:  # ignore the running cluster's own files, which did not exist when the peers chose
         timelines = [one for one in catalog.timelines if cluster_of(one.name) != running]
         files = [one for one in catalog.files if one.header.cluster_id != running]
         catalog = replace(catalog, timelines=timelines, files=files)

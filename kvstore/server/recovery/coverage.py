@@ -6,28 +6,28 @@ from typing import Final, final
 from kvstore.backup.complete.timeline import Base, Part, Timeline, chain_after
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
-AUDIT_SECONDS: Final = 15.0  # between two listings, for each page of names that a listing takes
+AUDIT_SECONDS: Final = 15.0  # the interval of complete listings, multiplied by the pages that a listing takes
 _PAGE_NAMES: Final = 1000
 
 
 @final
 class Coverage:
-    """Call it on the event loop, with one listing at a time. Listings raise BackupError."""
+    """The known files of a timeline. Use it on the event loop, one listing at a time. Listings raise BackupError."""
 
     def __init__(self, timeline: Timeline, now: Callable[[], float]) -> None:
         self.timeline = timeline
         self.listed_at: float | None = None  # when the last complete listing succeeded
-        self.audit_seconds = AUDIT_SECONDS  # from that listing to the next
+        self.audit_seconds = AUDIT_SECONDS  # the time from that listing to the next
         self._now = now
-        self.base: Base | None = None  # the newest usable one
-        self.parts: list[Part] = []  # after that base backup
-        self.data_bytes = 0  # in these parts
+        self.base: Base | None = None  # the newest usable base backup
+        self.parts: list[Part] = []  # the parts after that base backup
+        self.data_bytes = 0  # the bytes of the entries in those parts
         self.point: Base | Part | None = None  # the file with which the newest restorable state ends
         self.last = 0  # the last entry in any file
-        self.last_part: Part | None = None  # it may end before the base backup
+        self.last_part: Part | None = None  # the newest part, which may end before the base backup
         self.unusable: set[str] = set()  # the files that this member could not read
         self._start = 0  # the last entry in the oldest usable base backup
-        self._added: list[Base | Part] | None = None  # since the listing that is under way began
+        self._added: list[Base | Part] | None = None  # the files stored since the current listing began
 
     @property
     def restorable(self) -> int:
@@ -36,7 +36,7 @@ class Coverage:
 
     @property
     def next_part_after(self) -> int:
-        """The entry after which the parts must go on, so that the moments before the newest base backup are covered."""
+        """The entry after which the next part must begin, so that moments before the newest base backup are covered."""
         return self.last_part.last if self.last_part else self._start
 
     @property
@@ -51,13 +51,13 @@ class Coverage:
         self._note(file)
 
     async def list_new(self) -> None:
-        """Look only for later parts, which takes one request."""
+        """List only the parts after the known ones, which takes one request."""
         after = self.next_part_after
         for part in await in_daemon_thread(lambda: self.timeline.parts(after)):
             self._note(part)
 
     async def list_all(self) -> None:
-        """Forget what is not there any more."""
+        """List all files again, and forget those that have vanished."""
         unusable, added = set(self.unusable), list[Base | Part]()
         self._added = added
         try:

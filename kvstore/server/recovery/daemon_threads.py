@@ -16,12 +16,12 @@ from typing import Any, Final, TypeVar
 T = TypeVar("T")
 Inbox = SimpleQueue[tuple[Callable[[], Any], Future[Any]]]
 
-_idle: Final[list[Inbox]] = []  # one for each thread that waits for work
+_idle: Final[list[Inbox]] = []  # the inboxes of the threads that wait for work
 os.register_at_fork(after_in_child=_idle.clear)
 
 
 async def in_daemon_thread(work: Callable[[], T]) -> T:
-    """If the caller is cancelled, the work goes on."""
+    """Run `work` in a daemon thread. If the caller is cancelled, the work continues."""
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()
     try:
@@ -39,10 +39,10 @@ def _serve(inbox: Inbox) -> None:
 
 
 def _run(inbox: Inbox, work: Callable[[], T], done: Future[T]) -> None:
-    """The thread is idle before the caller learns the outcome, so that the caller's next work finds it."""
+    """Run one job. The thread is idle before the caller gets the outcome, so the caller's next job can reuse it."""
     try:
         result = work()
-    except Exception as error:  # the caller raises it
+    except Exception as error:  # the error is passed on to the caller
         _idle.append(inbox)
         done.set_exception(error)
     else:

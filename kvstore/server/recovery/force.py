@@ -98,7 +98,8 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         replace_members(group, identity.cluster_id, [own], next_lineage(store, {}), is_same_cluster=True)
         group.commit(index, term)
     sync_directory(path)
-    write_identity(path, replace(identity, joined=True))  # from now on, its id does not follow from the settings
+    # From now on, the member's id cannot be derived from its settings.
+    write_identity(path, replace(identity, joined=True))
     folders.swing(index)
     log.warning(
         "forced a new cluster of this member alone; remove --force-new-cluster before you add members",

@@ -32,9 +32,9 @@ from kvstore.state.cluster import alarms
 from kvstore.state.cluster.members import ClusterTable, cluster_id, replace_members
 
 _CHUNK: Final = 4096
-COUNTED_MAX: Final = 100_000  # keys; counting all of a large store would take longer than unpacking it
+COUNTED_MAX: Final = 100_000  # limits the counted keys; counting all of a large store takes longer than unpacking it
 
-# Creates a store in the given folder, and returns lines that say what it has and what may be missing.
+# A source creates a store in the given folder, and returns notes on what the store has and what may be missing.
 Source: TypeAlias = Callable[[Path], Awaitable[list[str]]]
 
 

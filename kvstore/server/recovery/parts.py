@@ -12,7 +12,7 @@ from raft.storage.base import LogStorage
 from raft.storage.record import KINDS
 from raft.types import Entry, EntryKind
 
-READ_BYTES: Final = 256 << 10  # of entries that are read in one turn of the event loop
+READ_BYTES: Final = 256 << 10  # bytes of entries that are read in one turn of the event loop
 
 
 class Contents(NamedTuple):
@@ -26,7 +26,7 @@ def fingerprint(entry: Entry) -> str:
 
 
 def applied_entries(storage: LogStorage, store: MvccStore, low: int, high: int, size: int = READ_BYTES) -> list[Entry]:
-    """Return the first few of these applied entries, or none if the member's log does not have them any more."""
+    """Return the first applied entries from `low` to `high`, up to `size` bytes; none if the log no longer has them."""
     try:
         # While a snapshot is being installed, the log may still hold uncommitted entries below the applied index.
         if store.applied_index > storage.last_index or storage.term_at(store.applied_index) != store.applied_term:
@@ -43,7 +43,7 @@ def encode_entries(entries: list[Entry]) -> bytes:
 
 
 def read_part(timeline: Timeline, part: Part, keys: Sequence[bytes]) -> Contents:
-    """Blocks. Raises BackupError."""
+    """Download and decode the entries of a part. Blocks. Raises BackupError."""
     with timeline.open_part(part, keys) as (header, decoder):
         body = body_of(part, decoder)
     entries: list[Entry] = []

@@ -159,7 +159,7 @@ class _Rebuilding:
         return bool(self._chain) and store.applied_index < self._chain[-1].last
 
     async def _replay_to_revision(self, store: MvccStore, revision: int) -> bool:
-        """Apply everything before the request that created the next revision. Returns whether `revision` is there."""
+        """Apply everything before the request that created `revision` + 1. Returns whether `revision` was reached."""
         found = await self._find_request(store, revision + 1)
         if found is None:
             await replay(store, self._batches(store, INDEX_MAX))

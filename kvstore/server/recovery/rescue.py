@@ -48,7 +48,7 @@ _CHUNK: Final = 4096
 class LogTail:
     """What a log has after the last entry of its store. The entries are consecutive."""
 
-    entries: list[Entry] = field(default_factory=list)  # all that may have been acknowledged
+    entries: list[Entry] = field(default_factory=list)  # all entries that may have been acknowledged
     commit: int = 0  # the last index that is known to be committed
     abandoned: int = 0  # how many more entries this member wrote as the leader and failed to commit
     problems: list[str] = field(default_factory=list)
@@ -92,7 +92,7 @@ def _locked(path: Path) -> Iterator[None]:
 
 
 def _copy_store(path: Path, folder: Path, meter: Meter) -> None:
-    """Copy the files. Hard links would let a later `chown` or a disk fault reach both directories."""
+    """Copy the store's files. With hard links, a later `chown` or a disk fault would affect both directories."""
     try:
         files = [file for file in state_directory(path).iterdir() if file.is_file()]
     except (NotThere, FileNotFoundError, IndexError, UnicodeDecodeError):
@@ -177,7 +177,7 @@ def read_tail(path: Path, store: MvccStore) -> LogTail:
 
 
 def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[int, Entry]]:
-    """Return the entries after the given one by index: those that are marked as committed, and the others."""
+    """Return the entries after index `after`, by index: first those marked as committed, then the others."""
     committed: dict[int, Entry] = {}
     pending: dict[int, Entry] = {}
     commit = 0

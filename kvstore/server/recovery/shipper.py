@@ -56,9 +56,9 @@ RETRY_SECONDS_MAX: Final = 4.0
 RENEW_RETRY_SECONDS_MAX: Final = 60.0  # each attempt flushes the store
 WARN_SECONDS: Final = 60.0
 STALE_SECONDS: Final = 60.0  # as in the alert KvstoreLogShippingLags
-STANDBY_CHECKS: Final = 3  # a follower steps in when so many checks in a row find no new entries
-STEP_IN_SECONDS: Final = 3600.0  # after which it stands by again, as it does when there is a new leader
-HELD_BYTES_MAX: Final = 256 << 20  # of log that is kept only because it has not been shipped
+STANDBY_CHECKS: Final = 3  # a follower starts shipping after this many checks in a row find no new entries
+STEP_IN_SECONDS: Final = 3600.0  # how long that follower ships, unless a new leader is elected first
+HELD_BYTES_MAX: Final = 256 << 20  # limits the log that is kept only because it has not been shipped
 
 
 @final
@@ -77,7 +77,7 @@ class LogShipper:
         config = replica.config
         location = config.backup_url or config.backup_dir
         self.failures = 0
-        self.last_failure = ""  # its reason
+        self.last_failure = ""  # the reason of the last failure
         self._root = Bucket(location) if location and config.backup_log_retention else None
         self._replica = replica
         self._storage = storage
@@ -88,10 +88,10 @@ class LogShipper:
         self._writer: TimelineWriter | None = None
         self._supervisor = Background()
         self._session = Background()
-        self._coverage: Coverage | None = None  # of the cluster's timeline, once it has one
+        self._coverage: Coverage | None = None  # what the cluster's timeline can restore, once there is a timeline
         self._started = replica.now()
         self._oldest_write = (0, 0)  # an index, and the log time of the first write after it
-        self._stepped_in = (0, 0.0)  # in which term, and until when
+        self._stepped_in = (0, 0.0)  # the term in which this follower took over shipping, and until when
         self._prune_at = replica.now() + PRUNE_SECONDS
         self._warn_at = 0.0
         self._warn_stale_at = self._started + WARN_SECONDS  # a new member needs time for its first base backup
@@ -113,7 +113,7 @@ class LogShipper:
         return max(lag, unlisted) if unlisted > max(STALE_SECONDS, 2 * coverage.audit_seconds) else lag
 
     def _unrestorable_since(self, coverage: Coverage) -> int | None:
-        """Return a log time. If the member no longer has the oldest such write, that of the one before it."""
+        """Return the log time of the oldest unrestorable write, or of the write before it if the log is compacted."""
         store = self._replica.store
         if coverage.point is None:
             return started_at(coverage.timeline.name) + read_offset(store)
@@ -210,7 +210,7 @@ class LogShipper:
                 await asyncio.wait_for(self._attempt(self._writer.ship), STOP_SECONDS)
 
     def _warn_if_stale(self) -> None:
-        """This needs no failed attempt, because a folder that hangs produces none."""
+        """Warn about a stale shipped log even if no attempt has failed, since a folder that hangs causes no failure."""
         if self._replica.now() >= self._warn_stale_at and (lag := self.lag_seconds) > STALE_SECONDS:
             self._warn_stale_at = self._replica.now() + WARN_SECONDS
             log.warning(
@@ -221,12 +221,12 @@ class LogShipper:
             )
 
     async def _check_permission(self, root: Bucket) -> None:
-        """Shipping tries the other permissions at once, but nothing is deleted for days."""
+        """Check the permission to delete, which shipping itself would not need, and so not test, for days."""
         with suppress(BackupError):  # shipping reports all other errors
             await _if_permitted(in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check")))
 
     async def _check_choice(self, root: Bucket) -> None:
-        """Say now if an unattended restore would have to ask, as it does after a restore from a backup file."""
+        """Warn early if an unattended restore could not choose a timeline, as after a restore from a backup file."""
         while not self.restorable_time:  # noqa: ASYNC110
             await asyncio.sleep(SHIP_SECONDS)
         with suppress(BackupError):  # shipping reports the errors of the store
@@ -240,7 +240,7 @@ class LogShipper:
     # One session
 
     async def _stand_by(self, coverage: Coverage | None, term: int) -> None:
-        """Follow how far another member has shipped, until it seems that none does."""
+        """Track how far another member has shipped, and take over when no member seems to ship."""
         replica, idle_checks, audit_at = self._replica, 0, 0.0
 
         async def check() -> None:
@@ -290,7 +290,7 @@ class LogShipper:
                 read_at = self._replica.now() + READ_BACK_SECONDS
 
     async def _begin_timeline(self, replaces: str) -> None:
-        """Propose a new name. If several members do, the first one counts, and `_supervise` sees it."""
+        """Propose a new timeline name. If several members do, the first proposal wins, and `_supervise` notices it."""
         await self._features.require_level("log shipping", schema.LEVEL_DELIVERY)
         publish = self._peers.publication()
         name = new_name(self._replica.cluster_id, self._replica.agreed_time())
@@ -309,7 +309,7 @@ class LogShipper:
             self._prune_at = 0.0
 
     async def _prune(self, writer: TimelineWriter) -> None:
-        """A failure is not retried before the next time, since the credentials may not allow deleting."""
+        """Prune if it is due. A failure is not retried early, since the credentials may not allow deleting."""
         if self._replica.now() >= self._prune_at:
             self._prune_at = self._replica.now() + PRUNE_SECONDS
             await _if_permitted(writer.prune())
@@ -333,7 +333,7 @@ class LogShipper:
             except Diverged:
                 await self._leave_timeline()
                 return False
-        except Exception as error:  # top of a task
+        except Exception as error:  # an escaping error would end the shipping task
             self.failures += 1
             known = str(error) if isinstance(error, BackupError | OSError) else repr(error)
             self.last_failure = error.message if isinstance(error, KvError) else known

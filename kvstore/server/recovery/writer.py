@@ -35,7 +35,7 @@ T = TypeVar("T")
 RENEW_BYTES: Final = 256 << 20
 RENEW_PARTS: Final = 10_000
 RENEW_SECONDS: Final = 86_400.0
-COUNT_SECONDS: Final = 0.05  # how long a file waits for the number of keys, before it takes the previous one
+COUNT_SECONDS: Final = 0.05  # how long an upload waits for a new key count before it uses the previous count
 
 
 class Diverged(Exception):
@@ -59,12 +59,13 @@ class TimelineWriter:
         self._bucket = coverage.timeline.bucket
         self._session = session
         self._previous = ""  # the fingerprint of entry `shipped`, if it is known
-        # Each key with the entry after which it is used. It changes at a base backup, so one key restores any moment.
+        # Each encryption key, with the entry after which it is used. Keys change at a base backup, so that any one
+        # moment can be restored with a single key.
         self._keys: list[tuple[int, bytes | None]] = []
-        self._wants_base = False  # because the key has changed, or a file cannot be read
+        self._wants_base = False  # set when the encryption key has changed, or a file cannot be read
         self._key_count: int | None = None
         self._counting: asyncio.Task[None] | None = None
-        self._lacks_room = False  # for a base backup
+        self._lacks_room = False  # whether the destination has no room for a base backup
         self._shipping = asyncio.Lock()  # held from reading entries until their part is stored
         self._renewing = asyncio.Lock()
 
@@ -113,7 +114,7 @@ class TimelineWriter:
                 break
 
     async def _read(self, file: Base | Part, read: Callable[[], T]) -> T | None:
-        """Return None for a file that cannot be restored, which then counts as missing."""
+        """Return the result of `read`, or None if the file cannot be restored; it then counts as missing."""
         try:
             return await in_daemon_thread(read)
         except KeyNeeded as error:  # a new base backup would put the whole store there as plaintext
@@ -157,7 +158,7 @@ class TimelineWriter:
         self._previous = ""
 
     async def _next_entries(self, high: int) -> list[Entry]:
-        """Take as many as the link carries in a few seconds, so that a backlog becomes restorable piece by piece."""
+        """Read as many entries as can be uploaded in a few seconds, so that a backlog becomes restorable in steps."""
         entries: list[Entry] = []
         low, room = self.shipped + 1, self._bucket.link.window
         while low <= high and room > 0 and (found := applied_entries(self._storage, self._store, low, high, room)):
@@ -180,7 +181,7 @@ class TimelineWriter:
         self._coverage.add(stored)
 
     async def _count_keys(self) -> int | None:
-        """The number helps an operator to tell timelines apart. Only the first count of a large store takes long."""
+        """Count the keys, so that operators can tell timelines apart. Only the first count of a large store is slow."""
 
         async def count() -> None:
             self._key_count = await count_keys(self._store)

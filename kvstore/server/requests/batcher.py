@@ -39,16 +39,17 @@ from raft.types import NodeId, Term
 
 log = structlog.get_logger(__name__)
 
-ENTRY_BYTES_MAX: Final = 512 * 1024  # followers append, and apply works, in pieces of this size
-FULL_BYTES: Final = 128 * 1024  # such an entry is saved while the one before is applied; a third one keeps growing
+ENTRY_BYTES_MAX: Final = 512 * 1024  # followers append entries, and members apply them, in pieces of this size
+# An entry of this size is saved while the previous one is applied, and the next one keeps growing.
+FULL_BYTES: Final = 128 * 1024
 ENTRY_REQUESTS_MAX: Final = 1_000  # apply writes their changes in one step, which takes 3 ms
-WAITING_REQUESTS_MAX: Final = 10_000  # of our own clients, from arrival to answer
-WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # not yet handed to the node; as much again for forwarded requests
-FORWARDED_REQUESTS_MAX: Final = 20_000  # not yet handed to the node
-ENTRIES_UNAPPLIED_MAX: Final = 1  # then requests gather: measured, twice the puts at half the CPU of no limit
+WAITING_REQUESTS_MAX: Final = 10_000  # limits the requests of our own clients that have no response yet
+WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # limits our queued requests, and separately the forwarded ones
+FORWARDED_REQUESTS_MAX: Final = 20_000  # limits the forwarded requests that the node has not taken yet
+ENTRIES_UNAPPLIED_MAX: Final = 1  # beyond this, requests queue up; measured: twice the puts at half the CPU
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150  # an idempotency key must not make a request too large
 NOT_HANDED_OUT: Final = -1
-SLOT_SECONDS: Final = 0.25  # deadlines are looked at so often
+SLOT_SECONDS: Final = 0.25  # the interval at which deadlines are checked
 TOO_DEEP: Final = KvError(
     Code.INVALID_ARGUMENT, "kvstore: the request is nested too deeply; up to 48 levels of txns are supported"
 )
@@ -56,7 +57,7 @@ TOO_DEEP: Final = KvError(
 
 @final
 class _Arrival:
-    """What the requests of one list have in common."""
+    """The data that all requests of one `add` call share."""
 
     __slots__ = ("began", "op", "since")
 
@@ -68,7 +69,7 @@ class _Arrival:
 
 @final
 class _Waiting:
-    """A request from its arrival to its answer."""
+    """A request from its arrival until its response."""
 
     __slots__ = ("arrival", "data", "done", "sequence", "term")
 
@@ -82,17 +83,17 @@ class _Waiting:
 
 @final
 class Deadlines:
-    """Ids by deadline. An id is never returned early, and less than one slot late.
+    """Request ids by deadline. An id is never returned early, and less than one slot late.
 
-    It is a wheel of coarse slots, checked by one timer: a timer per request would cost more than everything else that
-    is done for the request here. When a request is answered in time, its id stays until its slot has passed.
+    This is a wheel of coarse slots that one timer checks: a timer per request would cost more than everything else that
+    the batcher does for the request. The id of a request that completes in time stays until its slot has passed.
     """
 
     def __init__(self) -> None:
         self._slots: dict[int, list[int]] = {}
 
     def add(self, identities: list[int], deadline: float) -> None:
-        """All of them have the same deadline."""
+        """Add ids that share one deadline."""
         self._slots.setdefault(ceil(deadline / SLOT_SECONDS), []).extend(identities)
 
     def due(self, now: float) -> list[int]:
@@ -121,9 +122,8 @@ class Batcher(ProposalSource):
     ) -> None:
         """unapplied: how many entries of the log have not been applied yet. stamp: the time of the next entry.
 
-        knows_time: whether `stamp` can be called yet; until then a leader makes no entry.
-        timeout_error(since): the error for a caller that has waited since then. company: which requests an entry waits
-        for.
+        knows_time: whether `stamp` can be called yet; until then a leader makes no entry. timeout_error(since): the
+        error for a caller that has waited since then. linger: decides whether an entry waits for more requests.
         """
         self._member_id = member_id
         self._boot = boot
@@ -137,23 +137,23 @@ class Batcher(ProposalSource):
         self._timeout_error = timeout_error
         self._linger = linger
         self._sequence = 0
-        self._waiting: dict[int, _Waiting] = {}  # all requests without an answer, by sequence
-        self._queue: deque[_Waiting] = deque()  # not handed out yet; some may have been answered meanwhile
+        self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence
+        self._queue: deque[_Waiting] = deque()  # not taken by the node yet; some may have timed out meanwhile
         self._queue_bytes = 0
         self._forwarded: deque[bytes] = deque()  # encoded Requests
         self._forwarded_bytes = 0
         self._seen: dict[int, tuple[int, int]] = {}  # member -> the highest (boot, sequence) that it has forwarded
-        self._taken: list[_Waiting] = []  # by the last take
+        self._taken: list[_Waiting] = []  # the requests that the last `take` returned
         self._taken_forwarded: list[bytes] = []
-        self._gathers = False  # the last take left the requests here, to wait for more of them
+        self._gathers = False  # whether the last `take` held the requests back to wait for more
         self._deadlines = Deadlines()
         self._applied_term = 0
         self._stopped = False
-        self.failed = 0  # requests accepted since the start that got no result
+        self.failed = 0  # how many accepted requests have ended without a result
         # Set in a new cluster until its first request has been applied (members/features.py). It returns an encoded
         # FeatureLevel to put in front of the leader's entry, b"" for none, or None if the entry has to wait.
         self.first_request: Callable[[], bytes | None] | None = None
-        # Set after a restart. Nothing is handed out until it has returned True once (data/rollback.py).
+        # Set after a restart. No request is proposed until it has returned True once (data/rollback.py).
         self.may_begin: Callable[[], bool] | None = None
 
     @property
@@ -163,11 +163,11 @@ class Batcher(ProposalSource):
 
     @property
     def waiting(self) -> int:
-        """How many requests of our own clients have no answer yet."""
+        """How many requests of our own clients have no response yet."""
         return len(self._waiting)
 
     def add(self, proposals: list[Proposal], now: float) -> bool:
-        """Queue requests of one kind. A refused one is answered at once. Returns whether to wake the node."""
+        """Queue requests of one kind, and return whether to wake the node. A refused request fails at once."""
         if not proposals:
             return False
         arrival = _Arrival(proposals[0].op, now)
@@ -214,7 +214,8 @@ class Batcher(ProposalSource):
 
     def _should_wait(self, leading: bool) -> bool:
         """Whether an entry should wait for more requests: because our last entry has not been applied yet, or because
-        clients that have just been answered are about to ask again."""
+        clients that have just received a response are about to send their next request.
+        """
         if leading and self._unapplied() >= ENTRIES_UNAPPLIED_MAX:
             return True
         return self._linger.should_wait(self._queued)
@@ -234,8 +235,8 @@ class Batcher(ProposalSource):
                 return []
             self.may_begin = None
         taken = self._take(bytes_max, leading)
-        # A request lies deeper in a batch than it came, and protobuf reads only 100 levels. An entry that cannot be
-        # read would stop every member, also after a restart. Forwarded requests have been read in a batch already.
+        # A batch adds nesting levels to a request, and protobuf parses only 100 levels. An unreadable entry would stop
+        # every member, also after a restart. Forwarded requests have already been parsed inside a batch.
         while taken and self._taken and not is_readable(taken[0]):
             self._fail([one for one in self._taken if not is_readable(encode_batch(0, [one.data]))], TOO_DEEP)
             self._put_back()
@@ -271,7 +272,7 @@ class Batcher(ProposalSource):
             waiting = self._queue.popleft()
             self._queue_bytes -= len(waiting.data)
             if waiting.sequence not in self._waiting:
-                continue  # it was answered at its deadline, so it must not be proposed
+                continue  # the request has timed out, so it must not be proposed
             waiting.term = term
             size += len(waiting.data)
             requests.append(waiting.data)
@@ -319,7 +320,7 @@ class Batcher(ProposalSource):
         self._put_back()
 
     def _put_back(self) -> None:
-        # Before anything newer, so that one caller's requests keep their order.
+        # The requests go to the front of the queue, so that one caller's requests keep their order.
         for waiting in reversed(self._taken):
             waiting.term = NOT_HANDED_OUT
             self._queue.appendleft(waiting)
@@ -338,18 +339,18 @@ class Batcher(ProposalSource):
         )
 
     def _drop_forwarded(self) -> None:
-        """We do not lead any more, and a forwarded request is never passed on to another leader."""
+        """Drop the forwarded requests after a loss of leadership. They are never passed on to another leader."""
         self._forwarded.clear()
         self._forwarded_bytes = 0
 
     # Called by the applier
 
     def results(self, results: list[tuple[int, Result]]) -> None:
-        """The results of our own requests, by sequence. Those already answered with an error are skipped."""
+        """Deliver the results of our own requests, by sequence. Requests that have already failed are skipped."""
         if self.may_begin is not None:
-            return  # they belong to an earlier process that had the same boot number
+            return  # the results belong to an earlier process that had the same boot number
         arrival: _Arrival | None = None
-        together = 0  # requests of one list are measured together; they are mostly neighbours
+        together = 0  # requests of one `add` call are mostly adjacent, and are measured together
         for sequence, result in results:
             waiting = self._waiting.pop(sequence, None)
             if waiting is not None:
@@ -382,7 +383,7 @@ class Batcher(ProposalSource):
     # Called by the server
 
     def expire(self, now: float) -> None:
-        """Answer the requests whose deadline has passed."""
+        """Fail the requests whose deadline has passed."""
         due = [self._waiting[sequence] for sequence in self._deadlines.due(now) if sequence in self._waiting]
         for waiting in due:
             del self._waiting[waiting.sequence]
@@ -391,7 +392,7 @@ class Batcher(ProposalSource):
         self.failed += len(due)
 
     def stop(self) -> None:
-        """Nothing will be applied any more: answer all that wait."""
+        """Fail all waiting requests, because nothing will be applied any more."""
         self._stopped = True
         self._fail(list(self._waiting.values()), STOPPED)
 
@@ -404,9 +405,9 @@ class Batcher(ProposalSource):
 
 
 def _measure(arrival: _Arrival | None, good: bool, count: int = 1) -> None:
-    """Measure `count` requests of a list that are answered now.
+    """Record the latency of `count` requests that arrived together and complete now.
 
-    good: they were applied. As in etcd, that includes requests that apply has refused.
+    good: whether they were applied. As in etcd, that includes requests that apply has refused.
     """
     if arrival is not None:
         REQUESTS[arrival.op.name, good].observe(Histogram.now() - arrival.began, count)

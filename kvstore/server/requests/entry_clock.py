@@ -13,14 +13,14 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
 SLEW_DIVISOR: Final = 10
-SLEW_MAX_NS: Final = 100_000_000  # in one step, since the time stands still for as long after a step back
+SLEW_MAX_NS: Final = 100_000_000  # limits one adjustment, since after a step back the time stands still for as long
 SKEW_MAX_NS: Final = 1_000_000_000  # clocks that differ by no more than this agree
 
 Nanoseconds = Callable[[], int]
 
 
 class Bounds(NamedTuple):
-    """A majority of the voters says that the time is at least `earliest`, and one that it is at most `latest`."""
+    """Time bounds: a majority of the voters' clocks is at or after `earliest`, and a majority at or before `latest`."""
 
     earliest: int
     latest: int
@@ -49,7 +49,7 @@ class EntryClock:
     def __init__(self, monotonic: Nanoseconds) -> None:
         self._monotonic = monotonic
         self._steered_at = monotonic()
-        self._base = -self._steered_at  # the time less the monotonic time
+        self._base = -self._steered_at  # the entry time minus the monotonic time
         self._last = 0  # the last stamp
         self._agreed_term = 0  # the last term of our leadership in which a majority has agreed on the time
 

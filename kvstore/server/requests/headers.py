@@ -14,9 +14,10 @@ class Headers:
     def set_term(self, term: int) -> None:
         self._after = b"\x20" + varint(term)
         size = len(self._ids) + len(self._after)
-        self._before = [b"\x0a" + varint(size + width) + self._ids for width in range(11)]  # by the revision's width
+        # Indexed by the length of the revision's varint.
+        self._before = [b"\x0a" + varint(size + width) + self._ids for width in range(11)]
 
     def encode(self, revision: int) -> bytes:
-        """As field 1 of a response: the encoded body is appended to it."""
+        """Encode the header as field 1 of a response, to which the caller appends the encoded body."""
         number = varint(revision)
         return self._before[len(number)] + number + self._after

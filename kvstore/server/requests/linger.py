@@ -15,35 +15,35 @@ from collections.abc import Callable
 from typing import Final, final
 
 WAIT_SECONDS: Final = 0.003  # about as long as an entry takes on a fast disk; uvloop's timers may be 1 ms early
-FEW: Final = 4  # for more clients the wait is twice as long: on a slow machine it would end just before they are back
-ENOUGH: Final = 100  # requests, beside which the batch itself costs little
-SKIPPED_WAITS_MAX: Final = 64  # the most batches that leave at once before another wait is tried
+FEW: Final = 4  # with more clients the wait is doubled, or on a slow machine it would end just too early
+ENOUGH: Final = 100  # a batch never waits for more requests than this, at which its fixed cost is small
+SKIPPED_WAITS_MAX: Final = 64  # the most batches that are sent without waiting before another wait is tried
 Later = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
 
 @final
 class BatchLinger:
     def __init__(self, later: Later, wake: Callable[[], None]) -> None:
-        """later: the event loop's call_later. wake: called when a wait ends in vain."""
+        """later: the event loop's call_later. wake: called when a wait times out."""
         self._later = later
         self._wake = wake
         self._wanted = 0  # how many requests the next batch waits for
         self._timer: asyncio.TimerHandle | None = None
-        self._skips = 0  # how many more batches leave at once
-        self._next_skips = 1  # how many will do so after the next wait in vain
+        self._skips = 0  # how many more batches are sent without waiting
+        self._next_skips = 1  # the value of `_skips` after the next wait that times out
 
     def answered(self, count: int, waiting: int) -> None:
-        """`count` requests have been answered, and `waiting` new ones are here already."""
+        """Start a wait after `count` responses were sent, with `waiting` new requests already queued."""
         if self._timer is not None or count + waiting < 2:  # a single client need not wait for others
             return
         if self._skips:
             self._skips -= 1
             return
-        self._wanted = min(waiting + count - count // 4, ENOUGH)  # some may have left or do something else now
+        self._wanted = min(waiting + count - count // 4, ENOUGH)  # some clients may not send another request
         self._timer = self._later(WAIT_SECONDS * (2 if count > FEW else 1), self._give_up)
 
     def should_wait(self, waiting: int) -> bool:
-        """Whether a batch with so many requests should wait for more."""
+        """Whether a batch with `waiting` requests should wait for more."""
         if waiting < self._wanted:
             return True
         if self._timer is not None:

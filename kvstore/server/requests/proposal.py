@@ -37,7 +37,7 @@ class Proposal:
 
 @final
 class Answer:
-    """A callback that sets a future, unless its owner has given up."""
+    """A callback that sets the result of a future, unless the future was cancelled."""
 
     __slots__ = ("_future",)
 

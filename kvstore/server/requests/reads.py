@@ -25,8 +25,8 @@ from kvstore.server.requests.linger import BatchLinger
 from raft.errors import Stopped
 from raft.types import Index
 
-SLOW_SECONDS: Final = 0.5  # a round that takes longer is counted as slow; etcd asks again then
-WAITING_MAX: Final = 20_000  # callers; a list of reads counts as one
+SLOW_SECONDS: Final = 0.5  # a round that takes longer is counted as slow; etcd retries after this time
+WAITING_MAX: Final = 20_000  # limits the waiting callers; a list of reads counts as one
 
 Done = Callable[[KvError | None], None]
 
@@ -43,10 +43,10 @@ class ReadBarrier:
     def __init__(self, node: IndexReader, timeout: float, timeout_error: Callable[[float], KvError]) -> None:
         """Create it on the event loop."""
         self._node = node
-        self._timeout = timeout  # seconds, the same for all callers: so the oldest one is the first to time out
+        self._timeout = timeout  # in seconds; the same for all callers, so the oldest times out first
         self._timeout_error = timeout_error
-        self._asked: deque[tuple[float, Done]] = deque()  # wait for the round under way
-        self._waiting: deque[tuple[float, Done]] = deque()  # wait for the next round
+        self._asked: deque[tuple[float, Done]] = deque()  # the callers that wait for the round in flight
+        self._waiting: deque[tuple[float, Done]] = deque()  # the callers that wait for the next round
         self._complete = float("-inf")  # the local state has everything that was acknowledged before this time
         self._reads = 0  # how many reads wait for the next round
         self._linger = BatchLinger(get_running_loop().call_later, self._wake)
@@ -68,7 +68,7 @@ class ReadBarrier:
                 self._wake()
 
     def staleness(self, now: float) -> float:
-        """For how many seconds changes may have been acknowledged that the local state does not have."""
+        """Return an upper bound, in seconds, on how stale the local state is."""
         return now - self._complete
 
     def _wake(self) -> None:
@@ -100,7 +100,7 @@ class ReadBarrier:
             self.stop()
 
     def expire(self, now: float) -> None:
-        """Answer the callers that have waited for the whole timeout."""
+        """Fail the callers that have waited for the whole timeout."""
         for waiting in (self._asked, self._waiting):
             while waiting and now - waiting[0][0] >= self._timeout:
                 since, done = waiting.popleft()

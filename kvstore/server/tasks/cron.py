@@ -32,7 +32,7 @@ def first_time(wanted: TaskSchedule, stored: TaskSchedule | None, now_ms: int, o
     Programs set their schedules at each start, which must neither cancel a run that is due nor postpone the next one.
     """
     following = next_time(wanted, now_ms, offset_ms)
-    _zone(wanted.time_zone)  # an interval does not use it, but a mistake is still reported
+    _zone(wanted.time_zone)  # an interval does not use the time zone, but an invalid one is still reported
     if stored is None or not stored.next_ms or _calendar(stored) != _calendar(wanted):
         return following
     return min(stored.next_ms, following) if wanted.every_ms or stored.next_ms <= now_ms else following
@@ -80,7 +80,7 @@ def _next_cron(schedule: TaskSchedule, after_ms: int) -> int:
         raise _bad(f"cron {schedule.cron!r}: invalid {str(error).removeprefix('Bad ')}") from None
     except StopIteration:
         raise _bad(f"cron {schedule.cron!r} never matches in the next 50 years") from None
-    except Exception:  # the parser lets errors of Python through for some malformed lines
+    except Exception:  # cronsim raises arbitrary built-in exceptions for some malformed lines
         raise _bad(f"cron {schedule.cron!r} is invalid") from None
 
 

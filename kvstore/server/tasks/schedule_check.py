@@ -1,8 +1,8 @@
-"""The leader's check that the timer of each schedule is where its calendar says.
+"""The leader's check that the timer of each schedule matches its cron expression or interval.
 
-A timer is elsewhere after the cluster's time was corrected. A member of an earlier version may also have computed it
-from a wrong wall clock, or have left the schedule without one. The check runs once in each leadership and after each
-correction, and keeps no state, so it does not matter where a leader is interrupted.
+A timer is wrong after the cluster's time was corrected. A member of an earlier release may also have computed it from a
+wrong wall clock, or have left the schedule without a timer. The check runs once in each leadership and after each
+correction. It keeps no state, so a leader may be interrupted anywhere.
 """
 
 import asyncio

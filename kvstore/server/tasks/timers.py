@@ -24,13 +24,13 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import read_schedule
 from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
 
-POLL_SECONDS: Final = 0.1  # how much later than its time a task may start
+POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
 REFUSED_SECONDS: Final = 1.0
-TIMERS_MAX: Final = 500  # in one proposal
-CALENDAR_SECONDS: Final = 0.02  # once a look has spent this on schedules, it leaves the rest to the next one
+TIMERS_MAX: Final = 500  # limits the timers in one proposal
+CALENDAR_SECONDS: Final = 0.02  # the time that one poll may spend on schedules; the next poll does the rest
 POSTPONED_MS: Final = 3_600_000
-PAUSE_SECONDS: Final = 2.0  # without a look as the leader; after such a pause, workers may have been unable to report
-REPORT_SECONDS: Final = 5.0  # for them to reconnect and report, before their attempts time out
+PAUSE_SECONDS: Final = 2.0  # a longer gap between the leader's polls may be an outage that kept workers from reporting
+REPORT_SECONDS: Final = 5.0  # after such a gap, the time that workers get to report before their attempts time out
 
 log = structlog.get_logger(__name__)
 
@@ -42,9 +42,9 @@ class TaskClock:
         self._knows_time = knows_time
         self._tasks = tasks
         self._proposing = False
-        self._looked_at = -math.inf  # this and the next are times of the loop
+        self._looked_at = -math.inf  # this and the next field are event loop times
         self._timeouts_from = 0.0
-        self._has_more = False  # the last proposal has left timers that are due
+        self._has_more = False  # whether timers are due that did not fit into the last proposal
 
     async def run(self) -> None:
         while True:
@@ -112,12 +112,12 @@ class TaskClock:
         return [(row[1:], value) for row, value in found]
 
     def _proposed(self, result: Result) -> None:
-        """What was not done is still there, and found again. Where it was refused, as by an alarm, not so soon."""
+        """Resume polling, which finds unprocessed timers again. After a refusal, such as by an alarm, wait first."""
         if isinstance(result, KvError):
             asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
         else:
             self._look_again()
-            if self._has_more:  # or timers would pile up wherever more are set than one proposal in a look takes
+            if self._has_more:  # otherwise timers would pile up if more become due than one proposal per poll holds
                 asyncio.get_running_loop().call_soon(self._look)
 
     def _look_again(self) -> None:

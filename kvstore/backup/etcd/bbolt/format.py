@@ -17,7 +17,7 @@ from typing import Final
 
 MAGIC: Final = 0xED0CDAED
 VERSION: Final = 2
-PAGE_BYTES: Final = 4096  # of the files written here, and of etcd's on nearly all machines
+PAGE_BYTES: Final = 4096  # the page size of the files written here, and of etcd's on nearly all machines
 
 PAGE: Final = Struct("<QHHI")
 LEAF_ELEMENT: Final = Struct("<IIII")

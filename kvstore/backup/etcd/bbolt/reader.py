@@ -21,7 +21,7 @@ from kvstore.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE,
 Row = tuple[bytes, bytes]
 
 PAGE_SIZES: Final = [1 << bits for bits in range(9, 18)]
-SPAN_BYTES_MAX: Final = 256 << 20  # of a page with its overflow: much more than any value that etcd accepts
+SPAN_BYTES_MAX: Final = 256 << 20  # limits a page with its overflow; far more than any value that etcd accepts
 DEPTH_MAX: Final = 32
 _META_BYTES: Final = PAGE.size + fmt.META.size + fmt.CHECKSUM.size
 
@@ -42,7 +42,7 @@ class _Page:
     id: int
     kind: int
     count: int
-    data: bytes  # with the header
+    data: bytes  # including the page header
 
 
 @final
@@ -82,7 +82,7 @@ class BboltReader:
         return list(self._buckets)
 
     def rows(self, bucket: bytes) -> Iterator[list[Row]]:
-        """The rows of a bucket in key order, one page at a time. None if there is no such bucket."""
+        """Yield the rows of a bucket in key order, one page at a time. A missing bucket has no rows."""
         value = self._buckets.get(bucket)
         if value is None:
             return

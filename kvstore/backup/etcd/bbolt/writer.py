@@ -28,7 +28,7 @@ class _Level:
 
     def __init__(self) -> None:
         self.items: list[tuple[bytes, bytes | int, int]] = []  # (key, value or page below, flags)
-        self.size = 0  # of the elements with their keys and values
+        self.size = 0  # the bytes of the elements with their keys and values
 
 
 @final
@@ -89,8 +89,8 @@ class BboltWriter:
         above.size += size
 
     def _write(self, level: _Level, *, leaf: bool) -> int:
-        """Returns the id of the page."""
-        at = 16 * len(level.items)  # from an element to its key
+        """Encode the page of a level for `take`, and return its id."""
+        at = 16 * len(level.items)  # the distance from an element to its key
         heads: list[bytes] = []
         bodies: list[bytes] = []
         for key, value, flags in level.items:
@@ -129,7 +129,7 @@ class BboltWriter:
         return root
 
     def take(self) -> bytes:
-        """The pages that are ready since the last call. They follow the ones before in the file."""
+        """Return the pages that were completed since the last call, to be appended to the file."""
         ready = b"".join(self._ready)
         self._ready = []
         self.ready_bytes = 0
@@ -148,7 +148,7 @@ class BboltWriter:
         )
 
     def _meta(self, root: int, number: int) -> bytes:
-        """The two metas differ only in the transaction, as in a file that bbolt has just created."""
+        """Encode a meta page. The two differ only in the transaction id, as in a file that bbolt has just created."""
         meta = fmt.META.pack(fmt.MAGIC, fmt.VERSION, PAGE_BYTES, 0, root, 0, _FREELIST, self._pages, number)
         page = PAGE.pack(number, PageKind.META, 0, 0) + meta + fmt.CHECKSUM.pack(fmt.checksum(meta))
         return page.ljust(PAGE_BYTES, b"\0")
