@@ -197,7 +197,7 @@ def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump:
     def run(file: Path) -> "Restored":
         _check_unpacked(file, path)
         with Progress("restore", work.work_bytes(file, skip_hash_check=skip_hash_check), in_bytes=True) as progress:
-            return work.restore(config, file, skip_hash_check=skip_hash_check, bump=bump, told=progress.advance)
+            return work.restore(config, file, skip_hash_check=skip_hash_check, bump=bump, on_progress=progress.advance)
 
     if "://" not in path:
         return run(Path(path))

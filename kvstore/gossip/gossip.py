@@ -58,7 +58,7 @@ class Gossip:
         self.own = own
         self.incarnation = incarnation
         self.config = Config() if config is None else config
-        self.doubt = 0  # Lifeguard's local health score, from 0 (healthy) to config.health_max
+        self.health_score = 0  # Lifeguard's local health score, from 0 (healthy) to config.health_max
         self.records: dict[int, Record] = {}
         # Called with a member, its old state and its new state.
         self.on_change: Callable[[int, State, State], None] | None = None
@@ -108,7 +108,7 @@ class Gossip:
         return out
 
     def _begin_probe(self, now: float, out: list[Message]) -> None:
-        self._next_probe = now + self.config.probe_interval * (1 + self.doubt)
+        self._next_probe = now + self.config.probe_interval * (1 + self.health_score)
         self._probe = None
         while self.records:
             if not self._turn:
@@ -120,7 +120,7 @@ class Gossip:
                 return
 
     def _ask_helpers(self, now: float, probe: _Probe, out: list[Message]) -> None:
-        if now < probe.began + self.config.probe_timeout * (1 + self.doubt):
+        if now < probe.began + self.config.probe_timeout * (1 + self.health_score):
             return
         if probe.member not in self.records or self.records[probe.member].state is State.DEAD:
             return  # a dead member announces its own return
@@ -136,14 +136,14 @@ class Gossip:
         if probe is None or record is None:
             return
         if probe.answered:
-            self._doubt(-1)
+            self._change_health_score(-1)
         elif record.state is not State.DEAD:
             # If helpers do not even send a NACK, the fault may be this member's own.
-            self._doubt(probe.helpers - probe.nacks if probe.helpers else 1)
+            self._change_health_score(probe.helpers - probe.nacks if probe.helpers else 1)
             self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
 
-    def _doubt(self, change: int) -> None:
-        self.doubt = min(max(self.doubt + change, 0), self.config.health_max)
+    def _change_health_score(self, change: int) -> None:
+        self.health_score = min(max(self.health_score + change, 0), self.config.health_max)
 
     def _expire_suspicions(self, now: float) -> None:
         for member in [member for member, one in self._suspicions.items() if now >= one.ends]:
@@ -207,7 +207,7 @@ class Gossip:
         if member == self.own:
             if state is not State.ALIVE and incarnation >= self.incarnation:
                 self.incarnation = incarnation + 1
-                self._doubt(1)
+                self._change_health_score(1)
                 self._broadcasts.add(Update(self.own, State.ALIVE, self.incarnation, self.own))
             return
         record = self.records.get(member)

@@ -239,7 +239,7 @@ class Lessor:
         """Put the lease into the slot of its next check."""
         expiry = self._expiry(lease)
         at = min(expiry, now + REVISIT_SECONDS_MAX)
-        at = min(at, expiry - (lease.remaining or lease.ttl) + self._silence(lease))
+        at = min(at, expiry - (lease.remaining or lease.ttl) + self._checkpoint_slack(lease))
         slot = max(int(max(at, earliest) / SLOT_SECONDS), self._next_slot)
         turn = self._slots.get(slot)
         if turn is None:
@@ -247,13 +247,13 @@ class Lessor:
         else:
             turn.append(lease)
 
-    def _silence(self, lease: Lease) -> float:
+    def _checkpoint_slack(self, lease: Lease) -> float:
         """Return by how many seconds the logged remaining time may exceed the real one before a checkpoint is due."""
         half = lease.ttl / 2
         return min(half, CHECKPOINT_SECONDS) if self._checkpoints else half
 
     def _needs_checkpoint(self, lease: Lease, left: float) -> bool:
-        return (lease.remaining or lease.ttl) - left >= self._silence(lease)
+        return (lease.remaining or lease.ttl) - left >= self._checkpoint_slack(lease)
 
     def _visit(self, now: float) -> bool:
         """Check up to VISITS_MAX leases whose slot is due. Returns whether more may be left."""

@@ -130,7 +130,7 @@ class KvServer:
     _role = Role.FOLLOWER
     leader_id = NO_NODE  # while no leader is known
     _leader_since = 0.0  # when the current leader became known, in the seconds of `now`
-    _beat: asyncio.TimerHandle | None = None
+    _timer: asyncio.TimerHandle | None = None
 
     def __init__(
         self,
@@ -392,7 +392,7 @@ class KvServer:
         compacts = auto_compaction.policy(self.config, self.now())
         if compacts is not None:
             self._spawn(auto_compaction.run(self, compacts))
-        self._on_beat()
+        self._on_timer()
         await self.node.wait_applied(self._hard_commit)
         self.auth.forget()  # a restart invalidates all tokens, including those that the replay has brought back
         await self.corruption.start(self._spawn)
@@ -411,8 +411,8 @@ class KvServer:
         self.reads.stop()
         self.leases.stop()
         await self.auth.stop()
-        if self._beat is not None:
-            self._beat.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         await self.shipper.stop()
         await self.node.stop()
         await self._background.stop()
@@ -447,13 +447,13 @@ class KvServer:
         error = await self.node.wait_failed()
         self.fail(self._rollback.stay_out(error) if isinstance(error, LostEntries) else error)
 
-    def _on_beat(self) -> None:
+    def _on_timer(self) -> None:
         now = self.now()
         self._batcher.expire(now)
         self.reads.expire(now)
         self.peers.tick(now)
         self._rollback.check(self._batcher.sequence)
-        self._beat = asyncio.get_running_loop().call_later(SLOT_SECONDS, self._on_beat)
+        self._timer = asyncio.get_running_loop().call_later(SLOT_SECONDS, self._on_timer)
 
     async def _publish(self) -> None:
         """Tell the cluster our name, client URLs and instance. Repeated until it has been applied."""

@@ -115,7 +115,7 @@ class StateFolders:
         sync_directory(self.path)
         fail("snapshotAfterCurrent")
 
-    def swing(self, index: Index) -> None:
+    def switch_to(self, index: Index) -> None:
         """Use state-`index` from now on. It must be complete and on the disk."""
         folder = self.state(index)
         assert folder.is_dir()

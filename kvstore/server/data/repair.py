@@ -159,6 +159,6 @@ class Repair:
         except (SnapshotFailed, OSError) as error:
             log.warning("could not copy the state of another member", reason=str(error))
             return False
-        await in_thread(lambda: folders.swing(meta.index))
+        await in_thread(lambda: folders.switch_to(meta.index))
         log.info("copied the state of another member", index=meta.index)
         return True

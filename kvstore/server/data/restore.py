@@ -67,21 +67,21 @@ def restore(
     *,
     skip_hash_check: bool = False,
     bump: int = 0,
-    told: OnProgress = lambda _: None,
+    on_progress: OnProgress = lambda _: None,
 ) -> Restored:
     """Create config.data_dir from the file at `path`. Blocks. Raises RestoreError.
 
     bump: raises the revision by this number and compacts all older ones. A client that still uses a revision of the old
     cluster then gets an error; otherwise it could miss changes, since new ones would have the same numbers (etcd
-    #16028). told: called with each number of bytes read, `work_bytes(path)` in total.
+    #16028). on_progress: called with each number of bytes read, `work_bytes(path)` in total.
     """
     with new_directory(config.data_dir) as part:
         try:
             if not skip_hash_check:
-                file.verify(path, told)
+                file.verify(path, on_progress)
             _check_room(config.data_dir, part, file.database_bytes(path))
             members = first_members(config)
-            loaded = _build_store(StateFolders(part).state(load.INDEX), members, path, bump, told)
+            loaded = _build_store(StateFolders(part).state(load.INDEX), members, path, bump, on_progress)
         except BboltError as error:
             raise RestoreError(str(file.unusable(path, error))) from error
         cluster = cluster_id([member.id for member in members])
@@ -121,7 +121,7 @@ def new_directory(place: Path) -> Iterator[Path]:
 
 
 def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
-    """The approximate total of bytes that `told` will be called with. Raises OSError."""
+    """The approximate total of bytes that `on_progress` will be called with. Raises OSError."""
     return path.stat().st_size * (1 if skip_hash_check else 2)
 
 
@@ -155,7 +155,7 @@ def complete_directory(config: ServerConfig, part: Path, cluster: int, index: in
     """Add a log and an identity to a directory that has the state after entry index@term. Returns the member's id."""
     members = first_members(config)
     own = next(member.id for member in members if member.name == config.name)
-    StateFolders(part).swing(index)
+    StateFolders(part).switch_to(index)
     storage = SegmentedStorage(part / LOG_DIRECTORY, segment_bytes=config.log_segment_bytes)
     try:
         storage.load()
@@ -168,9 +168,9 @@ def complete_directory(config: ServerConfig, part: Path, cluster: int, index: in
     return own
 
 
-def _build_store(folder: Path, members: list[Member], path: Path, bump: int, told: OnProgress) -> load.Loaded:
+def _build_store(folder: Path, members: list[Member], path: Path, bump: int, on_progress: OnProgress) -> load.Loaded:
     with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
         ClusterTable(store).bootstrap(members)
-        loaded = load.load(reader, store, bump, told)
+        loaded = load.load(reader, store, bump, on_progress)
         asyncio.run(store.flush())
     return loaded

@@ -366,7 +366,7 @@ class Snapshots:
         # After this flush, closing the old database has nothing left to write.
         await store.flush()
         other = await in_thread(lambda: MvccStore.open(writer.folder, store.options))
-        await in_thread(lambda: folders.swing(index))
+        await in_thread(lambda: folders.switch_to(index))
         applied = store.applied_index
         store.swap(other).on_unused(lambda close: self._unused(close, before))
         self.installing = False  # need not be reset after an error, which ends the process

@@ -96,7 +96,7 @@ class Comparison:
         for member, answer in answers.items():
             found.hashes[member] = _fold(answer)
         for position, end in enumerate(wanted.ends):
-            wrong = self._judge({member: answer.ranges[position] for member, answer in answers.items()})
+            wrong = self._wrong_members({member: answer.ranges[position] for member, answer in answers.items()})
             if any(len(found.wrong.get(member, [])) < WRONG_MAX for member in wrong):
                 await self._name(request(key=key, ends=[end], by_key=True), found)
             key = end
@@ -112,12 +112,12 @@ class Comparison:
             if last is not None and key > last:
                 break
             absent = RangeHash()
-            for member in self._judge({member: keys.get(key, absent) for member, keys in by_member.items()}):
+            for member in self._wrong_members({member: keys.get(key, absent) for member, keys in by_member.items()}):
                 keys = found.wrong.setdefault(member, [])
                 if len(keys) < WRONG_MAX:
                     keys.append(key)
 
-    def _judge(self, hashes: dict[int, RangeHash]) -> set[int]:
+    def _wrong_members(self, hashes: dict[int, RangeHash]) -> set[int]:
         """Return the members whose data is wrong. An internally inconsistent member always is."""
         damaged = {member for member, one in hashes.items() if one.damaged}
         others = {member: one.hash for member, one in hashes.items() if member not in damaged}

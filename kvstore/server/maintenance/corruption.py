@@ -208,7 +208,7 @@ class Corruption:
             if not replica.config.repair_from_peers:
                 self._alarms.raise_alarm(AlarmType.CORRUPT, member)
         if damaged:
-            await self._tell()
+            await self._log_differing_keys()
         if replica.config.repair_from_peers:
             for member in sorted(damaged):
                 await self._repair_or_alarm(member)
@@ -222,7 +222,7 @@ class Corruption:
             log.error("member cannot be repaired", member=self._name(member), reason=error.message)
             self._alarms.raise_alarm(AlarmType.CORRUPT, member)
 
-    async def _tell(self) -> None:
+    async def _log_differing_keys(self) -> None:
         """Log which keys differ."""
         try:
             wrong = await self.comparison.run()

@@ -62,13 +62,13 @@ class Defragmenter:
         require_disk("defragment", engine.path, needed)
         require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable
         log.info("defragmenting", bytes=before)
-        told = begun
+        logged_at = begun
         await fail_async("defragBeforeMerge")
         async with engine.merging():
             await fail_async("defragWhileMerging")
             while engine.merges_left and replica.store.engine is engine:
                 await asyncio.sleep(POLL_SECONDS)
-                if replica.now() - told >= PROGRESS_SECONDS:
-                    told = replica.now()
-                    log.info("still defragmenting", bytes=engine.size_bytes(), seconds=round(told - begun, 1))
+                if replica.now() - logged_at >= PROGRESS_SECONDS:
+                    logged_at = replica.now()
+                    log.info("still defragmenting", bytes=engine.size_bytes(), seconds=round(logged_at - begun, 1))
         log.info("defragmented", bytes=engine.size_bytes(), before=before, seconds=round(replica.now() - begun, 3))

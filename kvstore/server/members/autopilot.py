@@ -90,11 +90,11 @@ class Autopilot:
         }
         self._looked, self._last_index = now, last_index
         too_many = f"there are {len(voters)} voters, and {wanted} are wanted" if 0 < wanted < len(voters) else ""
-        plans = [self._of_away(now, one, too_many) for one in away]
+        plans = [self._plan_unreachable(now, one, too_many) for one in away]
         if too_many and not away:
-            plans.append(self._of_surplus(now, voters, too_many))
+            plans.append(self._plan_surplus(now, voters, too_many))
         learners.sort(key=lambda learner: self._in_zone(now, learner, voters))
-        plans += [self._of_learner(now, last_index, one, voters, wanted) for one in learners]
+        plans += [self._plan_learner(now, last_index, one, voters, wanted) for one in learners]
         return _one_at_a_time(plans)
 
     def _in_zone(self, now: float, learner: Seen, voters: list[Seen]) -> int:
@@ -104,7 +104,7 @@ class Autopilot:
     def _is_lost(self, now: float, voter: Seen) -> bool:
         return 0 < self._replace_after <= now - self._unreachable_since.get(voter.id, now)
 
-    def _of_away(self, now: float, voter: Seen, too_many: str) -> Plan:
+    def _plan_unreachable(self, now: float, voter: Seen, too_many: str) -> Plan:
         if voter.is_reached:
             return Plan(member=voter.id, text=f"stays a voter: {CUT_OFF}")
         unreachable = now - self._unreachable_since[voter.id]
@@ -122,7 +122,7 @@ class Autopilot:
             text = "stays a voter until a learner that keeps up can take its vote"
         return Plan(member=voter.id, text=text + _what_to_do(voter))
 
-    def _of_surplus(self, now: float, voters: list[Seen], too_many: str) -> Plan:
+    def _plan_surplus(self, now: float, voters: list[Seen], too_many: str) -> Plan:
         """Choose the voter to demote when there are too many and all are reachable."""
         others = [one for one in voters if not one.leads]
         able = [one for one in others if one.forwards]
@@ -141,7 +141,7 @@ class Autopilot:
         where = f"; zone {chosen.zone} has {zones.count(chosen.zone)} of them" if chosen.zone else ""
         return Plan(member=chosen.id, demote=True, text=f"becomes a learner: {too_many}{where}")
 
-    def _of_learner(self, now: float, last_index: int, learner: Seen, voters: list[Seen], wanted: int) -> Plan:
+    def _plan_learner(self, now: float, last_index: int, learner: Seen, voters: list[Seen], wanted: int) -> Plan:
         waits = self._not_ready(now, last_index, learner)
         if waits:
             return Plan(member=learner.id, text=waits)

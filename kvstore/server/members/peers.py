@@ -249,7 +249,7 @@ class Peers:
         self._refusals = {one: error for one, error in self._refusals.items() if one in self._members}
         now = self._replica.now()
         self._changed = {one: self._changed.get(one, now) for one in self._members}
-        self._let_leave([member for member in before.values() if member.id in self._removed])
+        self._keep_streams_to([member for member in before.values() if member.id in self._removed])
         peers = [*self._members.values(), *(member for member, _ in self._leaving.values())]
         self._transport.set_peers({one.id: list(one.peer_urls) for one in peers if one.id != self._replica.member_id})
 
@@ -259,7 +259,7 @@ class Peers:
             with suppress(OSError):  # this runs during apply, which must not fail
                 (self._replica.config.data_dir / VOTED_FILE).touch()
 
-    def _let_leave(self, removed: list[Member]) -> None:
+    def _keep_streams_to(self, removed: list[Member]) -> None:
         """Keep streams to removed members open briefly, for the leader to notify them (raft/core/membership.py)."""
         replica = self._replica
         now = replica.now()
@@ -319,7 +319,7 @@ class Peers:
         """Handle a peer's rejection of this member."""
         text = str(error)
         if _REMOVED in text:
-            self._end_for_ever()
+            self._exit_as_removed()
         elif _LOST_DATA in text:
             self._replica.fail(error)
         elif SOMEBODY_ELSE in text:
@@ -335,9 +335,9 @@ class Peers:
             return
         self._is_removed = True
         log.warning("this member was removed from the cluster")
-        asyncio.get_running_loop().call_later(REMOVED_GRACE_SECONDS, self._end_for_ever)
+        asyncio.get_running_loop().call_later(REMOVED_GRACE_SECONDS, self._exit_as_removed)
 
-    def _end_for_ever(self) -> None:
+    def _exit_as_removed(self) -> None:
         """Leave a file that keeps systemd from starting this member again and again (deploy/kvstore.service)."""
         with suppress(OSError):
             (self._replica.config.data_dir / REMOVED_FILE).touch()
@@ -356,7 +356,7 @@ class Peers:
             self._wanted.clear()
             asked, self._to_ask = sorted(self._to_ask - {self._replica.member_id}), set()
             await asyncio.gather(*[self._exchange(node_id) for node_id in asked])
-            self._judge()
+            self._exit_if_rejected()
             await asyncio.sleep(LOOK_UP_SECONDS)
 
     async def _exchange(self, node_id: NodeId) -> None:
@@ -411,7 +411,7 @@ class Peers:
             learner_forwards=self.forwards_as_learner,
         )
 
-    def _judge(self) -> None:
+    def _exit_if_rejected(self) -> None:
         """Exit if so many peers reject this member that the rest cannot be a quorum."""
         left = len(self._members) - len(self._refusals)
         if self.own is not None and self._refusals and left <= len(self._members) // 2:

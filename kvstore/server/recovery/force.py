@@ -100,7 +100,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
     sync_directory(path)
     # From now on, the member's id cannot be derived from its settings.
     write_identity(path, replace(identity, joined=True))
-    folders.swing(index)
+    folders.switch_to(index)
     log.warning(
         "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
         removed=[member.name or f"{member.id:x}" for member in before if member.id != own.id],

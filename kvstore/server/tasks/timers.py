@@ -42,16 +42,16 @@ class TaskClock:
         self._knows_time = knows_time
         self._tasks = tasks
         self._proposing = False
-        self._looked_at = -math.inf  # this and the next field are event loop times
+        self._polled_at = -math.inf  # this and the next field are event loop times
         self._timeouts_from = 0.0
         self._has_more = False  # whether timers are due that did not fit into the last proposal
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            self._look()
+            self._poll()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_TASKS:
             return
         if not self._knows_time():
@@ -61,7 +61,7 @@ class TaskClock:
         except Exception:  # every leader would meet the same state, so stopping the member would stop the cluster
             log.exception("could not find the timers that are due")
             self._proposing = True
-            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._resume)
             return
         if due.ByteSize():
             self._proposing = True
@@ -86,9 +86,9 @@ class TaskClock:
     def _timed_out(self, now: int) -> list[int]:
         """Return the tokens of attempts past their run timeout, unless an outage may have held up their completions."""
         ledger, moment = self._tasks.ledger, asyncio.get_running_loop().time()
-        if moment - self._looked_at > PAUSE_SECONDS and ledger.overdue(now + int(REPORT_SECONDS * 1000) * MILLISECOND):
+        if moment - self._polled_at > PAUSE_SECONDS and ledger.overdue(now + int(REPORT_SECONDS * 1000) * MILLISECOND):
             self._timeouts_from = moment + REPORT_SECONDS
-        self._looked_at = moment
+        self._polled_at = moment
         return ledger.overdue(now)[:TIMERS_MAX] if moment >= self._timeouts_from else []
 
     def _next_time(self, name: str, now_ms: int) -> int:
@@ -114,11 +114,11 @@ class TaskClock:
     def _proposed(self, result: Result) -> None:
         """Resume polling, which finds unprocessed timers again. After a refusal, such as by an alarm, wait first."""
         if isinstance(result, KvError):
-            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._look_again)
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._resume)
         else:
-            self._look_again()
+            self._resume()
             if self._has_more:  # otherwise timers would pile up if more become due than one proposal per poll holds
-                asyncio.get_running_loop().call_soon(self._look)
+                asyncio.get_running_loop().call_soon(self._poll)
 
-    def _look_again(self) -> None:
+    def _resume(self) -> None:
         self._proposing = False

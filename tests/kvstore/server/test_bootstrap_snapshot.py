@@ -47,7 +47,7 @@ async def install(config: ServerConfig, index: int, term: int, configuration: by
     store.commit(batch, store.state._replace(applied_index=index, applied_term=term))
     await store.flush()
     store.close()
-    folders.swing(index)
+    folders.switch_to(index)
 
 
 async def test_log_is_reset_to_a_snapshot_that_is_beyond_its_end(config: ServerConfig) -> None:

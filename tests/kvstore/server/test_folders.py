@@ -40,7 +40,7 @@ def test_new_state_folder_is_used_only_once_the_current_file_names_it(tmp_path: 
     folders.state(120).mkdir()
     again = StateFolders(tmp_path)
     assert again.find() == tmp_path / "state-0"
-    folders.swing(120)
+    folders.switch_to(120)
     assert (folders.current, folders.installed_index) == (tmp_path / "state-120", 120)
     again = StateFolders(tmp_path)
     assert again.find() == tmp_path / "state-120"
@@ -51,7 +51,7 @@ def test_remove_orphans_deletes_only_leftovers_of_snapshots(tmp_path: Path) -> N
     folders = StateFolders(tmp_path)
     folders.find().mkdir()
     folders.state(7).mkdir()
-    folders.swing(7)
+    folders.switch_to(7)
     kept = ["CURRENT", "LOCK", "log", "member.json", "state-12.part", "state-7", "state-backup", "states"]
     for name in (
         "log",

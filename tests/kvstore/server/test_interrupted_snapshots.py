@@ -76,7 +76,7 @@ async def test_snapshot_at_the_index_of_the_state_in_use_is_refused_until_the_ne
     await sender.fill(range(3))
     with closing(await sender.snapshots.take()) as reader:
         await copy(reader, receiver.snapshots.incoming(), meta_of(reader, sender))
-        receiver.folders.swing(reader.index)
+        receiver.folders.switch_to(reader.index)
         with pytest.raises(SnapshotFailed, match="after the cluster's next write"):
             receiver.snapshots.incoming().begin(meta_of(reader, sender), reader.files)
     await sender.close()

@@ -382,7 +382,7 @@ async def test_member_exits_on_cluster_id_mismatches_but_not_on_member_id_mismat
                 if other is not member:
                     where = f"{other.id:x} at {other.config.name}"
                     member.server.peers.refused(PeerRefused(f"{where} refused this node: {reason}"))
-            member.server.peers._judge()
+            member.server.peers._exit_if_rejected()
             return member.server._failed.done()
 
         assert not told_by_all("FAILED_PRECONDITION: this node is 7, not 8")

@@ -73,7 +73,7 @@ async def test_all_restored_members_start_with_the_same_state(tmp_path: Path, fi
 
 async def test_reported_progress_stays_within_the_estimated_total(tmp_path: Path, file: Path) -> None:
     reported: list[int] = []
-    await asyncio.to_thread(lambda: restore(config_of(tmp_path), file, told=reported.append))
+    await asyncio.to_thread(lambda: restore(config_of(tmp_path), file, on_progress=reported.append))
     total = module.work_bytes(file, skip_hash_check=False)
     assert 0.5 * total < sum(reported) <= total
 
@@ -146,7 +146,7 @@ from kvstore.backup.etcd import load
 def die(*_, **__):
     os.kill(os.getpid(), signal.SIGKILL)
 
-owner, name = {"rows": (load._Loading, "_bind_leases"), "current": (StateFolders, "swing"),
+owner, name = {"rows": (load._Loading, "_bind_leases"), "current": (StateFolders, "switch_to"),
                "identity": (restore, "write_identity"), "rename": (Path, "rename")}[sys.argv[3]]
 setattr(owner, name, die)
 config = ServerConfig(name="a", data_dir=Path(sys.argv[2]), initial_cluster=(("a", ("http://a:1",)),))
@@ -184,7 +184,7 @@ async def test_second_concurrent_restore_is_refused(tmp_path: Path, file: Path) 
             found.append(str(refused.value))
 
     # The first restore holds the lock while it reads rows.
-    await asyncio.to_thread(lambda: restore(config, file, skip_hash_check=True, told=second))
+    await asyncio.to_thread(lambda: restore(config, file, skip_hash_check=True, on_progress=second))
     assert "is in use by another process" in found[0]
     member = await open_member(config)
     close(member)

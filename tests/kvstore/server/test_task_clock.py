@@ -23,7 +23,7 @@ class Rig:
         self.clock = timers.TaskClock(server, server.tasks)  # type: ignore[arg-type]
 
     async def poll(self) -> None:
-        self.clock._look()
+        self.clock._poll()
         while self.clock._proposing:
             await asyncio.sleep(0)
 
@@ -48,7 +48,7 @@ async def test_one_poll_continues_until_no_timer_is_due(rig: Rig, monkeypatch: p
     monkeypatch.setattr(timers, "TIMERS_MAX", 2)
     await rig.tasks.submit([Task(delay_ms=1000) for _ in range(7)])
     rig.server.clock += 2
-    rig.clock._look()
+    rig.clock._poll()
     async with asyncio.timeout(30):
         while (queue := (await rig.tasks.queues())[0]).delayed:
             pass
@@ -107,7 +107,7 @@ async def test_time_spent_on_cron_calculations_per_poll_is_limited(rig: Rig, mon
     monkeypatch.setattr(timers, "next_time", slow)
     for name in "abcdefg":
         await rig.store(name, cron="* * * * *", next_ms=60_000)
-    rig.clock._look()
+    rig.clock._poll()
     assert computed == ["a", "b"]
     async with asyncio.timeout(30):
         while len(await rig.runs()) < 7:

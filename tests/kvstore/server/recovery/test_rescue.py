@@ -239,7 +239,7 @@ def test_force_new_cluster_survives_a_crash_while_switching_state_folders(
     source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(source, put("x", 1), put("y", 2), committed=1)
-    swing = StateFolders.swing
+    swing = StateFolders.switch_to
 
     def crash(folders: StateFolders, index: int) -> None:
         if is_after:
@@ -248,7 +248,7 @@ def test_force_new_cluster_survives_a_crash_while_switching_state_folders(
 
     for is_after in (False, True):  # noqa: B007 -- `crash` reads it
         with monkeypatch.context() as patch:
-            patch.setattr(StateFolders, "swing", crash)
+            patch.setattr(StateFolders, "switch_to", crash)
             with pytest.raises(Exception, match="crash"), running(source, force_new_cluster="true"):
                 pass
     for settings in ({"force_new_cluster": "true"}, {}):
