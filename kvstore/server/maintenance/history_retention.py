@@ -32,9 +32,9 @@ log = structlog.get_logger(__name__)
 
 CHECK_SECONDS: Final = 10.0
 WARN_SECONDS: Final = 86_400.0
-PREFIXES_MAX: Final = 64  # each age costs a walk over the changes that have become old
+PREFIXES_MAX: Final = 64  # each prefix's age limit costs a walk over the changes that have become old
 PREFIX_BYTES_MAX: Final = 1024
-FULL_DAYS: Final = 30  # a disk that lasts longer is no news
+FULL_DAYS: Final = 30  # no warning is logged for a disk that lasts longer
 
 
 @final
@@ -44,14 +44,14 @@ class HistoryPruner:
         self._features = features
         self.subscriptions = SubscriptionRetention(replica, features)
         self.held_bytes = 0  # the history that subscriptions hold back; only the leader knows it
-        self._size: HistorySize | None = None  # while some keys are pruned further than others
+        self._size: HistorySize | None = None  # set only while some keys are pruned further than others
         self._refused = ""  # why nothing could be pruned the last time
         self._holder = ""  # the subscription that was last logged as holding history back
         self._compact_revision = replica.store.compact_revision
         self._compacted = asyncio.Event()
 
     def applied(self) -> None:
-        """A batch has become visible. If it has compacted, more may be hidden than the budget allows."""
+        """Wake the pruner if an applied batch has compacted, since the history may then exceed the policy."""
         if self._replica.store.compact_revision != self._compact_revision:
             self._compact_revision = self._replica.store.compact_revision
             self._compacted.set()
@@ -99,7 +99,7 @@ class HistoryPruner:
         compacted = self._replica.store.compacted_revision
         if compacted:
             log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
-        told = -WARN_SECONDS
+        warned_at = -WARN_SECONDS
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_SECONDS):
@@ -110,8 +110,8 @@ class HistoryPruner:
             else:
                 self.held_bytes = 0
                 await self._measure(self._replica.store.pruned)
-            if self._replica.now() >= told + WARN_SECONDS:
-                told = self._replica.now()
+            if self._replica.now() >= warned_at + WARN_SECONDS:
+                warned_at = self._replica.now()
                 self._warn_if_filling()
 
     async def prune(self) -> None:
@@ -125,7 +125,7 @@ class HistoryPruner:
                 await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
             except KvError as error:
                 log.warning("could not prune the messages that topics have dropped", reason=error.message)
-                return  # their size would push out other history
+                return  # otherwise the size of those messages would push out other history
         before, due = self.bytes, await self._due()
         if due.raised(store.horizon) == store.horizon:
             self.held_bytes, self._holder = 0, ""
@@ -156,7 +156,7 @@ class HistoryPruner:
         self._holder = holder
 
     def now(self) -> int:
-        """Pruning cannot be undone, so a change is old only if both the cluster's time and the clocks say so."""
+        """Return the time for age limits: the earlier of cluster time and agreed time, as pruning is irreversible."""
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
     async def _due(self) -> Horizon:
@@ -177,7 +177,7 @@ class HistoryPruner:
         return due.raised(Horizon(revisions=(due_revision(store, budget, now),)))
 
     async def _measure(self, horizon: Horizon) -> None:
-        """Below LEVEL_TRANSACTIONS, the records of pruned changes stay, so all that was written has to count."""
+        """Measure what `horizon` leaves. Below LEVEL_TRANSACTIONS, pruned changes keep their records, so all count."""
         store, size = self._replica.store, None
         if len(horizon.keys) > 1 and store.feature_level >= schema.LEVEL_TRANSACTIONS:
             size = self._size or HistorySize(store)
@@ -185,7 +185,7 @@ class HistoryPruner:
         self._size = size
 
     def full_seconds(self) -> int:
-        """Until the disk is full, if all goes on as in the last day; 0: history has a budget, or nothing is written."""
+        """Estimate the seconds until the disk is full at the last day's rate; 0 with a retention limit or no writes."""
         budget = self.budget
         if budget.HasField("bytes") or budget.HasField("age_seconds") or self._replica.store.compacted_revision:
             return 0
@@ -203,7 +203,7 @@ class HistoryPruner:
 
 
 def _command(horizon: Horizon) -> HistoryCommand:
-    """Only a policy with prefixes has steps, so members that do not support prefixes never get any."""
+    """Return the command that prunes to `horizon`. The form by key, which older members lack, is only for prefixes."""
     if len(horizon.keys) == 1:
         return HistoryCommand(forget=horizon.revisions[0])
     return HistoryCommand(forget_by_key=horizon.encode())

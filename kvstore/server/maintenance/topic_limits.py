@@ -29,7 +29,7 @@ from kvstore.state.tasks.timer_rows import MILLISECOND
 log = structlog.get_logger(__name__)
 
 CHECK_SECONDS: Final = 1.0
-REST: Final = 2  # a round is followed by a pause of at least so many times its length
+REST: Final = 2  # the least pause after a round, as a multiple of its duration
 
 
 @final
@@ -38,7 +38,8 @@ class TopicLimiter:
         self._replica = replica
         self._history = history
         self._tally = Tally()
-        self._times: dict[str, list[tuple[int, int]]] = {}  # by topic: times, and the newest revision at each
+        # By topic: sampled times, each with the newest revision at that time.
+        self._times: dict[str, list[tuple[int, int]]] = {}
 
     async def run(self) -> None:
         replica = self._replica
@@ -88,7 +89,7 @@ class TopicLimiter:
         return start
 
     def _remembered_start(self, limit: TopicLimits, oldest: int) -> int:
-        """The newest message of a key outlives the history that has its time, so some times are kept in memory."""
+        """Return the start by sampled times, since a key's newest message outlives the history that has its time."""
         store, times, start = self._replica.store, self._times[limit.topic], 0
         if not times or last_time(store) >= times[-1][0] + limit.max_age_ms * MILLISECOND // SLACK:
             times.append((last_time(store), store.current_revision))

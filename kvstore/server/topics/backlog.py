@@ -22,7 +22,7 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.topics.gaps import message_revision, row_after
 from kvstore.state.topics.selection import is_reclaimed, is_wanted, pattern_of
 
-_ROWS: Final = 128  # read at once
+_ROWS: Final = 128  # rows that are read at once
 _CHUNK: Final = 4096  # events that are matched against all subscriptions together
 
 
@@ -71,7 +71,7 @@ class Search:
     start: bytes  # the event row at which the search begins
     low: bytes
     high: bytes | None
-    found: bytes = b""  # the row of that change
+    found: bytes = b""  # the event row of the change that was found
 
     @staticmethod
     def of(source: Subscription, offset: Place, first_revision: int) -> "Search":
@@ -127,7 +127,7 @@ def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> byt
     first = bisect_left(events, (search.low,))
     end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
     if first == end:
-        return b""  # as for every idle subscription, whose pattern is never compiled
+        return b""  # the case of every idle subscription, whose pattern is thus never compiled
     found, pattern = b"", pattern_of(search.source)
     begin = store.horizon.highest(search.low, search.high)
     for key, row, kind, reclaimed in events[first:end]:

@@ -23,10 +23,10 @@ from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
-KEYS_MAX: Final = 500  # in one proposal
+KEYS_MAX: Final = 500  # limits the keys in one proposal
 BYTES_MAX: Final = 1 << 20  # a proposal ends with the key that brings it to this size, since its compares read values
 AGE_BITS: Final = 8  # ages are rounded to this precision, so that there are only a few thousand of them
-_ROWS: Final = 256  # read at once
+_ROWS: Final = 256  # rows that are read at once
 
 
 class _Key(NamedTuple):
@@ -62,7 +62,7 @@ class TopicKeys:
         return self._sizes.total()
 
     async def delete_all(self, since: int) -> None:
-        """since: a revision before which no key was last written, or 0. Raises KvError."""
+        """Delete all these keys. since: a lower bound on their mod revisions, or 0. Raises KvError."""
         rows = schema.latest_rows(self._prefix, schema.after(self._prefix))
         has_many = len(self._replica.store.scan(*rows).keys(_ROWS)) == _ROWS
         await self._delete_each(self._logged_keys(since) if since and has_many else self._keys())
@@ -111,7 +111,7 @@ class TopicKeys:
                 await self._between()
 
     async def _logged_keys(self, since: int) -> AsyncGenerator[_Key, None]:
-        """Find the keys by their events, which pruning keeps for as long as they are the newest."""
+        """Yield the keys through their events from `since` on. Pruning keeps the newest event of each key."""
         store = self._replica.store
         budget, first, end = store.background_budget(), schema.event_from(since), schema.event_from(self._revision + 1)
         while first < end and (rows := store.scan(first, end).rows(_ROWS)):
@@ -124,7 +124,7 @@ class TopicKeys:
             await budget.pause_if_spent()
 
     async def _delete(self, keys: list[_Key]) -> None:
-        """Each key has a transaction of its own, so that one with a new message stays and the others still go."""
+        """Delete each key in a nested transaction, so that a key with a new message stays and the rest still go."""
         request = TxnRequest()
         for one in keys:
             nested = request.success.add().request_txn

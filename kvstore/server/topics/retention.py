@@ -47,7 +47,7 @@ log = structlog.get_logger(__name__)
 
 # Revisions beyond the horizon that a search covers, so that an idle subscription is not written at every pruning.
 LOOKAHEAD: Final = 100_000
-ITEMS_MAX: Final = 1000  # checks and pruned messages in one request
+ITEMS_MAX: Final = 1000  # limits the checks and pruned messages in one request
 
 CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: a subscription changed while it was being checked")
 
@@ -57,7 +57,7 @@ CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: a subscription changed whil
 class _Progress:
     """How far one subscription has read."""
 
-    source: Subscription  # a copy
+    source: Subscription  # a copy of the ledger's subscription
     search: Search
     resume: int  # where reading would have continued
     retained: int = 0  # the first revision that retention keeps, even if a topic's limit drops it
@@ -165,7 +165,7 @@ class SubscriptionRetention:
             raise CHANGED.fresh()
 
     async def _can_record(self, found: Sequence[_Progress], horizon: Horizon) -> bool:
-        """Only a gap is a reason to raise the feature level, after which the cluster cannot be downgraded."""
+        """Whether the feature level allows checks. It is raised only for a gap, since that rules out a downgrade."""
         if any(one.pending < horizon.highest(*one.bounds) for one in found):
             await self._features.prefer_level()
         return self._replica.store.feature_level >= schema.LEVEL_DELIVERY
@@ -218,7 +218,7 @@ class SubscriptionRetention:
         return bool(is_at_horizon) and may_hide_unread(store, one.search)
 
     async def _examine_queue(self, one: _Progress, first: int, budget: Budget) -> None:
-        """Call this after the offset was read, since messages move from the log to the queue to the dead letters."""
+        """Set `pending` and `needed`. Read the offset first: messages move from log to queue to dead letters."""
         store, name = self._replica.store, one.source.name
         one.needed = one.pending = min([one.unread, *_deferred_revisions(one.source)])
         queue = self._ledger.queues.get(SUBSCRIPTION_QUEUE + name)

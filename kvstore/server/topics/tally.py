@@ -13,13 +13,13 @@ from kvstore.mvcc.history.log import indexed_rows
 from kvstore.mvcc.quotas import stored_bytes
 from kvstore.mvcc.store import MvccStore
 
-PRECISION: Final = 1024  # so many of the newest messages are exact, and older ones to this share of their distance
-_ROWS: Final = 128  # read at once
+PRECISION: Final = 1024  # this many of the newest messages are counted exactly, older ones to within 1/PRECISION
+_ROWS: Final = 128  # rows that are read at once
 
 
 class _Point(NamedTuple):
-    row: bytes  # of a message's event
-    messages: int  # the totals before that message
+    row: bytes  # the row of a message's event
+    messages: int  # this and `size` are the totals before that message
     size: int
 
 
@@ -58,7 +58,7 @@ class Series:
         return self._size - self._points[0].size if self._points else 0
 
     def first_to_keep(self, messages: int, size: int) -> int:
-        """Return the latest revision from which on the messages reach either limit, or 0. A limit of 0 is none."""
+        """Return the latest revision from which the messages reach either limit, or 0. A limit of 0 means no limit."""
         points = self._points
         by_count = bisect_right(points, self._messages - messages, key=lambda one: one.messages) if messages else 0
         by_size = bisect_right(points, self._size - size, key=lambda one: one.size) if size else 0
