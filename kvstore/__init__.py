@@ -1,4 +1,4 @@
-"""A replicated key-value store that speaks etcd's v3 API: `kvstore.client` uses it from programs."""
+"""A replicated key-value store that speaks etcd's v3 API. Programs connect to it with `kvstore.client`."""
 
 from kvstore.version import VERSION as __version__
 

@@ -1,4 +1,4 @@
-"""`python -m kvstore` is `kvstore`."""
+"""Makes `python -m kvstore` run the `kvstore` command."""
 
 from kvstore.cli.main import main
 

@@ -28,7 +28,10 @@ PORT_TRIES: Final = 5
 
 
 class MemberFailed(SystemExit):
-    """The member hit a fatal error. As a `SystemExit`, it stops the member's event loop before any further response."""
+    """The member hit a fatal error.
+
+    This is a `SystemExit`, so that the member's event loop stops before it sends another response.
+    """
 
 
 @final
@@ -117,9 +120,10 @@ class Member:
             runner = asyncio.Runner(loop_factory=lambda: self._loop)
             runner.run(app.serve(config, self._stopping, self._changed.set, _fail))
             runner.close()
-        except BaseException as error:  # reported through `error`
+        except BaseException as error:  # the caller's thread reads it from `self.error`
             self.error = error
-            # Closing the loop would run it again, so leave it open and silence warnings about its pending tasks.
+            # Closing the event loop would run the failed member's code again. So leave the loop open, and silence the
+            # warnings about its pending tasks.
             self._loop.set_exception_handler(lambda *_: None)
         finally:
             if temporary:
@@ -132,7 +136,10 @@ _running: Final[set[Member]] = set()
 
 @functools.cache
 def _stop_at_exit() -> None:
-    """Stop members before the interpreter shuts down the thread pools that they need. `atexit` runs too late."""
+    """Register a hook that stops all members at exit.
+
+    An `atexit` hook would run too late, after Python has shut down the thread pools that the members need.
+    """
     threading._register_atexit(_stop_all)  # type: ignore[attr-defined]
 
 
@@ -146,7 +153,7 @@ def _fail(error: BaseException) -> NoReturn:
 
 
 def _is_taken(error: BaseException) -> bool:
-    """Return whether another program has taken the port since it was probed."""
+    """Return whether the error means that another program took the port after `_free_port` found it."""
     return any(isinstance(one, OSError) and one.errno == errno.EADDRINUSE for one in (error, error.__cause__))
 
 

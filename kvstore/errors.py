@@ -1,6 +1,7 @@
 """All errors that a server sends, with etcd's codes and texts (etcd api/v3rpc/rpctypes/error.go).
 
-Never change a text: clients such as Patroni and npm's etcd3 compare it. Errors are equal if code and text are.
+Never change an error's text: clients such as Patroni and npm's etcd3 match on it. Two errors are equal if they have the
+same code and text.
 """
 
 import re
@@ -9,7 +10,7 @@ from typing import Final, final
 
 
 class Code(IntEnum):
-    """gRPC's status codes, so that only kvstore/rpc needs to import grpc."""
+    """A copy of gRPC's status codes, so that only kvstore/rpc needs to import grpc."""
 
     OK = 0
     CANCELLED = 1
@@ -45,10 +46,10 @@ class KvError(Exception):
         self.message = message
 
     def fresh(self) -> "KvError":
-        """Return a copy to raise.
+        """Return a copy of this error to raise.
 
-        Python extends an exception's traceback each time it is raised, so a shared constant would keep them all in
-        memory.
+        Python extends an exception's traceback each time it is raised. Raising a shared constant would therefore keep
+        the frames of every raise in memory.
         """
         return KvError(self.code, self.message)
 
@@ -98,7 +99,7 @@ MEMBER_NOT_FOUND: Final = _error(Code.NOT_FOUND, "member not found")
 
 MEMBER_ID_EXISTS: Final = _error(Code.FAILED_PRECONDITION, "member ID already exist")
 PEER_URL_EXISTS: Final = _error(Code.FAILED_PRECONDITION, "Peer URLs already exists")
-# etcd's table gives this error another code, but etcd's servers always send Unknown.
+# etcd's error.go lists another code for this error, but etcd's servers always send Unknown.
 NOT_ENOUGH_STARTED: Final = _error(Code.UNKNOWN, "re-configuration failed due to not enough started members")
 NOT_A_LEARNER: Final = _error(Code.FAILED_PRECONDITION, "can only promote a learner member")
 LEARNER_NOT_READY: Final = _error(
@@ -152,8 +153,8 @@ RESPONSE_MEMORY_FULL: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: other responses have used up --max-response-memory-bytes on this member: try again later",
 )
-# The RPC server drops a response without knowing whether the call changed anything, so the text says that it was
-# carried out.
+# When the RPC server drops a response, it does not know whether the request changed anything. So the text says only
+# that the request was carried out.
 RESPONSE_DROPPED: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: the request was carried out, but its response was dropped: unread responses have used up "
@@ -168,7 +169,7 @@ UPLOAD_DROPPED: Final = KvError(
     "kvstore: incomplete requests have used up their memory on this member, and this one was dropped: try again later",
 )
 
-# Prefixes of error messages. Clients recognise by them what happened, such as whether a costly write was applied.
+# Prefixes of error messages. Clients match on them to learn what happened, such as whether a costly write was applied.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
 APPLIED: Final = "kvstore: the request was applied at revision "
 STALE_ATTEMPT: Final = "kvstore: this attempt is over: "
@@ -185,7 +186,7 @@ def applied_without_response(revision: int, cause: KvError, detail: str = "") ->
     return KvError(Code.RESOURCE_EXHAUSTED, f"{APPLIED}{revision}{detail}, but its response was dropped: {reason}")
 
 
-# Prefixes of the messages about quotas. Waiting helps with a rate limit, but not with an exceeded quota.
+# Prefixes of the quota errors. A later retry helps after RATE_LIMITED, but not after QUOTA_EXCEEDED.
 RATE_LIMITED: Final = "kvstore: rate limit exceeded: "
 QUOTA_EXCEEDED: Final = "kvstore: quota exceeded: "
 _RETRY_AFTER: Final = re.compile(r": retry after (\d{1,9}) ms\Z")
@@ -196,7 +197,7 @@ def rate_limited(reason: str, milliseconds: int) -> KvError:
 
 
 def retry_after(message: str) -> float | None:
-    """Return the seconds to wait if `message` is that of a rate limit, or else None."""
+    """Return the seconds to wait if `message` is a rate limit error, or None for any other message."""
     found = _RETRY_AFTER.search(message) if message.startswith(RATE_LIMITED) else None
     return None if found is None else int(found[1]) / 1000
 

@@ -1,7 +1,7 @@
-"""The version of kvstore, and the version of etcd that clients are told.
+"""The version of kvstore, and the etcd version that it reports to clients.
 
-Clients choose features by etcd's version, and some convert its parts to numbers, so it must be digits and dots. It is
-the release whose API and tests kvstore is compared with.
+The etcd version is the release whose API and tests kvstore is compared with. Clients choose features by that version,
+and some parse its parts as numbers, so it must contain only digits and dots.
 """
 
 import os

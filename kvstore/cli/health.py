@@ -1,7 +1,8 @@
 """The health check of the container image: `python -m kvstore.cli.health PID` exits with 0 if that member is healthy.
 
-It requests /health, which needs no login, on a port that it finds in the member's own settings. A health check inherits
-the container's variables but not its flags, so the flags are read from the command line of the process PID.
+The check requests /health, which needs no login, on a port that it finds in the member's settings. A health check
+inherits the container's environment variables but not the member's flags, so it reads the flags from the command line
+of the process PID.
 """
 
 import os
@@ -37,7 +38,10 @@ def member_config(words: list[str], environment: Mapping[str, str]) -> ServerCon
 
 
 def health_url(config: ServerConfig) -> str | None:
-    """Choose a port that serves /health. A metrics port with TLS comes last: it also checks the caller's address."""
+    """Choose a URL that serves /health.
+
+    A metrics port with TLS is the last choice, because it checks the caller's IP address too.
+    """
     clients = config.listen_client_http_urls or (() if config.rpc == "grpcio" else config.listen_client_urls)
     return min((*clients, *config.listen_metrics_urls), key=is_secure, default=None)
 
@@ -45,7 +49,8 @@ def health_url(config: ServerConfig) -> str | None:
 def _context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
     """Return a TLS context that does not verify the member's certificate.
 
-    The certificate need not name this address, and the request contains no secret.
+    The certificate may not be valid for the local address. Skipping the check is safe, because the request contains no
+    secret.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -83,7 +88,8 @@ def main() -> None:
     except (OSError, SettingsError) as error:
         sys.exit(f"the member's settings cannot be read: {error}")
     url = health_url(config)
-    if url is None:  # grpcio serves no HTTP/1.1. This check needs a login if authentication is on.
+    # grpcio cannot serve /health, which is HTTP/1.1. kvctl is the fallback, but needs a login if authentication is on.
+    if url is None:
         import subprocess
 
         sys.exit(subprocess.call(["kvctl", "endpoint", "health"]) != 0)

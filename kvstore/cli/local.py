@@ -62,7 +62,7 @@ class LocalMember:
         self.process: subprocess.Popen[bytes] | None = None
         self.status: rpc_pb2.StatusResponse | None = None
         self.printed_state = ""  # the state that was last printed
-        self.program = ["-m", "kvstore"]  # the interpreter's arguments that select the program
+        self.program = ["-m", "kvstore"]  # the arguments of `python` that come before "serve"
         self._stub: MaintenanceAsyncStub | None = None
 
     def start(self, initial_cluster: str) -> None:
@@ -78,7 +78,7 @@ class LocalMember:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # so that Ctrl-C reaches only this process, which stops the members
+                start_new_session=True,  # so that Ctrl-C reaches only the parent, which stops the members
                 preexec_fn=_prepare_child if LIBC is not None else None,  # noqa: PLW1509  # it only makes system calls
             )
 
@@ -253,7 +253,10 @@ def run_local(size: int, data_dir: Path | None, base_port: int, tour: Tour | Non
 
 
 def _check_layout(path: Path, size: int, base_port: int) -> None:
-    """Check that a reused directory keeps its size and ports, because member IDs are derived from the ports."""
+    """Check that a reused directory keeps its cluster size and ports.
+
+    Member IDs are derived from the ports.
+    """
     layout = {"size": size, "base_port": base_port}
     file = path / LAYOUT_FILE
     try:

@@ -12,8 +12,9 @@ from kvstore.cli.process import end
 from kvstore.common import hangups
 from kvstore.settings.flags import SETTINGS
 
-# By default grpc logs to stderr the errors that it also raises. Its fork handlers are only needed by child processes
-# that use grpc, and there are none.
+# GRPC_VERBOSITY: by default, grpc also logs to stderr each error that it raises.
+#
+# GRPC_ENABLE_FORK_SUPPORT: only child processes that use grpc need its fork handlers, and there are none.
 GRPC_ENVIRONMENT: Final = {"GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT": "0"}
 
 
@@ -22,7 +23,7 @@ def main() -> None:
     arguments = sys.argv[1:]
     if arguments[:1] == ["serve"]:
         hangups.hold()
-        from kvstore.cli.serve import serve  # imported after `hold`, because it takes most of the startup time
+        from kvstore.cli.serve import serve  # imported after `hold`, because this import is most of the startup time
 
         arguments[1:] = [as_ours(argument) for argument in arguments[1:]]
         flags = known_flags(arguments[1:])

@@ -10,7 +10,10 @@ from kvstore.version import VERSION, is_compiled
 
 
 def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
-    """Build the option for a setting. Its value is None if omitted, because the setting may come from elsewhere."""
+    """Build the typer option for a setting.
+
+    An omitted option is None, so that the environment or a file can supply the value.
+    """
     kind, _, choices = setting.kind.partition("choice:")
     help_text = setting.help
     if choices:

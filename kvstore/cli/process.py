@@ -20,11 +20,14 @@ def load_structlog() -> None:
 
 
 def end(code: int) -> NoReturn:
-    """Exit without interpreter shutdown, which frees every object and takes as long as a short command."""
+    """Exit without the interpreter's shutdown.
+
+    The shutdown frees every object, which takes as long as running a short command.
+    """
     try:
         for stream in (sys.stdout, sys.stderr):
             if stream is not None:  # None if the shell closed the stream
                 stream.flush()
     except (OSError, ValueError):
-        sys.exit(code)  # the interpreter's shutdown reports the error
+        sys.exit(code)  # a normal exit lets Python report the failed flush
     os._exit(code)

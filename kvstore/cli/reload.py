@@ -1,6 +1,6 @@
 """`kvstore worker --reload`: restart the process when the source code changes.
 
-It polls, because file system events do not cross into containers or network mounts reliably.
+The files are polled, because file system events are not reliable in containers or on network mounts.
 """
 
 import os
@@ -19,8 +19,9 @@ log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.5
-IGNORED: Final = ("__pycache__", "node_modules", "site-packages")  # hidden directories are ignored too
-_DIRECTORY: Final = os.getcwd()  # a task may change the current directory
+# Directories that are not watched, besides hidden ones.
+IGNORED: Final = ("__pycache__", "node_modules", "site-packages")
+_DIRECTORY: Final = os.getcwd()  # saved at startup, because a task may change the current directory
 
 
 @final

@@ -90,7 +90,7 @@ def worker(
     sources = Sources() if reload else None
     found = _find(app) if sources is None else sources.restart_on_error(partial(_find, app))
     worker_log.enable()
-    found.around_worker(worker_log.enable)  # registered last, because other hooks may configure logging too
+    found.around_worker(worker_log.enable)  # registered last, because the app's hooks may disable loggers too
     if endpoints:
         found.endpoints = endpoints
     made = Worker(
@@ -117,7 +117,7 @@ def _find(where: str) -> "App":
     sys.path.insert(0, os.getcwd())
     try:
         found: Any = getattr(importlib.import_module(module), name or "app", None)
-    except SystemExit as error:  # otherwise the worker would exit silently, perhaps with code 0
+    except SystemExit as error:  # if not caught, this would exit the worker silently, perhaps with code 0
         raise ImportError(f"sys.exit({error.code!r}) was called while {module} was being imported") from error
     except ModuleNotFoundError as error:
         if error.name != module:

@@ -29,7 +29,7 @@ def set_up(level: str | None, package: str) -> object:
     """
     _buffer_lines("stdout")
     _buffer_lines("stderr")
-    logs.set_up(level or "info", "auto", with_caller=False)  # finding the caller is too slow for `JsonLines`
+    logs.set_up(level or "info", "auto", with_caller=False)  # `JsonLines` omits the caller too: finding it is too slow
     if level is None:
         logging.getLogger("kvstore").setLevel(logging.NOTSET)  # so that the app's level for the root logger applies
     label_records()
@@ -69,10 +69,12 @@ def _is_printed_by_app(record: logging.LogRecord, ours: logging.Handler) -> bool
 
 
 def _yield_to_basic_config(handler: logging.Handler) -> None:
-    """Let `basicConfig`, which does nothing if the root logger has a handler, replace the worker's handler.
+    """Make a call of `logging.basicConfig` replace the worker's handler.
 
-    Adding that handler only after the app's import would not do: a `logging.info` during the import would then choose
-    the format, and a `basicConfig` in a hook would still be ignored.
+    Normally the call does nothing if the root logger has a handler.
+
+    It is not enough to add the worker's handler after the app is imported. A `logging.info` during the import would
+    then choose the format, and a `basicConfig` in a hook would still be ignored.
     """
     basic_config = logging.basicConfig
 
@@ -87,13 +89,13 @@ def _yield_to_basic_config(handler: logging.Handler) -> None:
 def _buffer_lines(name: str) -> None:
     """Make a standard stream line-buffered.
 
-    With more buffering, output is late, and is lost if a task is killed. With none, the lines of threads are
-    interleaved.
+    A block-buffered stream shows output late, and loses it if a task is killed. An unbuffered stream mixes up the lines
+    of different threads.
     """
     stream = getattr(sys, name)
     if not isinstance(stream, io.TextIOWrapper):
         return
-    if isinstance(stream.buffer, io.FileIO):  # as with PYTHONUNBUFFERED
+    if isinstance(stream.buffer, io.FileIO):  # the stream is unbuffered, as with PYTHONUNBUFFERED
         stream = open(stream.fileno(), "w", encoding=stream.encoding, errors=stream.errors, closefd=False)  # noqa: SIM115
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
@@ -108,7 +110,10 @@ def enable() -> None:
 
 
 def fast_logger(configuration: object) -> Any:
-    """Return a `JsonLines`, or None if the log has another format: on a terminal, or if the app configures logging."""
+    """Return a `JsonLines` logger, or None if the log has another format.
+
+    The format differs if stderr is a terminal, or if the app has configured logging.
+    """
     is_standard = configuration == _configuration() and not sys.stderr.isatty()
     return JsonLines() if is_standard else None
 
@@ -121,9 +126,9 @@ def _configuration() -> object:
 
 @final
 class JsonLines:
-    """Writes info lines directly to stderr.
+    """Writes info lines directly to stderr, bypassing structlog and `logging`.
 
-    Two lines that go through structlog and `logging` take as much time as a very short task.
+    Logging two lines through those libraries takes as long as running a very short task.
     """
 
     def __init__(self) -> None:
@@ -148,5 +153,5 @@ class JsonLines:
         line = (
             f'{self._prefix}.{microseconds:06}Z", "logger": "{LOGGER}", "msg": "{message}", {json.dumps(fields)[1:]}\n'
         )
-        with suppress(OSError, ValueError):  # a closed log must not fail tasks
+        with suppress(OSError, ValueError):  # a closed stderr must not make tasks fail
             sys.stderr.write(line)

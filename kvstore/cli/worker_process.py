@@ -21,16 +21,17 @@ from kvstore.tasks.attempt.signals import on_stop_signals
 P = ParamSpec("P")
 T = TypeVar("T")
 
-EXIT_SECONDS: Final = 5.0  # how long the exit waits for asyncio tasks and threads that tasks left behind
-CALLS_MAX: Final = min(32, (os.cpu_count() or 1) + 4)  # as in asyncio's own executor
+EXIT_SECONDS: Final = 5.0  # how long the exit waits for leftover asyncio tasks and threads
+CALLS_MAX: Final = min(32, (os.cpu_count() or 1) + 4)  # concurrent `to_thread` calls, as in asyncio's executor
 THREADS_MAX: Final = 1000
 
 
 @final
 class Threads(ThreadPoolExecutor):
-    """The executor behind `asyncio.to_thread`. Its limit counts only the calls that are still awaited.
+    """The executor behind `asyncio.to_thread`. Only calls that are still awaited count towards its concurrency limit.
 
-    In asyncio's default executor, a few calls that hang after their attempts have timed out block all later calls.
+    asyncio's default executor also counts calls that still hang after their task has timed out. A few such calls would
+    block all later calls.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -71,7 +72,7 @@ def run(app: App, worker: Worker, sources: Sources | None) -> int:
     if sources is not None and not (is_signalled or code):
         restart()
     if worker.has_running_threads or worker.abandoned or not _run_until_done(loop, _clean_up()).result():
-        _end(code)  # Python would wait for ever for a function that hangs
+        _end(code)  # a normal exit would wait forever for a task function that hangs
     loop.close()
     watchdog = threading.Timer(EXIT_SECONDS, _end_despite_threads, [code])
     watchdog.daemon = True
@@ -92,7 +93,7 @@ def _end(code: int) -> NoReturn:
     try:
         end(code)
     finally:
-        os._exit(code)  # `end` leaves the exit to Python if a task has closed the standard streams
+        os._exit(code)  # `end` raises SystemExit instead of exiting if a task has closed stdout or stderr
 
 
 def _exit_code(working: "asyncio.Task[None]") -> int:
@@ -111,7 +112,8 @@ def _run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
     task = loop.create_task(work)
     task.add_done_callback(lambda _: loop.stop())
     while not task.done():
-        # asyncio leaves its loop if `sys.exit` is called in a callback or an asyncio task that a function has created.
+        # A task function may call `sys.exit` in a callback or an asyncio task. That stops the event loop, so run it
+        # again.
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
     return task

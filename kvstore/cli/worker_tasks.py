@@ -1,7 +1,7 @@
-"""Limits `asyncio.all_tasks()`, when a task function calls it, to the asyncio tasks of that attempt.
+"""Makes `asyncio.all_tasks()` in a task function return only the asyncio tasks that the same attempt has created.
 
-Cancelling all asyncio tasks and waiting for them is a common way to clean up. Such code assumes that it has the event
-loop to itself, and would otherwise cancel the worker and the other attempts.
+Programs often clean up by cancelling all asyncio tasks and waiting for them. Such code assumes that it has the event
+loop to itself. Without this patch, it would cancel the worker and the other attempts.
 """
 
 import asyncio
@@ -38,7 +38,8 @@ def _context(task: "asyncio.Task[Any]") -> Context:
 def _is_ours(task: "asyncio.Task[Any]") -> bool:
     """Return whether kvstore or grpc started the asyncio task.
 
-    The client starts such tasks on demand. They inherit one attempt's context, but serve all attempts.
+    The client starts background tasks on demand. They inherit the context of the attempt that first needed them, but
+    they serve all attempts.
     """
     coroutine = task.get_coro()
     frame = getattr(coroutine, "cr_frame", None)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 LOG: Final = "log"
-CURRENT: Final = "CURRENT"  # names the directory of the state; missing in an older layout
+CURRENT: Final = "CURRENT"  # the file that names the state's directory; older data directories lack it
 STATE: Final = "state"
 LOCK: Final = "LOCK"
 
@@ -26,7 +26,7 @@ def log_directory(path: Path) -> Path:
 def state_directory(path: Path) -> Path:
     """Return the current state's directory, given that directory or the data directory. Raises NotThere."""
     current = path / CURRENT
-    if current.is_file() and not any(path.glob("MANIFEST-*")):  # RocksDB has a file of that name too
+    if current.is_file() and not any(path.glob("MANIFEST-*")):  # a RocksDB directory has its own CURRENT file
         return path / current.read_text().split()[-1]
     for candidate in (path / STATE, path):
         if candidate.is_dir() and any(candidate.glob("MANIFEST-*")):

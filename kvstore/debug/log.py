@@ -24,7 +24,7 @@ def open_log(path: Path) -> LogImage:
 
 
 def summary(image: LogImage) -> dict[str, Any]:
-    """Return the state that a member would start with."""
+    """Return the Raft state that a member would load from this log at startup."""
     state = image.hard_state
     return {
         "path": str(image.path),
@@ -54,7 +54,7 @@ def entries(image: LogImage, low: int, high: int, show_values: bool) -> Iterator
 
 
 def records(image: LogImage, low: int, high: int) -> Iterator[dict[str, Any]]:
-    """Yield all records with an index from `low` to `high`, in the order in which they were written."""
+    """Yield the log's on-disk records with an index from `low` to `high`, in the order in which they were written."""
     for record in image.records():
         if low <= record.index <= high:
             yield _record(record)

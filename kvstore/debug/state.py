@@ -1,4 +1,4 @@
-"""Reads a member's store: positions, members, leases, keys, and how many rows of each kind there are."""
+"""Reads a member's store: applied index, revisions, members, leases, keys, and the number of rows of each kind."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -17,7 +17,7 @@ from kvstore.state.prefix_quotas import prefix_bounds
 
 __all__ = ["StoreError", "keys", "open_state", "rows", "summary"]
 
-KINDS: Final = {  # by the first byte of a row
+KINDS: Final = {  # the name of each kind of row, by the first byte of the row's key
     schema.LATEST: "latest (live keys)",
     schema.VERSION: "versions",
     schema.EVENT: "events (history)",
@@ -39,7 +39,7 @@ def open_state(path: Path) -> MvccStore:
     """Open the store at `path` read-only. The caller closes it. Raises NotThere or StoreError."""
     directory = state_directory(path)
     if is_in_use(directory):
-        # RocksDB deletes files while it runs, and the newest changes are in the member's memory only.
+        # A running member's RocksDB may delete files at any time, and its newest changes are only in memory.
         raise NotThere(f"a member is running on {directory}: stop it first, or print a copy of the directory")
     return MvccStore.open(directory, StoreOptions(engine=partial(Engine, read_only=True)))
 

@@ -44,9 +44,10 @@ def parse_point(text: str, now: datetime) -> int | datetime:
 
 
 def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
-    """Parse a point in time into a client keyword argument: `from_revision` or `from_time` if `name` is "from_".
+    """Parse a revision or a time into a client keyword argument: `from_revision` or `from_time` if `name` is "from_".
 
-    is_state: the "from_" point selects a state, so it includes all changes of that time. Otherwise it starts a range.
+    is_state: True if a "from_" time selects the state after all changes made at that time. By default, a "from_" time
+    starts a range of changes.
     """
     if not text:
         return {}
@@ -126,7 +127,7 @@ def _ttl_setting(ttl: float | None, user: str) -> str:
 
 
 def iso_time(time_ns: int) -> str:
-    """Format a timestamp in UTC, with microsecond precision. A time of 0 is unknown."""
+    """Format a timestamp in UTC, with microsecond precision. A timestamp of 0 is shown as "unknown"."""
     if not time_ns:
         return "unknown"
     moment = datetime.fromtimestamp(time_ns // 10**9, UTC).replace(microsecond=time_ns // 1000 % 10**6)

@@ -1,4 +1,4 @@
-"""Shared by export, import and make-mirror: reading keys with their TTLs, and protecting the store's own keys."""
+"""Helpers for export, import and make-mirror: they read keys with their TTLs, and skip messages and offsets."""
 
 import sys
 import time
@@ -13,7 +13,7 @@ from kvstore.common.reserved import is_internal
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-PAGE_BYTES: Final = 4 * 1024 * 1024  # target size, estimated from the previous page
+PAGE_BYTES: Final = 4 * 1024 * 1024  # target size of a page of keys; estimated from the previous page's key sizes
 PAGE_KEYS_MAX: Final = 1000
 PAGE_KEYS_FIRST: Final = 16
 TXN_OPS: Final = 128  # the server's default --max-txn-ops
@@ -29,14 +29,14 @@ class Warnings:
     printed: set[str] = field(default_factory=set)
 
     def __call__(self, text: str, place: str = "") -> None:
-        """Print each warning once, with the first place to which it applies."""
+        """Print a warning unless it was printed before. `place` names the key or line that caused it."""
         if text not in self.printed:
             self.printed.add(text)
             print(f"warning: {text}" + (f" (first at {place})" if place else ""), file=sys.stderr)
 
 
 def is_protected(key: bytes, *prefixes: bytes) -> bool:
-    """Return whether the key holds a message or an offset, and none of the prefixes names such keys explicitly."""
+    """Return whether to skip the key: it holds a message or an offset, and no prefix selects such keys explicitly."""
     return is_internal(key) and not any(is_internal(prefix + b"/") for prefix in prefixes)
 
 

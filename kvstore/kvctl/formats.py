@@ -22,7 +22,7 @@ _ESCAPES: Final = {
     '"': '\\"',
     "\\": "\\\\",
 }
-_BYTE_ESCAPED: Final = range(0xDC80, 0xDD00)  # what "surrogateescape" makes of a byte that is not UTF-8
+_BYTE_ESCAPED: Final = range(0xDC80, 0xDD00)  # the code points to which "surrogateescape" maps invalid UTF-8 bytes
 
 
 def write(*parts: bytes | str) -> None:
@@ -84,7 +84,7 @@ def present(**fields: Any) -> dict[str, Any]:
 
 def write_json(value: Any) -> None:
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
-    # Go's encoder escapes these for HTML.
+    # Go's JSON encoder escapes these characters for HTML, so etcdctl prints them escaped.
     for char in "<>&\u2028\u2029":
         text = text.replace(char, f"\\u{ord(char):04x}")
     write(text)

@@ -170,7 +170,8 @@ class SubcommandWithGroup(Command):
 
 
 def build() -> Group:
-    # Typer needs its completion options to answer a shell. Users have `kvctl completion` instead.
+    # Typer serves a shell's completion request only if its completion options are on. They are off for users, who have
+    # `kvctl completion` instead.
     completing = "_KVCTL_COMPLETE" in os.environ
     app = typer.Typer(cls=Group, add_completion=completing, no_args_is_help=True, context_settings=_SETTINGS)
     app.callback(help=f"The command-line client for kvstore and etcd clusters.\n\n{EXIT_CODES_HELP}")(root_options)
@@ -224,7 +225,7 @@ def main() -> NoReturn:
         # A usage error, such as an unknown option or a missing argument.
         context = getattr(error, "ctx", None)
         path = context.command_path if context else "kvctl"
-        # A group without a subcommand has no message: its help has already been printed.
+        # The message is empty if a group was run without a subcommand, because its help has already been printed.
         text = error.format_message().rstrip(".")
         code = report(usage(f"{text}; see `{path} --help`")) if text else ExitCode.USAGE
     except typer.Abort:
@@ -232,5 +233,5 @@ def main() -> NoReturn:
     end(code or 0)
 
 
-if __name__ == "__main__":  # where the script is not installed: python -m kvstore.kvctl.main
+if __name__ == "__main__":  # `python -m kvstore.kvctl.main` works even if the script is not installed
     main()

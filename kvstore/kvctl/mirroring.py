@@ -1,7 +1,8 @@
 """Replicates keys and their TTLs to another cluster.
 
-Renewing a TTL makes no watch event, so the mirror polls the TTLs that it has copied. A copy always has enough time left
-to last until the next poll. It is normally removed by the source's delete, and by its own TTL once the mirror stops.
+Renewing a TTL causes no watch event, so the mirror polls the source for the TTLs that it has copied. A copied key
+always gets a TTL that lasts until the next poll. The copy is normally deleted when the mirror replicates the source's
+delete. If the mirror has stopped, the copy expires by its own TTL.
 """
 
 import asyncio
@@ -20,16 +21,19 @@ from kvstore.kvctl.formats import quote
 TXN_BYTES_MAX: Final = 512 * 1024
 RETRY_SECONDS: Final = 1.0
 REFRESH_SECONDS: Final = 5.0
-REFRESH_KEYS: Final = 5000  # TTLs per poll, taken round-robin, in addition to those that are about to expire
+REFRESH_KEYS: Final = 5000  # each poll reads this many TTLs round-robin, plus all that are about to expire
 TTL_SECONDS_MIN: Final = 30.0
-DRIFT_SECONDS: Final = 1.0  # two readings of one deadline differ by the latency of the requests
+DRIFT_SECONDS: Final = 1.0  # a smaller change of an expiry time is request latency, not a renewal
 
 R = TypeVar("R")
-Change = tuple[int, KeyValue, bool]  # the revision, the key in the source, and whether it was put or deleted
+Change = tuple[int, KeyValue, bool]  # the revision, the source's key-value, and True for a put or False for a delete
 
 
 class Mirror:
-    """Writes changes strictly in order, so retrying a write is idempotent."""
+    """Copies changes from the source cluster to the target.
+
+    Changes are written strictly in order, so retrying a write is safe.
+    """
 
     def __init__(
         self, source: Client, target: Client, prefix: bytes, target_prefix: bytes, ops_max: int, ttls: bool = True
@@ -102,7 +106,8 @@ class Mirror:
         def operation(key: bytes, value: bytes | None) -> txn.AnyRequest:
             if value is None:
                 return txn.delete(self._renamed(key))
-            # A key that is gone at the source may have had a TTL, and the mirror may stop before it copies the delete.
+            # A key that is missing from `deadlines` is already gone at the source, and may have had a TTL. Its copy
+            # gets a short TTL, in case the mirror stops before it copies the delete.
             ttl = _ttl(deadlines[key]) if key in deadlines else TTL_SECONDS_MIN
             return txn.put(self._renamed(key), value, ttl=ttl if self._ttls else None)
 
@@ -122,7 +127,7 @@ class Mirror:
             self._track(key, None if value is None else deadlines.get(key))
 
     async def refresh(self) -> None:
-        """Copy the renewals of the TTLs that are about to expire, and of those that were polled longest ago."""
+        """Poll the source's TTLs that are about to expire or were polled longest ago, and copy any renewals."""
         soon = time.time() + TTL_SECONDS_MIN
         keys = [key for key, deadline in self._deadlines.items() if deadline < soon]
         keys += islice((key for key, deadline in self._deadlines.items() if deadline >= soon), REFRESH_KEYS)
@@ -149,7 +154,11 @@ class Mirror:
                 await self._revive(key, deadlines)
 
     async def _revive(self, key: bytes, deadlines: dict[bytes, float | None]) -> None:
-        """Write a key again if its copy expired during an outage. The watch copies newer values, to keep the order."""
+        """Write a key to the target again, after its copy expired during an outage.
+
+        If the source has a value that the watch has not copied yet, nothing is written. The watch copies that value
+        later, so that changes stay in order.
+        """
         for kv in (await _retried("source", lambda: self._source.get(key))).kvs:
             if kv.mod_revision <= self._revision:
                 await self._write({key: kv.value}, deadlines)

@@ -46,7 +46,10 @@ def header_json(header: Header) -> dict[str, Any]:
 
 
 def response_json(header: Header, **fields: Any) -> dict[str, Any]:
-    """Return the header and the fields that are not empty. Go prints even the empty header of a nested txn."""
+    """Return the header and the non-empty fields.
+
+    A nested txn has an empty header, which is included because etcdctl prints it too.
+    """
     return {"header": header_json(header), **present(**fields)}
 
 
@@ -231,7 +234,7 @@ def watch_simple(response: WatchResponse) -> None:
         if event.prev_kv is not None:
             kv_simple(event.prev_kv)
         kv_simple(event.kv)
-        if event.expired:  # stdout stays as etcdctl prints it
+        if event.expired:  # reported on stderr, so that stdout matches etcdctl's
             say(f"{quote(event.kv.key)} has expired")
 
 

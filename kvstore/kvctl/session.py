@@ -115,7 +115,10 @@ class Session:
         return f"{error.message} ({found})" if found else error.message
 
     async def _diagnose(self, url: str) -> str:
-        """Return what is wrong with an endpoint, or "". A member serves the status request even without a leader."""
+        """Return what is wrong with an endpoint, or "".
+
+        This uses the status request, which a member serves even without a leader.
+        """
         from kvstore.pb.rpc_pb2 import StatusRequest
         from kvstore.pb.rpc_pb2_grpc import MaintenanceStub
         from kvstore.rpc import ChannelOptions, make_channel
@@ -127,7 +130,7 @@ class Session:
             return "" if status.leader else f"{url} has no leader"
         except TimeoutError:
             return f"{url} does not respond"
-        except Exception as error:  # a gRPC error; kvctl does not import grpc
+        except Exception as error:  # a gRPC error, whose class kvctl does not import
             details: str = getattr(error, "details", str)()
             return details.partition(_REASON)[2]  # empty if the member did respond
         finally:
@@ -180,7 +183,7 @@ def subcommand(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 @contextmanager
 def ungrouped() -> Iterator[None]:
-    """Raise the first error of a task group in place of the group, so that it is reported like any other."""
+    """Raise the first error of an ExceptionGroup, so that a task group's failure is reported like any other."""
     try:
         yield
     except BaseExceptionGroup as group:

@@ -18,7 +18,7 @@ class WriteOut(StrEnum):
     FIELDS = "fields"
 
 
-ENVIRONMENT_PREFIXES: Final = ("ETCDCTL_", "KVCTL_")  # the last one takes precedence
+ENVIRONMENT_PREFIXES: Final = ("ETCDCTL_", "KVCTL_")  # KVCTL_ overrides ETCDCTL_
 _option: Final = partial(Setting, panel="Global options")
 OPTIONS: Final = {
     setting.flag: setting
@@ -86,7 +86,7 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
     user, password = values.text("user"), values.text("password")
     if password and not user:
         raise values.error("password", "also requires --user")
-    if not password:  # NAME:PASSWORD; with --password, a colon belongs to the name, as in etcdctl
+    if not password:  # --user may be NAME:PASSWORD, but only without --password, as in etcdctl
         user, _, password = user.partition(":")
     return Settings(
         endpoints=endpoints,

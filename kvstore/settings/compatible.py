@@ -22,9 +22,9 @@ def _unsupported(flag: str, kind: str, *accepts: str, instead: str = "") -> Sett
 
 
 def _ignored(flag: str, kind: str = "text", *accepts: str) -> Setting:
-    """Define an ignored flag.
+    """Define a flag that is accepted but ignored.
 
-    `accepts` lists the values that need no note in the log. For a boolean flag, the default is "false".
+    `accepts` lists the values that need no note in the log. For a boolean flag, `accepts` defaults to "false".
     """
     anyway = accepts or (("false",) if kind == "bool" else ())
     return Setting(flag, kind, "", "Accepted, but ignored.", OTHER, accepts=anyway, ignored=True)
@@ -38,7 +38,7 @@ COMPATIBLE: Final = [
     # Between releases, etcd has added or removed the prefix experimental-.
     _alias("max-learners", "int", "experimental-max-learners"),
     _alias("experimental-snapshot-catchup-entries", "int", "snapshot-catchup-entries"),
-    _alias("experimental-snapshot-catch-up-entries", "int", "snapshot-catchup-entries"),  # the name in etcd's file
+    _alias("experimental-snapshot-catch-up-entries", "int", "snapshot-catchup-entries"),  # its YAML spelling in etcd
     _alias("experimental-watch-progress-notify-interval", "duration", "watch-progress-notify-interval"),
     _alias("compact-hash-check-time", "duration", "experimental-compact-hash-check-time"),
     _alias("corrupt-check-time", "duration", "experimental-corrupt-check-time"),
@@ -49,9 +49,10 @@ COMPATIBLE: Final = [
     _alias("experimental-distributed-tracing-service-name", "text", "distributed-tracing-service-name"),
     _alias("experimental-distributed-tracing-instance-id", "text", "distributed-tracing-instance-id"),
     Setting("feature-gates", "text", "", "etcd 3.6's feature gates, such as LeaseCheckpoint=true.", OTHER),
-    _ignored("client-cert-file"),  # etcd's gateway connects to its own server; kvstore's needs no connection
+    _ignored("client-cert-file"),  # etcd's gateway uses it to dial its own server; kvstore's gateway does not dial
     _ignored("client-key-file"),
-    _ignored("skip-client-san-verification", "bool", "false", "true"),  # meaningless in the file's client section
+    # This key comes from the YAML file's client section, where it has no meaning.
+    _ignored("skip-client-san-verification", "bool", "false", "true"),
     _unsupported("wal-dir", "text"),
     _unsupported("enable-v2v3", "text"),
     _unsupported("proxy", "text", "off", "false"),  # YAML reads off as false
@@ -59,12 +60,12 @@ COMPATIBLE: Final = [
         _unsupported(flag, "text", instead=_INSTEAD_OF_DISCOVERY)
         for flag in ("discovery", "discovery-proxy", "discovery-endpoints", "discovery-token")
     ],
-    _ignored("experimental-enable-lease-checkpoint-persist", "bool"),  # always done
-    _ignored("enable-v2", "bool"),  # test suites pass it to every etcd; there is no v2 API
+    _ignored("experimental-enable-lease-checkpoint-persist", "bool"),  # kvstore always persists checkpoints
+    _ignored("enable-v2", "bool"),  # accepted because test suites pass it to every etcd; kvstore has no v2 API
     _ignored("logger", "text", "zap"),
     _ignored("log-outputs", "text", "default", "stderr"),
     _ignored("discovery-insecure-transport", "bool", "true"),
-    _ignored("socket-reuse-address", "bool", "false", "true"),  # always done
+    _ignored("socket-reuse-address", "bool", "false", "true"),  # kvstore always sets SO_REUSEADDR
     *[
         _ignored(flag, "bool")
         for flag in (  # etcd ignores them, too
@@ -93,7 +94,7 @@ COMPATIBLE: Final = [
             "experimental-stop-grpc-service-on-defrag",
             "experimental-txn-mode-write-with-shared-buffer",
             "memory-mlock",
-            "socket-reuse-port",  # a second member on the same port fails to start
+            "socket-reuse-port",  # kvstore never shares a port: a second member on it fails to start
             "unsafe-no-fsync",  # kvstore always syncs, which is safer
         )
     ],
@@ -150,7 +151,7 @@ COMPATIBLE: Final = [
     ],
 ]
 
-# etcd 3.6's feature gates and the flags that they stand for; "": the gate has no effect.
+# Maps etcd 3.6's feature gates to the equivalent flags. "" means that the gate has no effect.
 GATES: Final = {
     "AllAlpha": "",
     "AllBeta": "",
@@ -165,7 +166,8 @@ GATES: Final = {
     "TxnModeWriteWithSharedBuffer": "",
 }
 
-# The sections of etcd's YAML file. A key in them is the flag with this prefix, except for the keys in FILE_KEYS.
+# Maps the sections of etcd's YAML file to flag prefixes. A key's flag is its section's prefix plus the key, unless
+# FILE_KEYS lists the key.
 FILE_SECTIONS: Final = {
     "client-transport-security": "",
     "peer-transport-security": "peer-",

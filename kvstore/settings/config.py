@@ -35,14 +35,15 @@ from kvstore.settings.values import (
 )
 
 MEMBER_NAME_MAX: Final = 256
-GRPC_OVERHEAD_BYTES: Final = 512 * 1024  # how much larger a message may be than a request
+GRPC_OVERHEAD_BYTES: Final = 512 * 1024  # how far a gRPC message may exceed --max-request-bytes
 SNAPSHOT_PACE_MIN: Final = 64 * 1024  # bytes per second; at a lower rate a snapshot would never finish
 STORE_CACHE_BYTES_MIN: Final = 1 << 20  # a lower number was probably meant as megabytes
 STORE_OPEN_FILES_MIN: Final = 20  # RocksDB's minimum
 HEARTBEATS_PER_ELECTION: Final = 5  # etcd's rule: an election timeout is at least this many heartbeats
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
 ANYWHERE: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
-PROGRESS_SECONDS: Final = 600.0  # interval of watch progress notifications; as in etcd, 0 also selects it
+# The default interval of watch progress notifications; as in etcd, 0 means this default.
+PROGRESS_SECONDS: Final = 600.0
 _NO_UNIX_PEERS: Final = "does not work with unix:// peer URLs; use --initial-cluster"
 
 
@@ -50,7 +51,7 @@ _NO_UNIX_PEERS: Final = "does not work with unix:// peer URLs; use --initial-clu
 class Discovery:
     """Settings for discovering members through DNS SRV records."""
 
-    domain: str = ""  # "": not used
+    domain: str = ""  # "" turns SRV discovery off
     name: str = ""  # the cluster's name, if the domain has several clusters
     dns: str = ""  # the DNS server; "" uses the system's resolvers
 
@@ -71,43 +72,45 @@ class ServerConfig:
     data_dir: Path = Path("default.kvstore")
     listen_client_urls: tuple[str, ...] = (LOCAL_CLIENT,)
     listen_peer_urls: tuple[str, ...] = (LOCAL_PEER,)
-    listen_client_http_urls: tuple[str, ...] = ()  # HTTP/1.1 only; listen_client_urls then serve gRPC only
+    listen_client_http_urls: tuple[str, ...] = ()  # these serve HTTP/1.1; if set, listen_client_urls serve only gRPC
     listen_metrics_urls: tuple[str, ...] = ()
-    enable_grpc_gateway: bool = True  # /v3/ over HTTP
-    enable_ui: bool = True  # /ui/, which needs /v3/
+    enable_grpc_gateway: bool = True  # serve the JSON API under /v3/
+    enable_ui: bool = True  # serve the web UI under /ui/, which needs the JSON API
     enable_grpc_reflection: bool = False
     cors: frozenset[str] = frozenset()  # origins whose web pages may use the HTTP API; "*" allows all
-    host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are answered without TLS
+    host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are accepted on ports without TLS
     relays: int = 0
-    rpc: str = ""  # one of kvstore.rpc.FRONTS; "": its default
+    rpc: str = ""  # the gRPC implementation, one of kvstore.rpc.FRONTS; "" selects the default
     client_tls: TlsFiles | None = None
     peer_tls: TlsFiles | None = None
     advertise_client_urls: tuple[str, ...] = (LOCAL_CLIENT,)
     initial_advertise_peer_urls: tuple[str, ...] = (LOCAL_PEER,)
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = (("default", (LOCAL_PEER,)),)
-    initial_cluster_given: bool = False  # given by the user, so it is compared with an existing data directory
+    # True if the user set the initial cluster or its token. An existing data directory is then compared with them.
+    initial_cluster_given: bool = False
     initial_cluster_state: str = "new"
     force_new_cluster: bool = False
-    join: tuple[str, ...] = ()  # peer URLs of members; if set, initial_advertise_peer_urls may be empty
+    join: tuple[str, ...] = ()  # peer URLs of the cluster to join; if set, initial_advertise_peer_urls may be empty
     join_token: str = field(default="", repr=False)  # from `kvctl member invite`
     zone: str = ""  # members in the same zone tend to fail together
     discovery: Discovery = Discovery()
-    bootstrap_expect: int = 0  # the number of members that bootstrap the cluster, at the URLs of `join`
+    bootstrap_expect: int = 0  # how many members bootstrap the cluster together; `join` lists their URLs
     strict_reconfig_check: bool = True
     max_learners: int = 1
     vote_after: float = 0.0  # seconds that this member must keep up as a learner before promotion; 0: never
     learner_forwards: bool = False  # while this member is a learner, it serves clients as a follower does
-    demoted_forwards: bool = True  # the same for a learner that has been a voter
+    demoted_forwards: bool = True  # like learner_forwards, for a learner that was once a voter
     autopilot: bool = True
     voters_max: int = 7
     replace_after: float = 300.0  # seconds that a voter must be unreachable before it is replaced; 0: never
     initial_cluster_token: str = "etcd-cluster"
-    heartbeat_interval: int = 100  # milliseconds; also the length of a tick
+    heartbeat_interval: int = 100  # milliseconds; also the length of a Raft tick
     election_timeout: int = 1000  # milliseconds
     initial_election_tick_advance: bool = True
     pre_vote: bool = True
-    snapshot_count: int = 10_000  # log entries
-    snapshot_catchup_entries: int = 5000  # the retained log stays within this limit and the next
+    snapshot_count: int = 10_000  # log entries between flushes of the state to disk
+    # This field and the next limit the log that is kept for lagging members.
+    snapshot_catchup_entries: int = 5000
     snapshot_catchup_bytes: int = 64 << 20
     snapshot_bytes_per_second: int = 0  # 0: the default rate
     log_segment_bytes: int = 8 << 20  # the size of one file of the Raft log
@@ -141,13 +144,13 @@ class ServerConfig:
     log_level: str = "info"
     log_format: str = "auto"
     admin_socket: Path | None = None
-    failpoints: str = ""  # validated only when the process arms the failpoints
+    failpoints: str = ""  # not validated here, but when the process arms the failpoints
     raft_trace: Path | None = None
-    notes: tuple[str, ...] = ()  # settings without effect, to be logged once
+    notes: tuple[str, ...] = ()  # messages about settings that have no effect, to be logged once
 
     @property
     def request_timeout(self) -> float:
-        """The request timeout in seconds: as in etcd, 5 for the disk plus two election timeouts."""
+        """The request timeout in seconds. As in etcd, it is 5 seconds for the disk plus two election timeouts."""
         return 5.0 + 2 * self.election_timeout / 1000
 
     @property
@@ -165,7 +168,8 @@ def resolve(
 ) -> ServerConfig:
     """Resolve a member's settings from its command-line flags and the environment. Raises SettingsError.
 
-    `defaults` override the table's defaults. With `file_alone`, a --config-file replaces all other sources, as in etcd.
+    `defaults` override the defaults in `SETTINGS`. With `file_alone`, a --config-file replaces all other sources, as in
+    etcd.
     """
     environment = os.environ if environment is None else environment
     for flag in flags:
@@ -183,7 +187,8 @@ def resolve(
             notes.append(note)
     config = _build(Values(SETTINGS, found), notes)
     if "initial-cluster-token" in empty - found.keys():
-        # An old data directory may have been created with an empty token, so it is not compared with the default token.
+        # The file has an empty token, which means the default token. But an old data directory may have been created
+        # with the empty token itself, so skip the comparison with the data directory.
         return replace(config, initial_cluster_given=False)
     return config
 
@@ -201,9 +206,9 @@ def _add(found: Found, more: Found) -> None:
 
 
 def _take_file(found: Found, environment: Mapping[str, str], notes: list[str], *, alone: bool) -> set[str]:
-    """Add the settings from --config-file; with `alone`, drop all others.
+    """Add the settings from --config-file to `found`. With `alone`, drop the settings from all other sources.
 
-    Returns the keys that have no value in the file, which means the default.
+    Returns the keys that have no value in the file. Such a key leaves its setting at the default.
     """
     from kvstore.settings.file import read_file
 
@@ -217,7 +222,8 @@ def _take_file(found: Found, environment: Mapping[str, str], notes: list[str], *
         found.clear()
     for flag, (text, where) in file.items():
         counts, origin = found.get(flag, (text, where))
-        if counts != text and origin in environment:  # a variable is easily overlooked
+        # An environment variable that overrides the file is easy to overlook.
+        if counts != text and origin in environment:
             notes.append(f"{where} has no effect, because {origin} is set")
     _add(found, file)
     if "listen-client-urls" in file and "advertise-client-urls" not in found:
@@ -279,7 +285,10 @@ def _on_bootstrap(values: Values) -> str:
 
 
 def _log_retention(values: Values) -> float:
-    """Parse --backup-log-retention. It needs a unit, or a 7 that means days would keep only seven seconds."""
+    """Parse --backup-log-retention.
+
+    A unit is required, because a bare 7 that was meant as days would be read as seconds.
+    """
     flag = "backup-log-retention"
     text = values.text(flag)
     if text != "0" and re.fullmatch(r"[\d.]+", text):
@@ -427,7 +436,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         log_segment_bytes=values.integer("log-segment-bytes", 4096, 1 << 30),
         sync=values.text("sync"),
         max_txn_ops=values.integer("max-txn-ops", 1, 100_000),
-        max_delete_keys=values.integer("max-delete-keys", 0, 100_000),  # a larger count would block the event loop
+        max_delete_keys=values.integer("max-delete-keys", 0, 100_000),  # counting more keys would block the event loop
         max_response_memory_bytes=_zero_or_at_least(values, "max-response-memory-bytes", LIMIT_MIN),
         store_cache_bytes=_zero_or_at_least(values, "store-cache-bytes", STORE_CACHE_BYTES_MIN),
         store_open_files=_zero_or_at_least(values, "store-open-files", STORE_OPEN_FILES_MIN),
@@ -511,7 +520,7 @@ def _has_data(data_dir: Path) -> bool:
 def _initial_cluster(
     values: Values, name: str, peer_urls: tuple[str, ...], data_dir: Path
 ) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Return the members of a new cluster, sorted by name, after etcd's checks of this member's own entry."""
+    """Return the members of a new cluster, sorted by name. This member's own entry is validated as in etcd."""
     text = values.text("initial-cluster")
     if not text:
         return ((name, peer_urls),)
@@ -526,7 +535,7 @@ def _initial_cluster(
     if len(set(every_url)) != len(every_url):
         raise values.error("initial-cluster", "the list contains the same URL twice")
     if _has_data(data_dir):
-        members[name] = list(peer_urls)  # as in etcd, the list may be outdated once the member has data
+        members[name] = list(peer_urls)  # as in etcd, a member with data may have an outdated --initial-cluster
     if name not in members:
         raise values.error(
             "initial-cluster",

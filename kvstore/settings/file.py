@@ -1,7 +1,8 @@
 """Reads the YAML file of --config-file, in etcd's format: the keys are flag names.
 
-In etcd's file, a duration is a number of nanoseconds. A number too small to mean that is read as seconds, with a note
-in the log. A number in between is rejected, because its unit is ambiguous.
+In etcd's file, a duration without a unit is in nanoseconds. Here, only a number from NANOSECONDS_MIN up is read that
+way. A number below UNCLEAR_MIN is read as seconds, with a note in the log. A number in between is rejected, because its
+unit is ambiguous.
 """
 
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from kvstore.settings.compatible import FILE_KEYS, FILE_SECTIONS
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SECONDS_MAX, SettingsError, check_known
 
-NANOSECONDS_MIN: Final = SECONDS_MAX  # a tenth of a second; no setting can be shorter
+NANOSECONDS_MIN: Final = SECONDS_MAX  # a tenth of a second in nanoseconds; no setting can be shorter
 UNCLEAR_MIN: Final = 10**6  # a millisecond if read as nanoseconds, but twelve days if read as seconds
 
 
@@ -35,11 +36,12 @@ def read_file(path: Path, notes: list[str]) -> dict[str, tuple[str, str]]:
 def read_lines(path: Path, option: str) -> dict[str, object]:
     """Return the top-level mapping of a YAML file. `option` names the file in errors. Raises SettingsError."""
     try:
-        with path.open("rb") as file:  # YAML errors for a file object do not quote the line, which may be secret
+        # With a file object as input, PyYAML's errors do not quote the line, which may hold a secret.
+        with path.open("rb") as file:
             document = yaml.safe_load(file)
     except OSError as error:
         raise SettingsError(f"{option}: {path} cannot be read: {error.strerror}") from None
-    except (yaml.YAMLError, ValueError) as error:  # ValueError: an impossible date
+    except (yaml.YAMLError, ValueError) as error:  # PyYAML raises ValueError for an impossible date
         raise SettingsError(f"{option}: {path} is not YAML: {' '.join(str(error).split())}") from None
     if not isinstance(document, dict | None):
         raise SettingsError(f"{option}: {path} must contain `name: value` lines")
@@ -47,7 +49,10 @@ def read_lines(path: Path, option: str) -> dict[str, object]:
 
 
 def _keys(content: object, path: Path, prefix: str = "", section: str = "") -> Iterator[tuple[str, object, str]]:
-    """Yield (flag, value, origin) for each key. cert-file in peer-transport-security is --peer-cert-file."""
+    """Yield (flag, value, origin) for each key.
+
+    For example, cert-file in peer-transport-security is --peer-cert-file.
+    """
     if not isinstance(content, dict | None):
         raise SettingsError(f"{section.removesuffix(': ')} in {path} must contain `name: value` lines")
     for key, value in (content or {}).items():

@@ -15,7 +15,8 @@ from kvstore.settings.values import Values
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 YEARS_MAX: Final = 100
-GENERATED: Final = {"": "fixtures/client", "peer-": "fixtures/peer"}  # in the data directory, as in etcd
+# Where --auto-tls writes its certificates in the data directory, by flag prefix, as in etcd.
+GENERATED: Final = {"": "fixtures/client", "peer-": "fixtures/peer"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,14 +30,14 @@ class TlsFiles:
     cert_file: Path
     key_file: Path
     ca_file: Path | None = None
-    client_auth: bool = False  # the other side must present a certificate that is signed by ca_file ...
-    crl_file: Path | None = None  # ... and not revoked ...
-    allowed_names: tuple[str, ...] = ()  # ... with one of these common names ...
-    allowed_hosts: tuple[str, ...] = ()  # ... or one of these host names ...
-    of_its_address: bool = False  # ... and that names the address it connects from
+    client_auth: bool = False  # the other side must present a certificate that is signed by ca_file
+    crl_file: Path | None = None  # lists the revoked certificates, which are rejected
+    allowed_names: tuple[str, ...] = ()  # if set, the certificate must have one of these common names
+    allowed_hosts: tuple[str, ...] = ()  # if set, the certificate must have one of these host names
+    of_its_address: bool = False  # the certificate must name the address that the other side connects from
     dialing_cert_file: Path | None = None  # presented to peers instead of cert_file
     dialing_key_file: Path | None = None
-    generated_years: int = 0  # validity of a self-signed certificate; 0 if the user provides the certificate
+    generated_years: int = 0  # years for which a generated certificate is valid; 0 if the user provides one
     minimum: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
     maximum: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED
     ciphers: tuple[str, ...] = ()  # OpenSSL's names of the TLS 1.2 cipher suites
@@ -73,7 +74,7 @@ def tls_files(
     dialing = _pair(values, "peer-client-cert-file", "peer-client-key-file") if prefix else (None, None)
     if cert is None or key is None:
         return None
-    # As in etcd, a URL without TLS on a port with a certificate is only noted in the log.
+    # As in etcd, a URL without TLS is allowed although a certificate is set. It only causes a note in the log.
     notes += [
         f"--{flag}: {url} uses TLS because of --{cert_flag}, so its peers need an https:// URL for it"
         if prefix and url.startswith("http://")

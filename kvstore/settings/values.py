@@ -14,9 +14,9 @@ from kvstore.common.durations import parse_duration
 from kvstore.common.urls import peer_url_problem, unix_path, url_problem
 
 SECONDS_MAX: Final = 10**8  # three years: a larger number without a unit cannot mean seconds
-_INT_MAX: Final = 2**62  # the default upper bound; an error names it only if a value exceeds it
+_INT_MAX: Final = 2**62  # the default upper bound, which error messages mention only if a value exceeds it
 
-Found: TypeAlias = dict[str, tuple[str, str]]  # by flag: the text, and where it comes from
+Found: TypeAlias = dict[str, tuple[str, str]]  # maps a flag to its raw value and that value's origin
 
 
 class SettingsError(Exception):
@@ -30,7 +30,8 @@ class Setting:
     default: str
     help: str
     panel: str = ""  # the section of the help text that lists it
-    accepts: tuple[str, ...] | None = None  # None: the setting is supported; else only these values are accepted
+    # The values that an unsupported setting accepts; None for a supported setting.
+    accepts: tuple[str, ...] | None = None
     instead: str = ""  # what to use in place of an unsupported setting
     ignored: bool = False  # any value is accepted, and has no effect
     alias: str = ""  # the real flag, if this is only another name
@@ -38,7 +39,10 @@ class Setting:
 
 
 def variables(prefix: str, environment: Mapping[str, str]) -> Found:
-    """Map environment variables to flags: KVSTORE_DATA_DIR is data-dir. As in etcd, an empty variable is unset."""
+    """Map environment variables to flags, such as KVSTORE_DATA_DIR to data-dir.
+
+    As in etcd, an empty variable counts as unset.
+    """
     return {
         name.removeprefix(prefix).lower().replace("_", "-"): (text, name)
         for name, text in sorted(environment.items())

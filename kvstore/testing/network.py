@@ -35,7 +35,7 @@ class Network:
         self._ports: dict[str, dict[str, int]] = json.loads(self._request(""))
 
     def ports_for(self, name: str) -> dict[str, int]:
-        """Return the port through which this member reaches each other member."""
+        """Return, by member name, the relay port through which the member `name` reaches each other member."""
         return self._ports[name]
 
     def split(self, names: Iterable[str]) -> None:

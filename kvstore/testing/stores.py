@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final, Self, final
 
 PRESTARTED: Final = 4  # the number of stores kept ready, for tests that finish faster than a store starts
-MEMORY: Final = Path("/dev/shm")  # test data need not be durable, so tests do not wait for a disk
+MEMORY: Final = Path("/dev/shm")  # a RAM disk for the stores' data, so that tests do not wait for a real disk
 MEMORY_BYTES: Final = 1 << 30  # the free space required to use MEMORY
-GC_THRESHOLDS: Final = (10_000, 5, 5)  # with the default thresholds, collection takes a tenth of the startup time
+GC_THRESHOLDS: Final = (10_000, 5, 5)  # with Python's defaults, garbage collection is a tenth of the startup time
 
 
 @final
@@ -72,7 +72,8 @@ class Stores:
 
 def main() -> None:
     """Print the address of a new store for each line of stdin, until it is closed."""
-    from kvstore.embedded import Member  # the test process imports this module too, but needs no server
+    # Imported late, because the test process imports this module too and needs no server.
+    from kvstore.embedded import Member
 
     def start() -> Member:
         member = Member(heartbeat_interval="20", election_timeout="100")  # elects itself after one heartbeat

@@ -43,7 +43,7 @@ class Browser:
         """`folder` is where Chromium keeps its profile."""
         assert PROGRAM is not None
         self.requests: list[str] = []  # the URLs that pages have requested
-        self.complaints: list[str] = []  # errors on the console, such as those of the Content-Security-Policy
+        self.complaints: list[str] = []  # errors on the console, such as Content-Security-Policy violations
         self._number = 0
         self._process = subprocess.Popen(
             [PROGRAM, *FLAGS, f"--user-data-dir={folder}", "about:blank"],

@@ -29,7 +29,7 @@ def build_of(commit: str) -> Path:
     if not path.exists():
         part = path.with_suffix(f".{os.getpid()}")
         part.mkdir(parents=True)
-        top = git("rev-parse", "--show-toplevel").stdout.strip()  # ROOT may be the copy that `make build` makes
+        top = git("rev-parse", "--show-toplevel").stdout.strip()  # ROOT may be `make build`'s copy of the checkout
         archive = subprocess.run(
             ["git", "archive", commit, "raft", "kvstore"], cwd=top, capture_output=True, check=True
         )

@@ -22,13 +22,14 @@ CHECKER_PATHS = (
     *(f"tests/e2e/test_{name}.py" for name in ("history", "joining", "real_input", "snapshots", "upgrade")),
 )
 CHECKER_NAMES = re.compile(r"chaos|crash|differential|durab|failpoint|fuzz|kill|lineariz|model|random")
-# In other paths, a file's tests are checkers if the file generates random input or imports a history checker.
+# Outside CHECKER_PATHS, a file's tests are checkers if the file generates random input or imports a history checker.
 CHECKER_IMPORTS = re.compile(
     r"^(from|import) (hypothesis|random|raft\.testing\.sim"
     r"|tests\.(support\.(seed|consistency)|fuzz|jepsen|sim|properties))\b",
     re.MULTILINE,
 )
-# Any other skip fails in CI, so that a new test with a missing tool cannot go unnoticed.
+# In CI, a skip fails unless its reason begins with one of these prefixes. So a missing tool cannot disable a test
+# unnoticed.
 ALLOWED_SKIPS = ("not applicable: ", "machine limit: ")
 
 
@@ -39,8 +40,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
-    """Keep binary data out of test IDs. Archives contain timestamps, and xdist runs nothing if its workers'
-    IDs differ.
+    """Keep binary data out of test IDs.
+
+    An archive contains timestamps, so its ID would differ between xdist's workers, and xdist would then run no tests.
     """
     return argname if isinstance(val, bytes) and not val.decode("latin-1").isprintable() else None
 

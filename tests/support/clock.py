@@ -4,9 +4,9 @@ import time
 
 
 class StallFreeClock:
-    """Monotonic nanoseconds that leave out stalls of the process.
+    """A monotonic clock in nanoseconds that does not count the time during which the process is stalled.
 
-    A garbage collection or a busy machine would otherwise depose a leader in the middle of a test.
+    With a real clock, a garbage collection or a busy machine would depose a leader in the middle of a test.
     """
 
     def __init__(self, tick_ms: int) -> None:

@@ -68,9 +68,9 @@ class Member:
         self.peer_port = peer_port
         self.arguments: list[str] = []
         self.environment: dict[str, str] = {}
-        self.wrapper: list[str] = []  # put before the command, such as strace and its options
+        self.wrapper: list[str] = []  # words that precede the command, such as strace and its options
         self.program = PROGRAM
-        self.expected: list[str] = []  # error lines that contain one of these texts were provoked on purpose
+        self.expected: list[str] = []  # log errors that contain one of these texts are expected by the test
         self.process: subprocess.Popen[bytes] | Born | None = None
         self._log_start = 0
         self._channel: grpc.Channel | None = None
@@ -98,7 +98,10 @@ class Member:
             )
 
     def _network(self) -> str | None:
-        """Return the network namespace that the wrapper enters: "" without a wrapper, None for any other wrapper."""
+        """Return the network namespace that the wrapper enters.
+
+        The result is "" if there is no wrapper, and None if the wrapper is not `nsenter`.
+        """
         match self.wrapper:
             case []:
                 return ""
@@ -163,7 +166,8 @@ class Member:
             options = [
                 ("grpc.use_local_subchannel_pool", 1),
                 ("grpc.initial_reconnect_backoff_ms", 50),
-                ("grpc.min_reconnect_backoff_ms", 50 if self.tls is None else 1000),  # also limits the handshake
+                # gRPC also uses this value as the time limit of the handshake.
+                ("grpc.min_reconnect_backoff_ms", 50 if self.tls is None else 1000),
                 ("grpc.max_reconnect_backoff_ms", 200),
                 ("grpc.max_receive_message_length", -1),
             ]
@@ -236,8 +240,11 @@ class Cluster:
         program: list[str] | None = None,
         peer_ports: list[int] | None = None,
     ) -> None:
-        """`admin` gives each member an admin socket, for failpoints. `hosts` gives each an address other than loopback.
-        `program` is run with the flags in place of kvstore, for example an etcd.
+        """`admin` gives each member an admin socket, for failpoints.
+
+        `hosts` lists the members' addresses, by default loopback.
+
+        `program` is a command to run instead of kvstore, such as etcd. It gets the same flags.
         """
         ports, peer_ports = free_ports(size), peer_ports or free_ports(size)
         path.mkdir(parents=True, exist_ok=True)
@@ -426,7 +433,10 @@ def clean_environment() -> dict[str, str]:
 
 
 def transport_flags(transport: str) -> list[str]:
-    """Return the flags of a TLS member for an `--rpc` value or "relayed". grpcio cannot verify a peer's address."""
+    """Return the flags that make a TLS member use `transport`, which is an `--rpc` value or "relayed".
+
+    grpcio cannot check a peer's address against its certificate, so that check is turned off for grpcio.
+    """
     if transport == "relayed":
         return ["--relays=1"]
     return [f"--rpc={transport}", *(["--peer-skip-client-san-verification"] if transport == "grpcio" else [])]

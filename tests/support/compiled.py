@@ -1,8 +1,8 @@
-"""A pytest plugin that skips, in the compiled build, the tests that replace something inside a compiled module.
+"""A pytest plugin for the compiled build: it skips the tests that patch a compiled module.
 
 Compiled code calls its own functions directly and inlines its constants, so such a test would fail, or pass without
-testing anything. Uses of `monkeypatch.setattr` are detected. Other tests, such as those that pass a stub for a compiled
-class, have the marker `plain_only`.
+testing anything. The plugin detects uses of `monkeypatch.setattr`. Other such tests, for example those that pass a stub
+for a compiled class, need the marker `plain_only`.
 """
 
 import pkgutil

@@ -1,4 +1,4 @@
-"""One S3 bucket in memory on a loopback port, whose responses a test can replace. s3.py has a real server."""
+"""A fake S3 server with one in-memory bucket, whose responses a test can replace. For a real server, see s3.py."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -91,7 +91,8 @@ class FaultyS3(ThreadingHTTPServer):
         self.files: dict[str, bytes] = {}
         self.verbs: list[str] = []
         self.is_over = threading.Event()
-        self.fault: Callable[[Request], object] = lambda _: False  # returns true if it has handled the request
+        # This hook sees each request first, and returns true if it has responded.
+        self.fault: Callable[[Request], object] = lambda _: False
 
     def forbid(self, *verbs: str) -> None:
         self.fault = lambda request: request.verb in verbs and request.refuse(403, "AccessDenied")

@@ -12,7 +12,7 @@ from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parents[2]
 UV = Path(sys.prefix) / "bin" / "uv"
-START_SECONDS = 150.0  # longer than `kvstore local` itself waits
+START_SECONDS = 150.0  # longer than the startup timeout of `kvstore local` itself
 
 
 def run(*command: object, folder: Path) -> str:
@@ -31,7 +31,7 @@ def environment() -> dict[str, str]:
 
 def wheel(project: Path, folder: Path) -> Path:
     """Build a project's wheel from its sdist, and return the wheel's path."""
-    source = folder / "source"  # a copy, since a build leaves files in it
+    source = folder / "source"  # build from a copy, because a build leaves files in the source tree
     for name in ("kvstore", "raft", "deploy"):
         shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):

@@ -24,10 +24,11 @@ from typing import Any, NoReturn
 from kvstore.cli.process import load_structlog
 
 SEEDS = 3
-SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER: makes the forked processes children of the test process
+SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER: makes the test process adopt the forked processes
 CLONE_NEWNET = 0x40000000
 POLL_SECONDS = 0.005
-OF_THE_START = ("PYTHON", "LD_", "LC_", "LANG", "MALLOC_", "GRPC_")  # variables that are read at interpreter start
+# Prefixes of the variables that are read only when the interpreter starts.
+OF_THE_START = ("PYTHON", "LD_", "LC_", "LANG", "MALLOC_", "GRPC_")
 
 _nurseries: dict[tuple[int, str], "subprocess.Popen[bytes]"] = {}
 
@@ -68,7 +69,10 @@ class Born:
 
 
 def can_bear(environment: dict[str, str]) -> bool:
-    """Return whether a process with this environment can be forked, which needs equal startup variables."""
+    """Return whether the nursery can fork a process with this environment.
+
+    The variables that are read at interpreter start must equal this process's.
+    """
 
     def early(variables: Any) -> dict[str, str]:
         return {name: value for name, value in variables.items() if name.startswith(OF_THE_START)}
@@ -92,7 +96,7 @@ def bear(
     it to enter.
     """
     for file in (out, error):
-        file.touch()  # so that a reader need not wait for the child to create it
+        file.touch()  # so that the caller can read the file before the child has opened it
     order = {"tool": tool, "arguments": arguments, "environment": environment, "cwd": str(Path.cwd())}
     order["network"] = network
     order["files"] = [stdin, str(out), str(error)]
@@ -151,7 +155,7 @@ def _serve() -> dict[str, Any]:
             os.write(tell, b"%d\n" % child)
             os._exit(0)
         os.close(tell)
-        os.waitpid(between, 0)  # now the child is reparented to the test process
+        os.waitpid(between, 0)  # once the intermediate process has exited, the test process adopts the child
         sys.stdout.buffer.write(os.read(told, 20))
         sys.stdout.buffer.flush()
         os.close(told)
@@ -203,13 +207,13 @@ def import_all(tool: str) -> None:
         import kvstore.server.lag
         import kvstore.services
 
-        "a.b".encode("idna")  # this codec is otherwise imported when a socket first gets an address
+        "a.b".encode("idna")  # preloads the codec that a socket imports when it first gets an address
 
         return
     importlib.import_module("typer._adapters")
     import pydantic
 
-    pydantic.TypeAdapter(int)  # the first TypeAdapter scans all installed packages for plugins
+    pydantic.TypeAdapter(int)  # done before forking: the first TypeAdapter scans all packages for plugins
     if tool == "kvstore restore":
         import kvstore.cli.commands
         import kvstore.cli.progress

@@ -10,9 +10,9 @@ from itertools import count
 from typing import Final
 
 _FIRST: Final = 12_000
-_SPAN: Final = 5_000  # ports per worker; four workers end at 32,000, below Linux's ephemeral range at 32,768
+_SPAN: Final = 5_000  # ports per worker; four ranges end at 32,000, and Linux's ephemeral ports begin at 32,768
 _WORKER: Final = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
-_next = count(os.getpid() * 101)  # a concurrent test run starts at a different port
+_next = count(os.getpid() * 101)  # depends on the PID, so that concurrent test runs start at different ports
 
 
 def free_ports(number: int) -> list[int]:

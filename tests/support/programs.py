@@ -51,7 +51,7 @@ def program(tool: str) -> Iterator[Path]:
             [sys.executable, "-m", "tests.support.programs", address, tool],
             stdout=subprocess.PIPE,
             cwd=Path(__file__).parents[2],
-            start_new_session=True,  # without a terminal, a password prompt reads from stdin
+            start_new_session=True,  # detaches from the terminal, so that a password prompt reads stdin
         )
         try:
             assert serving.stdout is not None
@@ -97,7 +97,7 @@ def _serve(address: str, tool: str) -> None:
             os.kill(child, signal.SIGKILL)  # the caller was killed, so kill the tool too
             os._exit(0)
         _, status = os.waitpid(child, 0)
-        with suppress(BrokenPipeError):  # the caller was killed at the same moment
+        with suppress(BrokenPipeError):  # the caller was killed just as the tool exited
             connection.sendall(b"%d\n" % os.waitstatus_to_exitcode(status))
         os._exit(0)
     connection.close()

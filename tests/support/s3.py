@@ -35,7 +35,8 @@ def use_environment(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
 def wait_for_shipping_threads() -> None:
     """Wait until the log shipping threads are idle.
 
-    They outlive an embedded member, and would send their last requests to wherever the environment points next.
+    These threads outlive an embedded member. If the AWS variables changed first, the threads would send their last
+    requests to another server.
     """
 
     def are_idle() -> bool:

@@ -10,9 +10,11 @@ from hypothesis import settings
 T = TypeVar("T")
 
 FIXED = 1
-# Seeds that have found a bug, by variable, each with a comment that names the bug. Every run uses them too.
+# Seeds that have found a bug, by the test's environment variable. Every run also uses these seeds. Give each a comment
+# that names the bug.
 PINNED: dict[str, list[int]] = {}
-# The workers of a parallel run must collect the same tests, so they derive the seed from the run's id.
+# This run's new seed. It is derived from the run's ID, because all workers of a parallel run must collect the same
+# tests.
 NEW = random.Random(os.environ.get("PYTEST_XDIST_TESTRUNUID")).randrange(1_000, 2**24)
 
 
@@ -29,7 +31,10 @@ def seeds(variable: str) -> list[int]:
 
 
 def share(things: Sequence[T], count: int, variable: str) -> list[T]:
-    """Return a sample of `count` things for each seed, in their original order. `make test-all` gets all of them."""
+    """Sample `count` things with each seed, and return their union in the original order.
+
+    `make test-all` gets all things.
+    """
     if tries_all():
         return list(things)
     count = min(count, len(things))

@@ -11,7 +11,10 @@ WAIT_SECONDS = 30.0
 
 
 def wait_for(condition, what="the condition", timeout=WAIT_SECONDS):
-    """`what` describes the condition for the failure message. It may be a function that returns the text."""
+    """Poll until the condition is true.
+
+    `what` describes it in the failure message, and may be a function that returns the text.
+    """
     deadline = time.monotonic() + timeout
     while not (value := condition()):
         if time.monotonic() > deadline:
@@ -21,7 +24,10 @@ def wait_for(condition, what="the condition", timeout=WAIT_SECONDS):
 
 
 async def until(condition, what="the condition", timeout=WAIT_SECONDS):
-    """The condition may return an awaitable. The timeout is on the loop's clock, which a test may control."""
+    """Poll until the condition, which may return an awaitable, is true.
+
+    The timeout uses the event loop's clock, which a test may control.
+    """
     loop = asyncio.get_running_loop()
     started = loop.time()
     while True:

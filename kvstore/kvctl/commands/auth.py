@@ -323,7 +323,7 @@ async def role_revoke_permission(
 
 
 def write_names(session: Session, field: str, found: "Names") -> None:
-    """Print user or role names, one per line. The table format is kvctl's own."""
+    """Print user or role names, one per line. The table format is specific to kvctl."""
     document = response_json(found.header, **{field: list(found.names)})
     session.show_rows(document, [field.removesuffix("s").upper()], [[name] for name in found.names])
 

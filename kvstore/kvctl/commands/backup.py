@@ -1,4 +1,4 @@
-"""`kvctl backup`: create, verify and list complete backups. `kvstore restore` is kvstore/cli/restore.py."""
+"""`kvctl backup`: create, verify and list complete backups. `kvstore restore` is in kvstore/cli/restore.py."""
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -78,7 +78,7 @@ def check_output(path: Path, key_file: Path | None = None) -> None:
 
 
 def _is_stream(path: Path) -> bool:
-    # /dev/stdout is a link into a folder of descriptors, and looks like a regular file if the output is redirected.
+    # /dev/stdout looks like a regular file if the output is redirected, so detect it as a link into an fd/ directory.
     if path.is_symlink() and path.readlink().parent.name == "fd":
         return True
     return path.exists() and not path.is_file() and not path.is_dir()
@@ -154,7 +154,7 @@ def _is_folder(location: str) -> bool:
         is_backup(location)
     except Transient:
         raise
-    except BucketError:  # if the object store itself is failing, listing the folder reports the same error
+    except BucketError:  # assume a folder; if the object store itself is failing, listing it reports the error
         return True
     return False
 

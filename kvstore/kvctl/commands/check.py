@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 
-REPAIR_SECONDS: Final = 600.0  # long, because the member compares the healthy members before it repairs
+REPAIR_SECONDS: Final = 600.0  # long, because the healthy members are compared before the repair starts
 TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "error")
 
 KEY_BYTES: Final = 256
@@ -34,7 +34,7 @@ VALUE_BYTES: Final = 1024
 LOADS: Final = {"s": "s", "small": "s", "m": "m", "medium": "m", "l": "l", "large": "l", "xl": "xl", "xlarge": "xl"}
 
 RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}  # puts per second, clients
-SHARE_MIN: Final = 0.9  # the fraction of the target rate that passes
+SHARE_MIN: Final = 0.9  # `check perf` fails unless it exceeds this fraction of the target rate
 SLOWEST_SECONDS: Final = 0.5
 DEVIATION_SECONDS: Final = 0.1
 
@@ -91,7 +91,7 @@ async def check(
 
 
 def write_labelled(session: Session, document: Any, rows: list[dict[str, str]], titles: Iterable[str]) -> None:
-    """Print rows whose cells have titles. A table has a column for each of `titles` that occurs in a row."""
+    """Print rows that are dicts from title to text. A table omits each of `titles` that no row has."""
     if session.write_out is WriteOut.TABLE:
         used = [title for title in titles if any(title in row for row in rows)]
         write_table([title.upper() for title in used], [[row.get(title, "") for title in used] for row in rows])
@@ -125,7 +125,7 @@ async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[by
     if sys.stderr.isatty():
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
     for row in rows.values():
-        if "error" in row:  # the member missed a part of the keys, so its hash is meaningless
+        if "error" in row:  # some of the member's keys were not hashed, so its hash is meaningless
             for title in ("hash", "revision", "compact_revision"):
                 del row[title]
     return rows, disputed
@@ -153,7 +153,7 @@ def load_name(text: str) -> str:
 
 @dataclass(slots=True)
 class Outcome:
-    """The result of one run."""
+    """The result of one load test."""
 
     seconds: float = 0.0
     latencies: list[float] = field(default_factory=list)  # in seconds, of successful puts

@@ -56,8 +56,8 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
 
 
 async def _say_shipping(session: Session, url: str) -> None:
-    """Report on stderr how current the shipped log is, so that the table stays as etcdctl prints it."""
-    with suppress(ClientError):  # etcd does not know the request
+    """Report how current the shipped log is. The line goes to stderr, so that stdout matches etcdctl's table."""
+    with suppress(ClientError):  # etcd does not implement the `peers` request
         async with session.client((url,)) as client:
             found = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
         if found:
@@ -109,7 +109,7 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
         """Return the URL, the duration of the probe, and the error, which is empty for a healthy endpoint."""
         began = time.monotonic()
         error = ""
-        # Use a client for this endpoint alone, or another member could respond in its place.
+        # The client gets only this endpoint, so that no other member can respond in its place.
         async with session.client((url,)) as client:
             try:
                 await client.get("health")

@@ -133,7 +133,7 @@ def _write_file(root: str, name: bytes, value: bytes) -> None:
     path = os.path.join(root, os.fsdecode(name))
     parent = os.path.dirname(path)
     os.makedirs(parent, exist_ok=True)
-    # An existing symbolic link must not lead out of the folder, either.
+    # `refusal` checks only the name. An existing symbolic link could still lead out of the folder.
     if os.path.commonpath((root, os.path.realpath(parent))) != root:
         raise OSError("a symbolic link leads out of the folder")
     with replacing(path) as out:
@@ -147,7 +147,10 @@ def _make_root(root: Path) -> str:
 
 @contextmanager
 def replacing(path: str) -> Iterator[IO[bytes]]:
-    """Yield a new file that atomically replaces `path` when the block exits, or is deleted if the block fails."""
+    """Yield a new file that atomically replaces `path` after the `with` block.
+
+    On an exception, the new file is deleted.
+    """
     temporary = os.path.join(os.path.dirname(path), f".kvctl-{secrets.token_hex(8)}.tmp")
     try:
         with open(temporary, "xb") as out:

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from kvstore.client.history import Difference, Differences, HistoryRetention
 
 
-KEYS_MAX: Final = 10_000  # more than any sensible --max-txn-ops
+KEYS_MAX: Final = 10_000  # the key limit of `history restore`, set above any sensible --max-txn-ops
 
 
 async def history(
@@ -283,7 +283,7 @@ async def history_restore(
             typer.confirm(f"Restore {_keys(wanted)} to {then}?", abort=True, err=True)
         revision = await _write(client, raw, found.to_revision, wanted)
         say(f"Changed {_keys(wanted)} in revision {revision}; `--at {revision - 1}` undoes this")
-        # The transaction's comparison cannot detect a key that was deleted in the meantime.
+        # The transaction's comparison cannot detect a key that was deleted since the first diff, so diff again.
         _, left, _ = await _differences(client, raw, {"from_revision": found.from_revision})
     if left:
         raise Failure(f"{_keys(left)} more changed in the meantime: run the command again to restore them too")
@@ -292,14 +292,14 @@ async def history_restore(
 async def _differences(
     client: "Client", prefix: bytes, from_: dict[str, Any]
 ) -> "tuple[Differences, list[Difference], Counter[str]]":
-    """Return the diff, the changes that revert it, and the number of keys skipped for each reason."""
+    """Return the diff since `from_`, the changes that undo it, and the number of keys skipped for each reason."""
     from kvstore.client.history import Difference
 
     found = await client.diff(prefix, prefix=True, **from_)
     wanted: list[Difference] = []
     skipped: Counter[str] = Counter()
     async for one in found:
-        # If a stream's version were set back, new events would reuse the numbers of earlier events.
+        # Restoring a stream's version would make new events reuse the numbers of earlier events.
         if is_internal(one.key) or one.key.startswith(STREAM_KEYS):
             skipped["hold messages, offsets or stream versions"] += 1
         elif any(kv is not None and kv.lease for kv in (one.before, one.after)):
@@ -318,7 +318,7 @@ async def _differences(
 
 
 async def _report_other_ttls(client: "Client", prefix: bytes, at: str, revision: int) -> None:
-    """List the keys that have their old value but another TTL. A diff between the two points omits them."""
+    """Print the keys that have the same value as at the point `at`, but another TTL. A diff omits such keys."""
 
     async def read_ttls(**to: Any) -> dict[tuple[bytes, int], float]:
         # Revision 1 is the empty store, so this diff lists every key with its TTL.
@@ -448,7 +448,7 @@ def _write_retention(session: Session, found: "HistoryRetention") -> None:
             }
         )
         return
-    write(f"{session.name}: {_policy_text(found)}")  # the alias `history budget` still prints its own label
+    write(f"{session.name}: {_policy_text(found)}")  # the label is the name that the user typed: retention or budget
     for key, own in found.prefixes.items():
         write(f"  keys that begin with {quote(key)}: {_age_text(own)}")
     first = revision_text(found.first_revision, found.first_time_ns)
@@ -473,7 +473,8 @@ def parse_size(text: str, what: str = "--size") -> int:
 def parse_age(text: str, what: str = "--age") -> timedelta:
     """Parse an age. Raises Failure.
 
-    Only whole hours are accepted, so that a user who writes 6m for six months does not lose history.
+    Only whole hours are accepted. A user may write 6m for six months, and reading that as six minutes would prune the
+    history.
     """
     with suppress(ValueError, OverflowError):
         age = timedelta(seconds=parse_duration("".join(text.lower().split())))

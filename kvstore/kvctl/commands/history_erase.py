@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
 
 POLL_SECONDS: Final = 0.25
-PROBLEM_SECONDS: Final = 3.0  # `erase` stops waiting once all pending members have reported a problem for this long
+PROBLEM_SECONDS: Final = 3.0  # `erase` gives up when all unfinished members have reported a problem for this long
 
 Wait = Annotated[str, typer.Option(metavar="DURATION", help="Wait at most this long for the members to finish.")]
 
@@ -147,9 +147,9 @@ def _keys_text(erasure: "Erasure") -> str:
 
 
 async def _wait(client: "Client", number: int, seconds: float, problem_seconds: float) -> "Erasures":
-    """Poll until all members have finished, `seconds` have passed, or all pending members are stuck.
+    """Poll until erasure `number` is finished, `seconds` have passed, or the unfinished members are stuck.
 
-    problem_seconds: how long all pending members must report a problem to count as stuck.
+    problem_seconds: the unfinished members count as stuck once all of them have reported a problem for this long.
     """
     began = working_at = time.monotonic()
     shown: set[str] = set()

@@ -22,11 +22,11 @@ from kvstore.kvctl.printers import change_json
 from kvstore.kvctl.session import Session
 
 TITLES: Final = ("revision", "time", "type", "key", "value", "user", "member", "request_id", "version", "lease")
-GROUP_ROWS: Final = 10_000  # rows per Parquet row group, which is buffered in memory
+GROUP_ROWS: Final = 10_000  # rows per Parquet row group; a whole group is buffered in memory
 _FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")  # characters that can start a spreadsheet formula
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
 
-Writer = Iterator[Callable[[Change], object]]  # a context manager that yields the function which adds a change
+Writer = Iterator[Callable[[Change], object]]  # a context manager that yields a function to write one change
 
 
 async def history_export(

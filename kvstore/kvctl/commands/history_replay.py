@@ -1,8 +1,8 @@
 """`kvctl history replay` and `verify`: rebuild the store from its changes alone, in an SQLite file.
 
 If history has been pruned, the rebuild starts from the oldest retained state. The file is on disk, so the store need
-not fit in memory. Each change must follow from the previous one (version 5 of a key from version 4), so a missing
-change is detected and reported.
+not fit in memory. Each change must follow from the key's previous change, for example version 5 from version 4. This
+detects a missing change.
 """
 
 import hashlib
@@ -91,8 +91,9 @@ class Replica:
         if first == 1:
             await self.replay(client.history(to_revision=revision))
             return
-        # A topic's limits can prune its history further than that of other keys, so topics start at `whole`.
-        # The other keys start at the oldest change that a query for all keys returns.
+        # A topic's limits can prune its history further than that of other keys. So topics start at `whole`, the
+        # revision from which every key's history is complete. Other keys start at the oldest change that a query for
+        # all keys returns.
         async for oldest in client.history(limit=1):
             first = min(max(oldest.revision, retention.first_revision), whole)
 
@@ -127,7 +128,8 @@ class Replica:
             if kv.key not in now:
                 now[kv.key] = self._database.execute("SELECT * FROM keys WHERE key = ?", (kv.key,)).fetchone()
             before = now[kv.key]
-            if change.time_ns and not _follows(change, before):  # a restored snapshot may lack older changes
+            # A change without a time comes from a restored snapshot, which may lack the changes before it.
+            if change.time_ns and not _follows(change, before):
                 what = f"the change in revision {before[3]}" if before else "a key that does not exist"
                 raise Failure(
                     f"the history is corrupt: {quote(kv.key)} in revision {kv.mod_revision} does not follow from {what}"
@@ -141,7 +143,10 @@ class Replica:
         self._database.execute("COMMIT")
 
     async def add_ttls(self, client: "Client", revision: int) -> None:
-        """Add the table `ttls`, with the keys that had a TTL at `revision`. NULL means that this is unknown."""
+        """Add the table `ttls`, with the keys that had a TTL at `revision`.
+
+        NULL means that the history does not know whether the key had a TTL.
+        """
         self._database.executescript("CREATE TABLE ttls (key BLOB PRIMARY KEY, seconds REAL) WITHOUT ROWID; BEGIN")
         async for one in await client.diff(from_revision=1, to_revision=revision):
             if one.after_ttl != 0:

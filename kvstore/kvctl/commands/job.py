@@ -48,7 +48,8 @@ async def job_run(
     if job is Job.CHECK:
         await check(session)
         return
-    arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})  # older members reject this argument
+    # `try_restore` is sent only if it is set, because older members reject it.
+    arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})
     async with session.client() as client:
         row = _result(await _run(client, BACKUP_QUEUE, "backup", arguments))
     write_labelled(session, [row], [{title: escaped(str(value)) for title, value in row.items()}], row)

@@ -1,4 +1,4 @@
-"""`kvctl lock` and `kvctl elect`, which handle SIGINT and SIGTERM so that they can release what they hold."""
+"""`kvctl lock` and `kvctl elect`. Both handle SIGINT and SIGTERM, so that they can release the lock or resign."""
 
 import asyncio
 import os
@@ -51,7 +51,7 @@ async def unless(stopped: Stopped, work: Coroutine[Any, Any, T]) -> T:
     try:
         await first(task, stopped)
     finally:
-        task.cancel()  # does nothing if it is done
+        task.cancel()  # does nothing if the task has finished
     return await task
 
 
@@ -126,7 +126,8 @@ async def run_held(held: "Lock", command: list[str], stopped: Stopped) -> int:
     running, lost = asyncio.create_task(process.wait()), asyncio.create_task(held.lost())
     await first(running, lost, stopped)
     if stopped.done():
-        if stopped.result() is signal.SIGTERM:  # a terminal sends SIGINT to the command, too
+        # SIGINT is not forwarded, because the terminal sends it to the command too.
+        if stopped.result() is signal.SIGTERM:
             terminate(process)
         await first(running, lost)
     if not running.done():

@@ -65,7 +65,7 @@ async def peers(
 
 
 def _stable_fields(peer: Peer) -> tuple[Any, ...]:
-    """Return the fields whose change triggers new output, which excludes durations and lag."""
+    """Return the fields that make `--watch` print again when they change. Durations and lag are not among them."""
     links = {link.member_id: link.is_reachable for link in peer.links}
     return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links
 

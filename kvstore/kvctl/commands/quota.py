@@ -26,7 +26,7 @@ COUNT_MAX: Final = 2**32 - 1
 Prefix: TypeAlias = Annotated[
     str | None, typer.Option("--prefix", help="The prefix of the keys. An empty prefix means all keys.")
 ]
-# --user is the user that kvctl logs in as.
+# The option is named --for-user, because --user is the user that kvctl logs in as.
 User: TypeAlias = Annotated[
     str | None,
     typer.Option("--for-user", help="The user, or '*' for each other user except root and each anonymous connection."),
@@ -122,7 +122,7 @@ def byte_limit(subcommand: str, text: str) -> int:
         count = parse_bytes(text)
     except (ValueError, OverflowError):
         count = -1
-    # A fraction of a byte would be rounded to 0, which means no limit.
+    # Also reject a fraction of a byte: it would be rounded to 0, which means no limit.
     if not 0 <= count <= BYTES_MAX or (count == 0 and any(digit in text for digit in "123456789")):
         raise usage(f"{subcommand}: --max-bytes must be a size such as 10GB or 500MiB, not {text!r}")
     return count

@@ -1,4 +1,4 @@
-"""`kvctl snapshot save` and `status`. `kvctl snapshot restore` is kvstore/cli/restore.py."""
+"""`kvctl snapshot save` and `status`. `kvctl snapshot restore` is in kvstore/cli/restore.py."""
 
 from contextlib import aclosing
 from pathlib import Path
@@ -95,7 +95,10 @@ def _snapshot_status(file: Path) -> "SnapshotStatus":
 
 
 def _backup_status(file: Path) -> "SnapshotStatus":
-    """Check a complete backup, because scripts run this subcommand on the files of scheduled backups."""
+    """Return the status of a complete backup.
+
+    `snapshot status` accepts such files because scripts run it on scheduled backups.
+    """
     from kvstore.backup.etcd.file import SnapshotStatus
 
     with file.open("rb") as source, Progress("read", file.stat().st_size, in_bytes=True) as progress:

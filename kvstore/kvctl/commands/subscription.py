@@ -1,4 +1,4 @@
-"""`kvctl subscription`: manage subscriptions of both kinds, and their dead letters."""
+"""`kvctl subscription`: manage consumer groups and ordered subscriptions, and their dead letters."""
 
 import math
 import os
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 TITLES: Final = ("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "PARKED", "READERS", "KIND", "ACTIVE", "GAP")
-COUNTED: Final = 10_000  # the server stops counting waiting messages here
+COUNTED: Final = 10_000  # the server counts at most this many waiting messages
 
 Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
 
@@ -60,7 +60,9 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
         escaped(one.topic) if one.topic else text_of(one.key) + (f"..{text_of(one.range_end)}" if one.range_end else "")
     )
     waiting = f"{one.waiting}{'+' * (one.waiting >= COUNTED)}"
-    if one.is_ordered and not one.key:  # only older clients have consumed it, or the user may not read its keys
+    # The key range is unknown if only older clients have consumed the subscription, or if the user may not read those
+    # keys.
+    if one.is_ordered and not one.key:
         reads, waiting = "unknown keys", "?"
     return (
         escaped(one.name),

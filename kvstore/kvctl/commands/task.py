@@ -89,7 +89,10 @@ def record_json(found: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo")
 
 
 def show_record(session: Session, found: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
-    """Print one item of a list, where `lines` are its simple format. With `-w table`, the caller prints all items."""
+    """Print one item of a list.
+
+    `lines` is the output for `-w simple`. With `-w table`, nothing is printed: the caller prints the table.
+    """
     if session.write_out is WriteOut.FIELDS:
         for name, value in asdict(found).items():
             title = "ID" if name == "id" else name.title().replace("_", "")
@@ -206,7 +209,8 @@ async def task_submit(
     async with session.client() as client:
         submitted = await client.tasks.submit([task])
         made = submitted.ids[0]
-        # After the client has retried its request, a generated ID is a duplicate only of that same request.
+        # If the client retried the request and the ID was generated, the "duplicate" is the task from the first try, so
+        # it is not reported.
         duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
         if duplicate:
             print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
@@ -217,7 +221,7 @@ async def task_submit(
 
 
 async def _print_result(session: Session, client: "Client", id_: str) -> None:
-    print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look it up after Ctrl-C
+    print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look up the task after Ctrl-C
     task: TaskInfo | None = None
     while task is None or task.state not in COMPLETED:
         try:
@@ -449,7 +453,7 @@ async def _handle_dead_letters(session: Session, action: str, title: str, id_: s
         call = client.tasks.retry if action == "retry" else client.tasks.dismiss
 
         async def handle(one: str) -> bool:
-            """Return False if the task is no longer in the failed state."""
+            """Retry or dismiss one task. Return False if the task is no longer in the failed state."""
             try:
                 await call(one)
             except UpgradeRequired:

@@ -36,7 +36,7 @@ def new_ttl(text: str | None, persist: bool) -> float | None:
 
 
 async def _run(session: Session, operation: "AnyRequest", key: str) -> None:
-    """Run the operation as a txn, whose result has the header that the JSON output shows."""
+    """Run the operation in a txn, because a txn's result has the header that the JSON output needs."""
     async with session.client() as client:
         done = await client.txn(then=[operation])
     result = replace(done.responses[0], header=done.header)
@@ -100,6 +100,7 @@ async def increment(
 
     ttl_seconds = parse_ttl(ttl, "increment: --ttl")
     operation = txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds)
-    async with session.client() as client:  # not a txn, so that its idempotency key matches other clients' increments
+    # Not sent as a txn, so that another client's increment with the same idempotency key counts as a repeat.
+    async with session.client() as client:
         response = await client._increment(operation, idempotency_key)
     write_result(IncrementResult.of(response), session.write_out)

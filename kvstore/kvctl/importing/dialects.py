@@ -56,7 +56,8 @@ def _read_properties(text: str) -> Records:
     line = 1
     try:
         for element in javaproperties.parse(text):
-            if element.source.lstrip(" \t\f").startswith("\\\n"):  # the library and Java disagree on what follows
+            # The javaproperties library and Java read the next line differently.
+            if element.source.lstrip(" \t\f").startswith("\\\n"):
                 yield Problem(f"line {line}", "the line has only a backslash; remove it")
             elif isinstance(element, javaproperties.KeyValue):
                 yield text_record(f"line {line}", element.key, element.value)
@@ -69,7 +70,7 @@ DIALECTS: Final = {Format.ENV_PYTHON: _read_python, Format.ENV_NODE: _read_node,
 
 
 def compared(records: Records, text: str, dialects: Iterable[Format], reading: Reading) -> Records:
-    """Yield the records, and warn if one of the dialects reads the same text to other values."""
+    """Yield the records, and warn if one of `dialects` would read different values from the same text."""
     values: dict[bytes, bytes] = {}
     for record in records:
         if isinstance(record, Record):

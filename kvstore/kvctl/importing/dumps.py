@@ -39,7 +39,7 @@ def dump_format(document: Node) -> Format | None:
         return Format.ETCD
     if "key" not in fields or not isinstance(fields["key"].value, str):
         return None
-    # A configuration may have a field named "key" too.
+    # A "key" field alone does not prove a dump: a configuration file may have such a field too.
     if "value" not in fields and "value_utf8" not in fields and _ETCD_FIELDS.isdisjoint(fields):
         return None
     return Format.CONSUL if "flags" in fields else Format.ETCD
@@ -173,7 +173,8 @@ def _checked_fields(entry: Node) -> Fields:
         raise ValueError("the value was erased")
     if "type" in fields and fields["type"].value == "DELETE":
         raise ValueError("this is a deletion from a history, not a key")
-    # Exports omit empty values, so a missing value is an error only if an unknown field may have been meant as one.
+    # Exports omit empty values, so a value may be missing. That is an error only if an unknown field may hold the
+    # value.
     if "value" not in fields and "value_utf8" not in fields and (others := fields.keys() - _KNOWN_FIELDS):
         raise ValueError(f'neither "value" (base64) nor "value_utf8", but {min(others)!r}')
     return fields
@@ -223,6 +224,6 @@ def _decoded(fields: Fields, name: str) -> bytes:
     except ValueError:
         pass
     cause = f'"{name}" is not base64; for plain text, use "{name}_utf8"'
-    # The flag applies to the whole file, so it is no remedy for one damaged entry of a dump.
+    # --no-base64 applies to the whole file, so do not suggest it for one corrupt entry of a dump.
     is_handwritten = name == "key" and _ETCD_FIELDS.isdisjoint(fields)
     raise ValueError(f"{cause}, or pass --no-base64 if no entry is encoded" if is_handwritten else cause)

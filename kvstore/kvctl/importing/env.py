@@ -52,6 +52,6 @@ def _value(quoted: re.Match[str] | None, rest: str) -> str:
         raise ValueError("text follows the closing quote; check the quotes, or name the dialect with --format")
     if quoted[1] is None:
         return quoted[2]
-    if _WINDOWS_PATH.match(quoted[1]):  # "C:\new" has no line break
+    if _WINDOWS_PATH.match(quoted[1]):  # backslashes in a path such as "C:\temp" are not escapes
         return quoted[1]
     return re.sub(r"(?s)\\(.)", lambda escape: _ESCAPES.get(escape[1], escape[0]), quoted[1])

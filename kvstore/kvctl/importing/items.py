@@ -20,11 +20,11 @@ REQUEST_OVERHEAD_BYTES: Final = 64  # the size of a put request without its key 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    name: str  # for messages and the journal: a relative path, or a place such as "line 7"
+    name: str  # names the item in messages and the journal: a relative path, or a place such as "line 7"
     key: bytes
-    size: int  # bytes of the value
-    stamp: int  # changes with the value: a file's modification time, or a record's hash
-    load: Callable[[], bytes]  # the value; raises OSError
+    size: int  # the size of the value in bytes
+    stamp: int  # detects a changed value: a file's modification time, or a record's hash
+    load: Callable[[], bytes]  # returns the value; raises OSError
     deadline: float | None = None  # when the key expires, in seconds since 1970
 
 
@@ -65,7 +65,10 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
 
 
 class Staged:
-    """Records that wait in a temporary database, which finds duplicate keys without holding the keys in memory."""
+    """Holds a file's records in a temporary database until they are put.
+
+    It finds duplicate keys without keeping all keys in memory.
+    """
 
     def __init__(self, prefix: bytes, request_bytes_max: int) -> None:
         self._prefix = prefix

@@ -1,8 +1,9 @@
 """The journal that lets an interrupted import resume.
 
-It records each imported item as one JSON line and is deleted when the import completes. An incomplete line is ignored.
-An entry is valid only if the cluster is the same, the item has the same size and stamp, and the key still has that
-revision or a newer one. So a new cluster at the same addresses receives all items, and a deleted key is put again.
+The journal records each imported item as one JSON line, and is deleted when the import completes. An incomplete line is
+ignored. A resumed import skips an item only if the cluster is the same, the item is unchanged, and its key still has
+the recorded revision or a newer one. So a new cluster at the same addresses receives all items, and a deleted key is
+put again.
 """
 
 import fcntl
@@ -21,7 +22,7 @@ FORMAT: Final = 1
 @dataclass(frozen=True, slots=True)
 class Entry:
     size: int
-    stamp: int  # stored as "mtime_ns"
+    stamp: int  # the item's modification time or hash; its JSON field is "mtime_ns"
     revision: int
 
 
@@ -44,11 +45,14 @@ class Journal:
             ) from None
 
     def load(self, cluster_id: int, resume: bool) -> dict[str, Entry]:
-        """Return the entries by name. The journal is reset without `resume`, or if its cluster or format differs."""
+        """Return the entries by item name.
+
+        The journal is cleared if `resume` is false, or if it has another cluster ID or format.
+        """
         self._file.seek(0)
         lines = [record for record in map(_record, self._file) if record is not None]
         if resume and lines and lines[0].get("format") == FORMAT and lines[0].get("cluster_id") == cluster_id:
-            # The last line may be incomplete: the next one must not continue it.
+            # The last line may be incomplete, so start a new line for the next entry.
             self._file.write(b"\n")
             return {r["name"]: Entry(r["size"], r["mtime_ns"], r["revision"]) for r in lines[1:] if "revision" in r}
         self._file.truncate(0)

@@ -34,9 +34,9 @@ class Import:
     retry_seconds: float  # how long each put is retried
     acknowledged: int = 0
     acknowledged_bytes: int = 0
-    resumed: int = 0  # acknowledged items that an earlier run put
+    resumed: int = 0  # how many of the acknowledged items an earlier run had put
     done: dict[str, Entry] = field(default_factory=dict)  # journal entries of earlier runs
-    revisions: dict[bytes, int] = field(default_factory=dict)  # current mod revisions in the cluster
+    revisions: dict[bytes, int] = field(default_factory=dict)  # each key's current mod revision in the cluster
     warn: Warnings = field(default_factory=Warnings)
 
     def tally(self) -> str:
@@ -107,8 +107,8 @@ class Import:
     async def _with_retries(self, call: Callable[[], Awaitable[R]]) -> R:
         """Retry `call` while the cluster is unavailable or overloaded, or the outcome is unknown.
 
-        The client retries a write only until its deadline, and not at all with etcd. The import may retry for longer:
-        its puts are idempotent: the same item always yields the same key and value.
+        The client retries a write only until its deadline, and not at all with etcd. The import can safely retry for
+        longer, because its puts are idempotent: the same item always yields the same key and value.
         """
         import tenacity
 

@@ -1,4 +1,4 @@
-"""Flattens nested documents: each value becomes a key, whose name is the path to it."""
+"""Flattens nested documents: each value is stored under a key that is its path in the document."""
 
 from kvstore.kvctl.importing.records import Format, Problem, Reading, Record, Records, Unreadable, text_record
 from kvstore.kvctl.importing.trees import Mapping, Node
@@ -21,12 +21,15 @@ def read_nested(documents: list[Node], reading: Reading) -> Records:
             yield from _children(document, "", reading)
         elif reading.format is Format.JSON:
             yield from _flattened(document, "", f"line {document.line}", reading)
-        else:  # any text is a YAML document
+        else:  # any plain text parses as a single YAML value, so do not import it
             yield Problem(f"line {document.line}", "the document is a single value, which has no key")
 
 
 def _refuse_overrides(node: Node, path: tuple[str, ...], seen: dict[tuple[str, ...], object], reading: Reading) -> None:
-    """Refuse documents that give one path different values: they are alternatives, such as Spring's profiles."""
+    """Refuse documents that set the same path to different values.
+
+    Such documents are alternatives, like Spring's profiles, and must not be merged.
+    """
     content = None
     if isinstance(node.value, Mapping):
         for name, child in dict(node.value.pairs).items():

@@ -31,7 +31,8 @@ def read(text: IO[str], source: Path, reading: Reading) -> Records:
     """Yield the records of a file, and set `reading.format` if it was not given. Raises Unreadable."""
     is_detected = reading.format is None
     reading.format = reading.format or _detect(text, source, reading)
-    # Unless the file's name shows its format, Java's properties look like a .env file or like YAML.
+    # A Java properties file can look like .env or YAML. If the format was guessed from the content, also parse the file
+    # as properties, and warn if the values differ.
     rivals = [Format.PROPERTIES] if is_detected and not _by_name(source) else []
     try:
         match reading.format:
@@ -103,7 +104,7 @@ def _detect(text: IO[str], source: Path, reading: Reading) -> Format:
     first = _json_line(text)
     if first and not fields_of(first).keys().isdisjoint(("key", "key_utf8")) and dump_format(first):
         return Format.JSONL
-    if suffix in ("jsonl", "ndjson") and head[:1] == ["["]:  # an indented array
+    if suffix in ("jsonl", "ndjson") and head[:1] == ["["]:  # despite its suffix, the file is one multi-line JSON array
         return Format.JSON
     if named := _by_name(source):
         return named

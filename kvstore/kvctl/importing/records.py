@@ -29,15 +29,15 @@ class Leased(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    place: str  # such as "line 7"
-    key: bytes  # without the prefix
+    place: str  # where the record is in the source, such as "line 7"
+    key: bytes  # without the --prefix of the import
     value: bytes
     deadline: float | None = None  # when the key expires, in seconds since 1970
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A record that cannot be stored as it was meant. The records after it can still be read."""
+    """An invalid record. Unlike `Unreadable`, it does not prevent reading the records after it."""
 
     place: str
     cause: str
@@ -63,7 +63,7 @@ class Reading:
     base64: bool | None = None
     leased: Leased | None = None
     allow_empty: bool = False
-    document: int | None = None  # counted from 1
+    document: int | None = None  # which document of the file to import, counted from 1
     warn: Warnings = field(default_factory=Warnings)
 
 

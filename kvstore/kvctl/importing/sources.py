@@ -46,7 +46,8 @@ class Source:
                 raise self._refusal(str(error)) from None
             except sqlite3.Error as error:
                 raise self._refusal(f"cannot keep a temporary copy: {error}; set TMPDIR to a larger disk") from None
-            # An export of no keys is an empty file, but an empty pipe usually means that its writer failed.
+            # Empty JSON Lines input is valid: it is an export of no keys. Other empty input usually means that the
+            # program that wrote the pipe failed.
             if not len(staged) and self.reading.format is not Format.JSONL and not self.reading.allow_empty:
                 raise self._refusal("there are no records; if that is expected, pass --allow-empty")
             yield self._wanted(iter(staged)), len(staged)
@@ -68,7 +69,7 @@ class Source:
             self.reading.warn(f"{cause} ({count}, such as {quote(first)})")
 
     def _stage(self, staged: Staged) -> Iterator[Problem]:
-        """Stage the records, and yield the problems that are not to be skipped."""
+        """Add the source's records to `staged`, and yield the problems that must fail the import."""
         with opened(self.path, self.reading) as text:
             for record in read(text, self.path, self.reading):
                 problem = record if isinstance(record, Problem) else staged.add(record)

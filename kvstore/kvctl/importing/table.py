@@ -9,7 +9,7 @@ from typing import IO, Final
 from kvstore.kvctl.importing.records import Problem, Reading, Record, Records, Unreadable, text_record
 from kvstore.kvctl.importing.text import CHARACTERS_MAX, lines
 
-HEAD_LINES: Final = 50  # how far down the header may be
+HEAD_LINES: Final = 50  # the header must be within this many lines of the top
 _DELIMITERS: Final = ",;\t|"
 _SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*\s*', re.IGNORECASE)
 
@@ -18,10 +18,10 @@ _SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*\s*', re.IGNORECASE)
 class Layout:
     delimiter: str
     lines_before: int  # the number of lines above the first record
-    header: list[str]  # empty names if the file has no header
+    header: list[str]  # the column names, which are "" if the file has no header
     key: int
     value: int
-    is_padded: bool = False  # the header has spaces around its names, so the cells have them too
+    is_padded: bool = False  # the header has spaces after its delimiters, so the rows are assumed to have them too
 
 
 def find_layout(text: IO[str], reading: Reading) -> Layout | None:
@@ -50,7 +50,10 @@ def _cells(line: str, delimiter: str) -> list[str]:
 
 
 def _numbered(head: list[str], delimiters: str, start: int, key: int, value: int) -> Layout | None:
-    """Return the layout of a file without a header. Its delimiter must give the first rows equal numbers of cells."""
+    """Return the layout of a file without a header.
+
+    The delimiter is the one that splits the first rows into equally many cells.
+    """
     layouts = []
     for delimiter in delimiters:
         widths = {len(row) for row in islice(csv.reader(head, delimiter=delimiter), 10) if row}
@@ -89,7 +92,7 @@ def read_table(text: IO[str], reading: Reading) -> Records:
 
 
 def _record(row: list[str], place: str, layout: Layout) -> Record | Problem | None:
-    """Return None for an empty row, a comment, or a repetition of the header."""
+    """Convert a row to a record or a problem. Return None for an empty row, a comment, or a repeated header."""
     names, width = [cell.strip().casefold() for cell in row], len(layout.header)
     if not any(names) or names == layout.header or (len(row) == 1 and names[0].startswith("#")):
         return None

@@ -14,18 +14,18 @@ from typing import IO, Final
 from kvstore.kvctl.importing.records import Reading, Unreadable
 
 CHUNK_BYTES: Final = 1 << 20
-CHARACTERS_MAX: Final = 256 << 20  # the limit for a line or a document, which is held in memory
+CHARACTERS_MAX: Final = 256 << 20  # the longest line or document; each is read into memory whole
 
 _MARKS: Final = {
-    codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose mark is a prefix of this one
+    codecs.BOM_UTF32_LE: "utf-32",  # tested first, because this BOM begins with the BOM of UTF-16
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
     codecs.BOM_UTF8: "utf-8",
 }
 _ARCHIVES: Final = (b"PK\x03\x04", b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xd0\xcf\x11\xe0")
-# Almost any bytes are valid Windows-1252, so look for what Western European text does not have: UTF-8 sequences, long
-# runs of non-ASCII bytes (other scripts), and symbols inside words (other Latin code pages).
+# Almost any bytes are valid Windows-1252, so decoding proves nothing. This pattern finds signs of another encoding:
+# UTF-8 sequences, long runs of non-ASCII bytes (other scripts), and symbols inside words (other Latin code pages).
 _NOT_WESTERN: Final = re.compile(
     rb"[\xc2-\xdb][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\x80-\xff]{4}"
     rb"|[A-Za-z][\x80-\x84\x86-\x89\xa1-\xac\xaf-\xb3\xb9\xbc-\xbf][a-z]"
@@ -34,7 +34,10 @@ _NOT_WESTERN: Final = re.compile(
 
 @contextmanager
 def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
-    """Yield the text of a file, or of stdin for "-". It is seekable, decodes without errors and keeps its line ends."""
+    """Yield a file, or stdin for "-", as a text stream.
+
+    The stream is seekable, decodes without errors, and keeps its line endings.
+    """
     with ExitStack() as stack:
         file: IO[bytes] = sys.stdin.buffer if str(source) == "-" else stack.enter_context(source.open("rb"))
         if str(source) == "-" or not file.seekable():
@@ -83,7 +86,7 @@ def _encoding(file: IO[bytes], reading: Reading) -> str:
 
 def _named(encoding: str) -> str:
     try:
-        "a".encode(encoding or "utf-8")  # unlike a lookup, this refuses codecs that are not for text
+        "a".encode(encoding or "utf-8")  # unlike `codecs.lookup`, this also rejects non-text codecs
     except LookupError:
         raise Unreadable(f"--encoding {encoding} is unknown; use a name such as utf-8, cp1250 or shift_jis") from None
     return encoding and codecs.lookup(encoding).name

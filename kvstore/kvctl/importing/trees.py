@@ -1,4 +1,7 @@
-"""Parses JSON, YAML and TOML into one kind of tree, which keeps line numbers, duplicate keys and numbers as written."""
+"""Parses JSON, YAML and TOML into one kind of tree.
+
+The tree keeps line numbers, duplicate keys and the text of numbers.
+"""
 
 import base64
 import json
@@ -15,11 +18,12 @@ if TYPE_CHECKING:
     import yaml  # imported lazily, because it is slow to load and kvctl's help imports this module
 
 EXPANSION_MAX: Final = 16 << 20  # how much aliases may add to a YAML file, in bytes
-_NODE_BYTES: Final = 64  # each node counts this much against that limit, plus its text
+_NODE_BYTES: Final = 64  # each node counts this many bytes, plus its text, against EXPANSION_MAX
 
 _JSON_TOKEN: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]|[^][{}\s,:"]+')
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
-_JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)  # int() refuses very long numbers
+# Numbers stay text, because int() rejects very long ones.
+_JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)
 _YAML_TAG: Final = "tag:yaml.org,2002:"
 _YAML_TYPES: Final = ("str", "int", "float", "bool", "null", "timestamp", "value", "merge", "binary", "seq", "map")
 
@@ -37,11 +41,11 @@ class Node:
 
 
 def parse_json(text: str, line: int = 1) -> list[Node]:
-    """Return the documents in a text that starts at this line. Raises json.JSONDecodeError."""
+    """Return the JSON documents in `text`, whose first line has the number `line`. Raises json.JSONDecodeError."""
     position = 0
     while (space := _SPACE.match(text, position)) and space.end() < len(text):
         position = _JSON.raw_decode(text, space.end())[1]
-    # The text is valid now, so its tokens only need to be nested.
+    # The loop above has validated the text, so this one only builds the tree from the tokens.
     stack: list[tuple[int, list[Node]]] = [(line, [])]
     position = 0
     for found in _JSON_TOKEN.finditer(text):
@@ -84,7 +88,10 @@ def parse_toml(text: str) -> list[Node]:
 
 
 def _invisible(text: str) -> str:
-    """Point out a no-break space, which comes with text from web pages and looks like an ordinary space."""
+    """Return a hint for an error message if the text has a no-break space.
+
+    Text copied from web pages often has these, and they look like ordinary spaces.
+    """
     before, found, _ = text.partition("\xa0")
     line = before.count("\n") + 1
     return f"; line {line} has a no-break space (U+00A0)" if found else ""
@@ -96,7 +103,7 @@ def _from_toml(value: Any) -> Node:
             return Node(0, Mapping([(name, _from_toml(one)) for name, one in value.items()]))
         case list():
             return Node(0, [_from_toml(one) for one in value])
-        case tuple():  # the text of a float
+        case tuple():  # `parse_toml` wraps the text of a float in a tuple
             return Node(0, value[0])
         case bool():
             return Node(0, str(value).lower())
@@ -106,7 +113,7 @@ def _from_toml(value: Any) -> Node:
 
 
 def parse_yaml(text: str) -> list[Node]:
-    """Return the documents. They are composed but not constructed, so `no` and `010` stay text."""
+    """Return the YAML documents. Scalars are not converted to Python types, so `no` and `010` stay text."""
     import yaml
 
     documents: list[yaml.Node] = []
@@ -121,14 +128,14 @@ def parse_yaml(text: str) -> list[Node]:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None
-    except (ValueError, OverflowError):  # PyYAML converts these numbers without checking their range
+    except (ValueError, OverflowError):  # PyYAML does not check the range of numbers in escapes and directives
         cause = "the number in an escape sequence or a directive is too large"
         raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
     return list(map(_Yaml(EXPANSION_MAX + _NODE_BYTES * len(text)).node, documents))
 
 
 class _Yaml:
-    """Resolves aliases and merge keys, within a budget."""
+    """Resolves YAML aliases and merge keys. `budget` limits the size of the expanded tree, in bytes."""
 
     def __init__(self, budget: int) -> None:
         self._budget = budget

@@ -11,7 +11,8 @@ from tests.support.waiting import wait_for
 
 EVERYTHING = b"\0"
 
-_BEGINNING = re.compile(r'(?=\{"level": ")')  # the start of a log record; inside one, these quotes are escaped
+# Matches the start of a JSON log record; inside a record, these quotes would be escaped.
+_BEGINNING = re.compile(r'(?=\{"level": ")')
 _LEVEL = re.compile(r'\{"level": "(\w+)"')
 
 
@@ -22,7 +23,10 @@ def changes_of(member: Member) -> list[kv_pb2.Event]:
 
 
 def check_members(cluster: Cluster) -> Truth:
-    """Assert that all members have the same history and hash, and return that history, which must not be pruned."""
+    """Assert that all members have the same history and hash, and return that history.
+
+    The history must not have been pruned.
+    """
     events, compact_revision = common_history(cluster)
     truth = Truth(events)
     truth.compact_revision = compact_revision
@@ -47,7 +51,7 @@ def common_history(cluster: Cluster) -> tuple[list[kv_pb2.Event], int]:
         return len({status and status.raftAppliedIndex for status in map(Member.status, cluster.members)}) == 1
 
     def histories() -> list[list[kv_pb2.Event]] | None:
-        """Return each member's history, or None if a late write arrived meanwhile or is not replicated yet."""
+        """Return each member's history, or None if a write arrived meanwhile or has not reached all members yet."""
         before, firsts = hashes(), first_revisions()
         found = [changes_of(member) for member in cluster.members]
         return found if len(before) == len(firsts) == 1 and (hashes(), first_revisions()) == (before, firsts) else None
@@ -122,7 +126,7 @@ def _first_difference(one: list[kv_pb2.Event], other: list[kv_pb2.Event]) -> str
 def check_log(member: Member) -> None:
     """Assert that the member has logged no unexpected error in any of its runs."""
     for line in member.log_path.read_text(errors="replace").splitlines():
-        # SIGKILL can cut a write short, so the next process's first record may continue a partial line.
+        # SIGKILL can cut a line short. The restarted process then appends its first record to that partial line.
         parts = [part for part in _BEGINNING.split(line) if part] or [line]
         for part in parts:
             if not any(text in part for text in member.expected):

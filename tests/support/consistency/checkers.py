@@ -39,7 +39,8 @@ class Truth:
         self.events: dict[int, list[kv_pb2.Event]] = defaultdict(list)
         self.wrote: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
         self._states: dict[bytes, tuple[list[int], list[KeyState | None]]] = {}
-        self._kvs: dict[bytes, list[kv_pb2.KeyValue | None]] = defaultdict(list)  # the raw KeyValue of each state
+        # Per key, the raw KeyValues that match `_states`.
+        self._kvs: dict[bytes, list[kv_pb2.KeyValue | None]] = defaultdict(list)
         for event in events:
             self._add(event)
         self.last = max(self.wrote, default=1)
@@ -102,7 +103,8 @@ def check_revisions(history: History, truth: Truth) -> list[str]:
     for operation in done:
         complaints += _content(operation, truth)
         newest = 0 if operation.stale else answers.newest_before(operation.invoked)
-        # An operation must not report a revision below one returned before it began, and a write needs a higher one.
+        # An operation must report at least the highest revision that was returned before it began. A write must report
+        # a higher revision.
         if operation.revision < newest or (operation.wrote and operation.revision == newest):
             complaints.append(f"revision {newest} was answered before this began: {operation}")
     return complaints + _acknowledged_once(done) + _origins(history.operations, truth, answers)
@@ -153,7 +155,9 @@ def _acknowledged_once(done: list[Operation]) -> list[str]:
 
 
 def _origins(operations: list[Operation], truth: Truth, answers: _Answers) -> list[str]:
-    """Check that each unacknowledged revision comes from one write with an unknown outcome, applied only once."""
+    """Check that each revision that no client saw acknowledged comes from a write with an unknown outcome, and that no
+    such write was applied twice.
+    """
     complaints = []
     acknowledged = {one.revision for one in operations if one.outcome is Outcome.OK and one.wrote}
     by_value = {value: one for one in operations for value in one.wrote.values() if value is not None}
@@ -195,11 +199,12 @@ def _value(state: KeyState | None) -> bytes | None:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Step:
-    """The effect of one operation on one key, reduced to values."""
+    """The effect of one operation on one key. It has only values, no revisions."""
 
     invoked: float
-    returned: float | None  # None: it may take effect at any time from `invoked` on, or never
-    compares: bool  # if True, it takes effect only if the value is `saw`
+    # None if the outcome is unknown: the step may take effect any time after `invoked`, or never.
+    returned: float | None
+    compares: bool  # if True, the step takes effect only if the key's value is `saw`
     saw: bytes | None
     writes: bool
     wrote: bytes | None
@@ -243,11 +248,11 @@ def _steps(operations: list[Operation]) -> dict[bytes, list[_Step]]:
     return steps
 
 
-_Configuration = tuple[bytes | None, frozenset[_Step]]  # a state, and the pending steps that led to it
+_Configuration = tuple[bytes | None, frozenset[_Step]]  # a key's value, and the pending steps that have taken effect
 
 
 def _search(steps: list[_Step]) -> Operation | None:
-    """Search for a linearization. Return None if there is one, and otherwise the first operation that rules it out."""
+    """Search for a linearization. Return None if one exists, or else the first operation that no order can explain."""
     calls = [(step.invoked, 0, step) for step in steps]
     returns = [(step.returned, 1, step) for step in steps if step.returned is not None]
     pending: list[_Step] = []
@@ -288,7 +293,8 @@ def _until(target: _Step, pending: list[_Step], configurations: set[_Configurati
 def _candidates(pending: list[_Step], effective: frozenset[_Step]) -> Iterable[_Step]:
     """Yield the pending steps that may take effect next.
 
-    Among deletes with an unknown outcome only the first is tried, since it can take effect whenever a later one can.
+    Of several deletes with an unknown outcome, only the earliest is yielded. It can take effect at any time at which a
+    later delete can.
     """
     deleting = False
     for step in pending:
@@ -349,7 +355,7 @@ def _same(told: list[kv_pb2.Event], expected: list[kv_pb2.Event], truth: Truth, 
 
 def _expected(session: WatchSession, truth: Truth, first: int, last: int) -> list[kv_pb2.Event]:
     return [
-        kv_pb2.Event(type=event.type, kv=event.kv)  # the history also has fields about TTLs
+        kv_pb2.Event(type=event.type, kv=event.kv)  # drops the TTL fields, which only the history has
         for revision in range(first, last + 1)
         for event in truth.events.get(revision, ())
         if session.low <= event.kv.key < session.high

@@ -84,7 +84,7 @@ class Operation:
     saw: dict[bytes, KeyState | None] = field(default_factory=dict)
     wrote: dict[bytes, bytes | None] = field(default_factory=dict)
     stale: bool = False  # a serializable read, which may return any past state
-    whole: tuple[bytes, bytes] | None = None  # for a range read: [low, high), all of whose keys are in `saw`
+    whole: tuple[bytes, bytes] | None = None  # for a range read: the range [low, high); `saw` has every key in it
 
 
 @dataclass(slots=True)
@@ -147,7 +147,7 @@ class Workload:
         epoch_operations: int = 300,
         pause: float = 0.0,
     ) -> None:
-        """`members` maps names to host:port. `pause` is the most seconds between two operations of a client."""
+        """`members` maps names to host:port. `pause` is the longest pause between a client's operations, in seconds."""
         self.history = History()
         self._members = members
         self._seed = seed
@@ -160,7 +160,7 @@ class Workload:
         self._begun = 0
         self._endpoints: list[Endpoint] = []
         self._stopping = False  # when True, clients start no new operations
-        self._final_revision: int | None = None  # watchers stop once they have received all events up to it
+        self._final_revision: int | None = None  # watchers stop once they have received all events up to this revision
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), daemon=True)
 
     def start(self) -> None:
@@ -299,7 +299,7 @@ class Workload:
         operation.saw = {key: None}
         if kind == "range":
             low = key[: key.rindex(b"/") + 1]
-            operation.whole = (low, low[:-1] + b"0")  # "0" follows "/"
+            operation.whole = (low, low[:-1] + b"0")  # "0" is the byte after "/"
             request = rpc_pb2.RangeRequest(key=low, range_end=operation.whole[1])
             operation.saw = {low + str(number).encode(): None for number in range(self._keys + 1)}
         response = await self._finish(operation, endpoint.kv.Range(request, timeout=CALL_SECONDS), kept=False)
@@ -367,7 +367,7 @@ class Workload:
                         session.compact_revision = response.compact_revision
                         return
                     if response.created:
-                        continue  # the header of this response promises no delivered events
+                        continue  # this header's revision does not mean that earlier events were delivered
                     session.responses.append(WatchResponse(response.header.revision, list(response.events)))
                     if self._final_revision is not None and session.next_revision > self._final_revision:
                         return
