@@ -129,7 +129,7 @@ __all__ = [
     "txn",
 ]
 
-# The modules that are searched for those names, in this order. The first two do not import grpc.
+# The modules that `__getattr__` searches for a name in `__all__`, in this order. The first two do not import grpc.
 _MODULES = "errors types history history.erasure quotas lease watch recipes consumer client sync"
 
 

@@ -74,7 +74,7 @@ class ClusterCalls:
         await self._calls.mutate(lambda e: e.peers.SetVoters, request, timeout)
 
     async def cluster_time(self, *, timeout: float | None = None) -> ClusterTime:
-        """Return the cluster time, which timestamps changes and starts tasks, and each member's clock skew."""
+        """Return the cluster time, which is used for history and task timers, and each member's clock skew."""
         return ClusterTime.of(await self._calls.read(lambda e: e.peers.Time, peer_pb2.TimeRequest(), timeout))
 
     async def correct_time(self, *, timeout: float | None = None) -> float:

@@ -32,7 +32,7 @@ async def commit(
     idempotency_key: str | None,
     timeout: float | None,
 ) -> TxnResult:
-    """Send the request behind `Client.txn`."""
+    """Build and send the request for `Client.txn`."""
     then = list(then)
     operations, tasks = split_tasks(then)
     request = txn.txn(when, operations, otherwise)
@@ -55,7 +55,7 @@ async def commit(
 def split_tasks(
     operations: Iterable[txn.Operation], tasks: Iterable[Task] = ()
 ) -> tuple[list[txn.AnyRequest], list[Task]]:
-    """Separate the tasks from the other operations, and add `tasks` to them."""
+    """Return the operations that are not tasks, and the tasks from both `operations` and `tasks`."""
     found = [*(operations or ()), *map(txn.submit, tasks or ())]
     return [one for one in found if not isinstance(one, Task)], [one for one in found if isinstance(one, Task)]
 
@@ -71,7 +71,7 @@ def _with_tasks(then: Sequence[txn.Operation], response: TaskSubmitResponse) -> 
 
 
 def txn_field(request: AnyTxn | None) -> dict[str, Any]:
-    """Return the field in which a submission or a completion carries this txn."""
+    """Return the txn as a keyword argument, `txn` or `keys_txn`, for a task's submit or complete request."""
     return {"keys_txn" if isinstance(request, KeysTxnRequest) else "txn": request}
 
 

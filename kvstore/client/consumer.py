@@ -94,7 +94,7 @@ parked = dead_letters  # the former name
 class Consumer:
     """A consumer in a consumer group, returned by `Client.consume`. Iterate over it once to receive each `Message`.
 
-    If an exception ends the block, the message that the loop was handling has failed. All other unacknowledged messages
+    If an exception ends the `with` block, the message being handled counts as failed. All other unacknowledged messages
     are released without counting an attempt.
     """
 
@@ -115,7 +115,7 @@ class Consumer:
         self._request = request
         self._timeout = timeout  # seconds to wait when entering and exiting
         self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl, on_gap)
-        self._acked: list[tuple[str, int]] = []  # id and token of acknowledgements not yet sent
+        self._acked: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
         self._flushing: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -147,7 +147,8 @@ class Consumer:
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
-        # Wait for earlier acknowledgements. If this message kills the process, earlier messages must not be blamed.
+        # Send earlier acknowledgements first. If this message kills the process, the messages that were already handled
+        # must not be suspected of the crash.
         if self._flushing is not None and self._inbox.is_start_stored:
             await asyncio.wait([self._flushing])
         return message
@@ -231,5 +232,5 @@ class Consumer:
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
         if (message.task, message.token) in self._acked:
-            return  # the failure could overtake the acknowledgement, which waits for its batch
+            return  # already acknowledged; the failure could reach the cluster before the batched acknowledgement
         await self._inbox.fail(message.task, message.token, error_text(error), is_final=final, delay=wait)

@@ -149,7 +149,7 @@ class DeleteTooLarge(PreconditionFailed):
 
 
 class IdempotencyKeyExpired(PreconditionFailed):
-    """The repeat came too late to be recognised. It was not applied, but an earlier attempt may have been."""
+    """The retry came too late for its idempotency key. It was not applied, but an earlier attempt may have been."""
 
 
 class UpgradeRequired(PreconditionFailed):
@@ -185,7 +185,7 @@ class NoSpace(Overloaded):
 
 
 class RateLimited(Overloaded):
-    """The user has made too many requests, and the time to wait does not fit into the call's deadline."""
+    """The user has made too many requests, and would have to wait beyond the call's deadline."""
 
     @property
     def retry_after(self) -> float:
@@ -315,7 +315,8 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
     too_large = _TOO_LARGE.search(message) if code == Code.RESOURCE_EXHAUSTED else None
-    if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:  # the client's limit is higher, so this is the server's
+    # The exceeded limit is below the client's own, so it is the server's limit on requests.
+    if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:
         return RequestTooLarge(message, code)
     for prefix, refusal in _BY_PREFIX.items():
         if code == refusal.code and message.startswith(prefix):
@@ -323,6 +324,6 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
     if issubclass(cls, Compacted):
         return cls(message, code)
-    # gRPC also reports RESOURCE_EXHAUSTED for a response that is too large, after the request was applied.
+    # RESOURCE_EXHAUSTED does not prove a refusal: gRPC also reports it for a write's oversized response.
     refused = code in _REFUSALS or issubclass(cls, Overloaded) or message.startswith(table.NOT_APPLIED)
     return cls(message, code, outcome_unknown=mutation and not refused)

@@ -7,7 +7,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Final
 
-# The modules that each folder took from its top-level package, as "name" or "former name=name".
+# For each subpackage, the modules that version 0.2 had directly in `client` or `tasks`. A renamed module is written as
+# "former name=name".
 _MOVED: Final = {
     "client.blocking": "background_loop direct_gets parking",
     "client.calls": "attempts call_context=context credentials endpoints hedge idempotency keyed_write",
@@ -49,7 +50,7 @@ def client_alias(module: str) -> Callable[[str], Any]:
 
 
 class FormerNames:
-    """An import hook that gives the same module object for both names, so that classes and patches are shared."""
+    """An import hook that maps a former module name to the current module, so both share classes and patches."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         loader: Any = self

@@ -72,7 +72,7 @@ class KeyCalls:
         """
         if options or range_end is not None:
             request = ops.get(key, range_end, **options)
-        else:  # the common case skips setting a dozen fields to their defaults
+        else:  # a fast path for the common case; `ops.get` would set a dozen fields to their defaults
             request = rpc_pb2.RangeRequest(key=to_bytes(key))
         read = self._calls.read if request.range_end else self._calls.read_small
         if not max_staleness:
@@ -317,7 +317,7 @@ class KeysAndLeases(KeyCalls, LeaseCalls):
     """
 
     _pool: EndpointPool
-    # Returns a second client, for another event loop. It is None if the caller makes its own channels.
+    # Creates a second client, for another event loop. It is None if the caller passed `make_channel`.
     _connect_again: Callable[[], AbstractAsyncContextManager[LeaseCalls]] | None
 
 

@@ -110,7 +110,7 @@ class KeepAlive:
         self.last: LeaseKept | None = None  # the most recent renewal
         self._hub = hub
         self._timeout = timeout
-        self._expires_locally = True  # a session that outlasts outages turns this off
+        self._expires_locally = True  # whether a full TTL without a response counts as losing the lease
         self._sent_at: float | None = None  # when the pending renewal was sent
         self._renewed = asyncio.Event()  # cleared by the iterator when it waits for the next renewal
         self._lost = asyncio.Event()
@@ -168,7 +168,7 @@ class KeepAlive:
             if timer is not None:
                 timer.cancel()
 
-    # ---- for the hub ----
+    # ---- called by LeaseHub ----
 
     def ask(self) -> None:
         self._sent_at = _now()

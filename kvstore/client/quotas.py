@@ -27,8 +27,8 @@ class PrefixQuota:
     max_keys: int
     used_bytes: int
     used_keys: int
-    counting: bool  # the keys that existed when the quota was set are still being counted, so the usage is too low
-    backlog_bytes: int = 0  # unread messages with their ids, or tasks; `max_bytes` limits this size separately
+    counting: bool  # True while the keys that predate the quota are being counted; usage is too low until then
+    backlog_bytes: int = 0  # bytes of unread messages and their ids, or of tasks; `max_bytes` caps this separately
 
     @classmethod
     def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":

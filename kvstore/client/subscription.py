@@ -87,7 +87,8 @@ class Subscription:
             only_new=only_new,
             **options,
         )
-        if topic:  # a cluster that does not register the subscription does not derive its keys
+        # Derive the topic's key range here, because the cluster does so only if it registers the subscription.
+        if topic:
             source = self._request.subscription
             try:
                 source.key, source.range_end = key_range(pattern_prefix(source.pattern), None, True, False)
@@ -142,7 +143,9 @@ class Subscription:
         return self._active
 
     async def _register(self) -> None:
-        """Create the subscription unless it exists. Without keys, a new one reads all keys."""
+        """Create the subscription unless it exists. If no topic or keys were given, a new subscription reads
+        all keys.
+        """
         if not self._has_keys:
             with suppress(NotFound):
                 self._is_registered = await self._open(self._by_name()) is not None
@@ -158,7 +161,7 @@ class Subscription:
         return request
 
     async def _open(self, request: pb.TaskSetSubscriptionRequest) -> pb.Subscription | None:
-        """Return the subscription as the cluster stores it, or None if it has to work without being registered."""
+        """Register the subscription and return it as stored. Returns None if its name or the cluster prevents that."""
         if not (self._name.isprintable() and 0 < len(self._name.encode()) <= NAME_BYTES_MAX):
             return None
         try:
@@ -179,7 +182,8 @@ class Subscription:
             except (SessionExpired, NotFound):
                 self._session._check_client()
                 if self._is_left or not await turn.is_lease_lost():
-                    await self._stored()  # deleting a subscription also removes its standby subscribers
+                    # Deleting a subscription also ends the wait of its standbys. This call then raises NotFound.
+                    await self._stored()
                     raise
             await self._renew_session()
 

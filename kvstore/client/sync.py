@@ -90,7 +90,7 @@ class SyncTaskCalls(Blocking[TaskCalls]):
 
 
 class SyncPast(Blocking[Past[T]], Generic[T]):
-    """Keys or differences in key order. It can be iterated once."""
+    """A stream of past keys or of differences, in key order. It can be iterated once."""
 
     @property
     def more(self) -> bool:
@@ -263,11 +263,11 @@ class SyncSubscription(BlockingContext[Subscription]):
     failed = blocking(Subscription.failed)
 
     def __iter__(self) -> Iterator[Change]:
-        """Raises `RuntimeError` while another thread is iterating."""
+        """Yield the changes after the offset. Raises `RuntimeError` while another thread is iterating."""
         return self._reach()[1]._loops.admit(self._changes())
 
     def _changes(self) -> Iterator[Change]:
-        """Nothing is read ahead here, because the subscription must know which change is being handled."""
+        """Yield the changes without reading ahead, because the subscription must know which one is being handled."""
         thread, target = self._reach()
         thread.run(target._restart())
         while (item := target._next_ready() or thread.run(target._next())) is not None:
@@ -295,7 +295,7 @@ class SyncConsumer(BlockingContext[Consumer]):
 
     def __iter__(self) -> Iterator[Message]:
         thread, consumer = self._reach()
-        # Nothing is read ahead, because a message starts when it is taken.
+        # Nothing is read ahead, because taking a message from the consumer starts its attempt.
         while (item := consumer._poll() or thread.run(consumer._next())) is not None:
             if isinstance(item, PendingGap):
                 item.report_blocking(thread.run)
@@ -333,7 +333,8 @@ def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | Non
         began = monotonic()
         if (result := client._direct_gets.get(thread, args[0], seconds)) is not None:
             return result
-        timeout = seconds - min(round(monotonic() - began, 2), seconds / 2)  # equal timeouts make equal headers
+        # Subtract the time spent. It is rounded so that calls have identical timeout headers, which are cheaper.
+        timeout = seconds - min(round(monotonic() - began, 2), seconds / 2)
     return thread.run(client.get(*args, timeout=timeout, **options))
 
 

@@ -12,7 +12,8 @@ from kvstore.pb.tasks_pb2 import Task
 log = Logger(__name__)
 
 _GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
-_GENERATED_NS_MAX: Final = 3600 * 10**9  # an older id counts as chosen by the program, which does no harm
+# An id with an older timestamp is treated as chosen by the program, which is harmless.
+_GENERATED_NS_MAX: Final = 3600 * 10**9
 
 
 def new_id() -> str:
@@ -27,7 +28,7 @@ def is_generated(id_: str, age_ns_max: int = _GENERATED_NS_MAX) -> bool:
 
 
 def warn_if_reused(duplicates: Iterable[Task]) -> None:
-    """Log a warning for each duplicate that has neither a chosen id nor a unique key.
+    """Log a warning for each skipped duplicate that has a generated id and no unique key.
 
     The program expects such a task to be new, and the result of `done` cannot report that it was skipped.
     """
@@ -37,7 +38,7 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
 
 
 def is_chosen(id_: str) -> bool:
-    """Whether the program certainly chose the id. Unlike in `is_generated`, an id that `new_id` made long ago counts as
-    generated.
+    """Whether the program certainly chose the id. An id from `new_id` does not count as chosen, even if it is years
+    old.
     """
     return bool(id_) and not is_generated(id_, 10 * 365 * 86_400 * 10**9)

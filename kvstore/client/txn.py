@@ -261,7 +261,7 @@ def _set_operation(op: rpc_pb2.RequestOp | keys_pb2.KeysOp, operation: Operation
 
 
 def for_tasks(request: AnyTxn | None) -> AnyTxn | None:
-    """Return the transaction unchanged. Every transaction can be committed with tasks, so this is no longer needed."""
+    """Return the transaction unchanged. Kept for compatibility: any transaction can be committed with tasks."""
     return request
 
 

@@ -174,7 +174,7 @@ class SubmitResult:
     """The result of `txn.submit`."""
 
     header: Header
-    id: str  # of the new task, or of the one that it duplicates
+    id: str  # the id of the new task, or of the existing task that it duplicates
     duplicate: bool  # no task was created, because its id or unique key was taken
 
 
@@ -226,7 +226,7 @@ class Event:
     kv: KeyValue  # for a DELETE, only `key` and `mod_revision` are set
     prev_kv: KeyValue | None
     expired: bool = field(default=False, repr=False)  # a DELETE because the key's TTL ran out
-    ttl: float | None = field(default=None, repr=False)  # the seconds that a PUT had to live, or the TTL that ran out
+    ttl: float | None = field(default=None, repr=False)  # the TTL in seconds that a PUT set, or that ran out
     ttl_user: str = field(default="", repr=False)  # the user who set that TTL
 
     @classmethod
@@ -279,7 +279,8 @@ class Change:
     user: str
     request_id: str
     sub: int = 0  # the position among the changes of the same revision
-    ttl_changes: tuple[TtlChange, ...] = field(default=(), repr=False, compare=False)  # since this PUT
+    # for a PUT, later TTL changes
+    ttl_changes: tuple[TtlChange, ...] = field(default=(), repr=False, compare=False)
 
     @property
     def revision(self) -> int:
@@ -452,7 +453,7 @@ class Peer:
     member: Member
     is_leader: bool
     answers: bool  # the former name of `is_reachable`
-    version: str  # empty, like `zone`, `lag` and `links`, if the member is unreachable or too old to report it
+    version: str  # `version`, `zone`, `lag` and `links` are empty if the member is unreachable or too old
     zone: str
     lag: int  # the number of log entries by which it trails the most advanced member
     links: tuple[PeerLink, ...]  # its links to all other members
@@ -470,7 +471,7 @@ class MemberClock:
     """A member's clock skew."""
 
     member: Member
-    skew: float | None  # seconds ahead of the agreed time, or None if the member did not respond
+    skew: float | None  # seconds ahead of the majority's time, or None if the member did not respond
 
 
 @dataclass(frozen=True, slots=True)
@@ -502,7 +503,8 @@ class PeerList:
 
     @classmethod
     def of(cls, message: peer_pb2.ListPeersResponse) -> PeerList:
-        # Trust the members with the highest term: the leader itself may be too old to report.
+        # The leader is taken from the report with the highest term, because the leader's own release may be too old to
+        # send a report.
         newest = max([(peer.standing.term, peer.standing.leader) for peer in message.peers], default=(0, 0))
         return cls(
             Header.of(message.header),

@@ -140,7 +140,7 @@ class Watch:
             for event in response.events:
                 yield event
 
-    # ---- for the hub ----
+    # ---- called by WatchHub ----
 
     def creation(self) -> rpc_pb2.WatchRequest:
         self._fragments.clear()
@@ -189,7 +189,7 @@ class _Stream:
 
     def __init__(self) -> None:
         self.outbox: asyncio.Queue[rpc_pb2.WatchRequest] = asyncio.Queue()
-        self.creating: deque[Watch] = deque()  # awaiting a create response, in order
+        self.creating: deque[Watch] = deque()  # the watches that await a create response, in request order
         self.by_id: dict[int, Watch] = {}
 
     def create(self, watch: Watch) -> None:
@@ -308,7 +308,7 @@ class WatchHub:
         if message.canceled:
             error = _refusal(message.cancel_reason)
             if error in LOG_IN_AGAIN and self._pool.credentials is not None:
-                # This closes the stream. All watches resume on the next one, which has a new token.
+                # Raising closes the stream. The hub then logs in again, and resumes all watches on a new stream.
                 raise ClientError(error.message, error.code)
             self._fail(watch, _cancellation(message))
         elif watch in self._watches:

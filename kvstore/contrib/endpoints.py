@@ -1,4 +1,4 @@
-"""Checks the connection in a framework's settings at start-up. A client would report a mistake only on first use."""
+"""Validates a framework's connection settings at start-up. A client would report a mistake only on first use."""
 
 from kvstore.rpc.address import host_port
 from kvstore.rpc.tls import ChannelTls

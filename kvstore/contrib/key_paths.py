@@ -12,7 +12,8 @@ from kvstore.client.types import prefix_end
 T = TypeVar("T")
 R = TypeVar("R")
 
-PAGE_KEYS: Final = 32  # with values of the largest size, a page still fits into a member's default response budget
+# Keys per page; even with the largest values, a page fits a member's default memory limit for responses
+PAGE_KEYS: Final = 32
 PAGE_KEYS_WITHOUT_VALUES: Final = 1000
 CONCURRENT_CALLS: Final = 64
 
@@ -91,6 +92,7 @@ class Scan:
         while self._page and self._page[0].key < end:
             self._page.popleft()
             skipped += 1
-        if skipped and not self._page:  # the skipped ranges are large, so most of a long page would be wasted
+        # The skip discarded the rest of the page. Later skips probably will too, so read short pages.
+        if skipped and not self._page:
             self._limit = 2
         self._next = max(self._next, end)

@@ -31,7 +31,8 @@ R = TypeVar("R")
 
 LIST_LIMIT: Final = 10_000  # the default of the library's own stores
 _TTL_MIN_SECONDS: Final = 0.001
-_ERRORS: Final[dict[type[Exception], type[Exception]]] = {  # the first match counts
+# The library's exception class for each error. The first matching entry applies.
+_ERRORS: Final[dict[type[Exception], type[Exception]]] = {
     Unavailable: errors.StoreConnectionError,
     RequestTooLarge: errors.ValueTooLargeError,
     InvalidOption: errors.InvalidTTLError,  # the TTL is the only option of the store's calls
@@ -94,7 +95,8 @@ class KvstoreStore(
     def _client(self) -> Client:
         return self._cluster if isinstance(self._cluster, Client) else self._cluster.client()
 
-    # The library's exit stack is shared by all event loops, so it cannot close their clients.
+    # Connections are tracked here and not on the library's exit stack. All event loops share that stack, and each
+    # client must be closed on its own loop.
 
     async def __aenter__(self) -> Self:
         if isinstance(self._cluster, Connections):

@@ -4,8 +4,8 @@
 
     limiter = Limiter(get_remote_address, app=app, storage_uri="kvstore://db1:2379,db2:2379,db3:2379")
 
-Every hit is decided by one bounded increment, so concurrent hits are exact and do not have to take turns. Windows end
-when keys expire, so a caller's wrong clock admits no extra hit.
+Every hit is decided by one increment with a maximum, so concurrent hits are counted exactly, without a lock. A window
+ends when the cluster expires its key, so a wrong clock on a client admits no extra hits.
 """
 
 import secrets
@@ -106,8 +106,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def get_expiry(self, key: str) -> float:
         return (await self._client.ttl(self._key(key, "fixed")) or 0) + time.time()
 
-    # A moving window has an expiring key for each hit, and a running total of all hits. The increment of the total is
-    # bounded by the room that was left when the hits were read, so concurrent hits cannot exceed the limit.
+    # A moving window has one expiring key for each hit, and a running total of all hits. The total may grow only by the
+    # allowance that was unused when the hits were read, so concurrent hits cannot exceed the limit.
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         total_key = self._key(key, "moving")
@@ -122,7 +122,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
                 txn.put(f"{total_key}/{time.time():.6f}/{secrets.token_hex(6)}", str(amount), ttl=expiry),
                 txn.expire(total_key, expiry),
             ]
-            with suppress(OutOfBounds):  # concurrent hits used the free room, but some hits may have expired too
+            # Concurrent hits took the unused allowance. Try again, since older hits may have expired meanwhile.
+            with suppress(OutOfBounds):
                 if (await self._client.txn([txn.create_revision(total_key).equals(created)], hit)).succeeded:
                     return True
 
@@ -141,8 +142,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
             found = cast(GetResult, done.responses[0]).kvs
         return (found[0], found[1:]) if found and found[0].key == name.encode() else (None, found)
 
-    # A sliding window has two counters, which take turns. Each lives for two periods: as the current counter, and then
-    # as the previous one.
+    # A sliding window alternates between two counters. Each lives for two periods: first as the current counter, and
+    # then as the previous one.
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         while True:
@@ -222,7 +223,7 @@ def _connect(uri: str, given: dict[str, Any]) -> tuple[str, Connections]:
     """Return the key prefix and the connections that a URI and options describe. Raises `ValueError`."""
     scheme, _, rest = uri.partition("://")
     location, _, query = rest.partition("?")
-    if "@" in query:  # the errors below would quote parts of the password
+    if "@" in query:  # the password may have been split at a "?", and the errors below would quote parts of it
         raise ValueError("percent-encode the characters ? and @ in the URI's password and options")
     credentials, _, hosts = location.rpartition("@")
     user, _, password = credentials.partition(":")

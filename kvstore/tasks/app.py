@@ -88,7 +88,7 @@ class App:
             raise InvalidOption(f"an app's name must be text, not {name!r:.200}")
         self.name = name
         self.task_defaults: TaskOptions = {**(task_defaults or {})}  # a change applies to functions registered later
-        task_template("", self.task_defaults)  # reports an invalid default now, not at the first function
+        task_template("", self.task_defaults)  # validates the defaults now, instead of at the first `@app.task`
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
         self.endpoints = endpoints
         if isinstance(timeout := options.get("timeout"), timedelta):
@@ -239,7 +239,7 @@ class App:
         await self.client.tasks.set_schedule(name, task, **when)
 
     def declare_schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:
-        """Declare a schedule of an app that has a `name`. `sync_schedules` stores it, as a worker does at its start.
+        """Declare a schedule. The app needs a `name`. A starting worker stores it by calling `sync_schedules`.
 
             app.declare_schedule("nightly", report.task("sales"), cron="0 3 * * *")
 

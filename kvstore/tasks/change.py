@@ -75,7 +75,8 @@ class Change:
             self._check_unwritten(put.key)
         expires = self._write(put)
         if not keep_ttl:
-            for expire in expires:  # the put precedes these operations, but its TTL must override theirs
+            # The put took an earlier write's position, so these `expire` operations run after it and must set its TTL.
+            for expire in expires:
                 expire.CopyFrom(ops.expire(key, ttl))
 
     def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[ops.DeleteOptions]) -> None:
@@ -128,11 +129,11 @@ class Change:
         then: Sequence[ops.AnyRequest] = (),
         otherwise: Sequence[ops.AnyRequest] = (),
     ) -> None:
-        """Add a nested transaction, whose comparisons only choose its branch."""
+        """Add a nested transaction. Its comparisons choose its branch, and do not prevent the commit."""
         self._append(ops.txn(when, then, otherwise))
 
     def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Add a task, and return the id that it will have unless another task has its unique key by the commit."""
+        """Add a task and return its id. The id is not used if another task has the same unique key at commit time."""
         task = given_function(function, kwargs).task(*args, **kwargs)
         for earlier in self.tasks if task.unique_key else ():
             if (earlier.queue or "default", earlier.unique_key) == (task.queue or "default", task.unique_key):
@@ -154,7 +155,9 @@ class Change:
         self.operations.append(operation)
 
     def _write(self, write: _Write) -> list[ExpireRequest]:
-        """Add a write, or replace the earlier write of its key. Return the key's `expire` operations that follow it."""
+        """Add a write, or replace the earlier write of its key. Returns the key's `expire` operations after
+        that write.
+        """
         for delete in self._ranges:
             _check_outside(delete, write)
         earlier, expires = self._writes.get(write.key), []
@@ -163,7 +166,8 @@ class Change:
         else:
             position = next(at for at, one in enumerate(self.operations) if one is earlier)
             between = [one for one in self.operations[position + 1 :] if _uses(one, write.key)]
-            # A write must stay behind the deletes of ranges that came before it.
+            # If only range deletes of this key came in between, the merged write moves to the end, so that it runs
+            # after them.
             moves = bool(between) and all(isinstance(one, DeleteRangeRequest) for one in between)
             moves = moves and not isinstance(write, IncrementRequest)
             _check_replaceable(earlier, [] if moves else between, write)
@@ -186,7 +190,7 @@ class Change:
         self._bytes += size
 
     def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
-        """Return the value of a key, or None if it does not exist. It sees the writes that were added before.
+        """Return the value of a key, or None if it does not exist. It reflects the writes added so far.
 
         In a task, it waits while the cluster is unreachable.
 
@@ -209,7 +213,7 @@ class Change:
         return self._incremented(wanted, (self._reads.setdefault(wanted, read) if check else read)[0])
 
     def ttl(self, key: Bytes) -> float | None:
-        """Return the seconds until the stored key expires, as `Client.ttl` does. The commit does not check it."""
+        """Return the seconds until the stored key expires, as `Client.ttl` does. Unlike `get`, it adds no condition."""
         return _blocking("ttl", self.attl(key))
 
     async def attl(self, key: Bytes) -> float | None:
@@ -222,8 +226,8 @@ class Change:
         return await call(self._app.client)
 
     def _written(self, key: bytes) -> list[bytes | None]:
-        """Return the key's value in a list if the transaction determines that value, and otherwise an empty list."""
-        is_counter = False  # the key is incremented after the operation that is being examined
+        """Return `[value]` if this transaction's own writes determine the key's value, and `[]` if they do not."""
+        is_counter = False  # whether a later operation increments the key
         for one in reversed(self.operations):
             is_counter |= isinstance(one, IncrementRequest) and one.key == key
             if isinstance(one, AnyPut) and one.key == key and not one.ignore_value:
@@ -267,13 +271,14 @@ def _check_replaceable(earlier: _Write, between: Sequence[ops.AnyRequest], later
 
     between: the operations on the same key that were added between the two writes.
     """
-    if isinstance(earlier, IncrementRequest):  # even without bounds, it requires that the value is a number
+    if isinstance(earlier, IncrementRequest):  # an increment, even without bounds, requires a numeric value
         loses_something = not isinstance(later, IncrementRequest)
-    else:  # these options require that the key exists
+    else:  # `ignore_value` and `ignore_lease` require that the key exists
         loses_something = isinstance(earlier, AnyPut) and (earlier.ignore_value or earlier.ignore_lease)
     if loses_something:
         raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition that would be lost")
-    # An `expire` sees only whether the key exists. Any other operation would notice that the write has moved.
+    # The merged write runs before the operations in between. Only an `expire` is unaffected by that, and only if the
+    # key exists after both writes or after neither.
     keeps_existence = isinstance(earlier, DeleteRangeRequest) == isinstance(later, DeleteRangeRequest)
     if not all(isinstance(one, ExpireRequest) and keeps_existence for one in between):
         raise InvalidOption(f"cannot write {later.key!r:.200} again, because another operation uses its earlier write")
@@ -308,9 +313,9 @@ class Transaction(Change):
     """The `Change` that `App.transaction` yields. Its attributes are set after the block."""
 
     succeeded = False  # the conditions held, and the transaction committed
-    ids: tuple[str, ...] = ()  # for each task, its id or that of the task it duplicates; empty if a condition failed
+    ids: tuple[str, ...] = ()  # each task's id, or that of the task it duplicates; empty if a condition failed
     duplicates: tuple[str, ...] = ()  # the ids from `submit` of the tasks whose id or unique key was taken
-    result: TxnResult | None = None  # its `responses` have the result of each of `operations`, such as a new count
+    result: TxnResult | None = None  # `result.responses` has one result for each operation, such as a new count
 
     async def _commit(self, client: Client) -> None:
         if not self.tasks:
@@ -319,7 +324,7 @@ class Transaction(Change):
             return
         submitted = await client.tasks.submit(self.tasks, self.request())
         self.ids, self.result = submitted.ids, submitted.txn
-        # Only an earlier attempt of this call can have created a task under a generated id.
+        # If a generated id exists already, an earlier attempt of this call created the task, so it is no duplicate.
         if not (submitted.repeated and any(is_generated(task.id) for task in self.tasks)):
             self.duplicates = submitted.duplicates
         self.succeeded = len(self.duplicates) < len(self.tasks) if self.result is None else self.result.succeeded

@@ -33,7 +33,8 @@ class _LoopClient(Client):
         super().__init__(endpoints, **options)
         self.given_endpoints = endpoints
         self.blocks = 0  # the number of `async with` blocks that use the client
-        # A loop has no shutdown hooks, but it closes the asynchronous generators that were started on it.
+        # An event loop has no shutdown hooks, but it closes its asynchronous generators at shutdown. So start a
+        # generator whose cleanup closes this client.
         self._closer = self._close_at_shutdown()
         with suppress(StopIteration):
             self._closer.asend(None).send(None)
@@ -71,7 +72,7 @@ class Connections:
         self._loop_client().blocks += 1
 
     async def leave(self) -> None:
-        """Close the running loop's client, unless another block still uses it."""
+        """Close the running loop's client, unless another `async with` block still uses it."""
         client = self._clients.get(_key())
         if client is not None:
             client.blocks -= 1

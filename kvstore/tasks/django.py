@@ -21,7 +21,7 @@ class fresh_connections:
         _close_broken()
 
     def __exit__(self, *_: object) -> None:
-        if uses_django():  # the task may have been the first to import it
+        if uses_django():  # checked again, since the task may have just loaded Django
             database: Any = sys.modules["django.db"]
             with suppress(Exception):  # if a connection cannot be closed, the next task checks it again
                 database.reset_queries()
@@ -48,7 +48,7 @@ def _close_broken() -> None:
 
 def _works(connection: Any) -> bool:
     try:
-        connection.cursor().close()  # SQLite's `is_usable` is always true
+        connection.cursor().close()  # fails on a broken connection; SQLite's `is_usable` is always true
         return bool(connection.is_usable())
     except Exception:
         return False

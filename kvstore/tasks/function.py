@@ -16,7 +16,7 @@ from kvstore.tasks.options import task_template
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
-BY_KEYWORD: Final[Any] = None  # the default of a positional-only parameter that `given` looks up by name
+BY_KEYWORD: Final[Any] = None  # the default of a positional-only parameter; it makes `given` look in the keywords
 
 
 class TaskFunction(Generic[P, R]):
@@ -34,7 +34,7 @@ class TaskFunction(Generic[P, R]):
     ) -> None:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise InvalidOption(f"the task {name} is a generator, so calling it would not run it")
-        update_wrapper(self, function)  # first, because it copies the function's attributes
+        update_wrapper(self, function)  # must come first, because it copies the function's attributes onto `self`
         self.function = function
         self.name = name
         self.isolated = isolated or in_process
@@ -98,10 +98,10 @@ def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options
 
 
 def given(name: str, value: Any, kwargs: Any) -> Any:
-    """Return an argument of a method such as `submit`, as opposed to an argument of the task.
+    """Return the value of a method's own argument, such as the `function` of `submit`.
 
-    Such arguments are positional-only, so that a task may have parameters of the same names. If a program passes the
-    argument by keyword anyway, it is removed from `kwargs`.
+    Such arguments are positional-only, so that a task may have parameters of the same names. If the caller passed the
+    argument by keyword instead, it is taken out of `kwargs`.
     """
     return kwargs.pop(name, None) if value is BY_KEYWORD else value
 

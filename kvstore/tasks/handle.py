@@ -30,7 +30,7 @@ class Handle(Generic[R]):
         self._source = client
         self._decode = decode
         self.id = id_
-        self.duplicate = False  # the submission created nothing, because this task had its id or unique key already
+        self.duplicate = False  # nothing was submitted, because a task with the same id or unique key existed
 
     @property
     def _client(self) -> Client:

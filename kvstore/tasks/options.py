@@ -14,8 +14,8 @@ from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import handler_problem
 from kvstore.pb.tasks_pb2 import Task
 
-NAME_BYTES_MAX: Final = 128  # of a queue name, an id or a unique key
-FUNCTION_BYTES_MAX: Final = 1024  # of a task's name
+NAME_BYTES_MAX: Final = 128  # the limit for a queue name, a task id or a unique key
+FUNCTION_BYTES_MAX: Final = 1024  # the limit for a task's name
 
 
 class TaskOptions(TypedDict, total=False):
@@ -32,11 +32,11 @@ class TaskOptions(TypedDict, total=False):
     backoff_max: Duration  # the longest wait before a retry; the default is 600
     run_timeout: Duration  # the time limit of one attempt
     heartbeat_timeout: Duration  # an attempt fails after this long without a heartbeat
-    start_timeout: Duration  # the task fails if no worker takes it this long after it is due
+    start_timeout: Duration  # the task fails if no worker takes it within this time after it is due
     keep: Duration  # how long the finished task and its result are kept; the default is a day
-    deadline: Duration  # the task fails unless it is done this long after it was first due, whatever retries are left
+    deadline: Duration  # the task fails if not done within this time after it was first due, even with retries left
     on_failure: Task | Callable[[], Any] | None  # the task or task function to submit if this task is dead-lettered
-    allow_failures: bool  # the final task of a group also runs if tasks of the group have failed or were cancelled
+    allow_failures: bool  # for a group's final task: run even if other tasks failed or were cancelled
 
 
 _DURATIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}

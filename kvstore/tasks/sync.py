@@ -32,7 +32,7 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
 
     @property
     def duplicate(self) -> bool:
-        """Whether the submission created nothing, because this task had its id or unique key already."""
+        """Whether nothing was submitted, because a task with the same id or unique key existed."""
         return self._target.duplicate
 
     def result(self, timeout: Duration | None = None) -> R:

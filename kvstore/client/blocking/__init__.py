@@ -63,14 +63,15 @@ class _Handover(Generic[R]):
             self.result = await self._call
         except asyncio.CancelledError:
             self.error = concurrent.futures.CancelledError()
-        except BaseException as error:  # raised in the waiting thread
+        except BaseException as error:  # the waiting thread raises this error
             self.error = error
         self._task, self.has_ended = None, True
         self.ended.release()
 
     def cancel(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._task is not None:
-            loop.call_soon(self._task.cancel)  # after the task's first step, or else `_run` would never begin
+            # Cancel after the task's first step. A task that is cancelled earlier never enters `_run`.
+            loop.call_soon(self._task.cancel)
 
 
 @final
@@ -94,7 +95,8 @@ class LoopThread:
             loop.call_soon_threadsafe(handover.start, loop)
             handover.ended.acquire()
         except BaseException:
-            if not handover.has_ended:  # after the coroutine has finished, this thread may hold the lock already
+            # If the coroutine has finished, this thread may already hold `ended`, and must not wait for it again.
+            if not handover.has_ended:
                 loop.call_soon_threadsafe(handover.cancel, loop)
                 handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
             raise
@@ -103,16 +105,17 @@ class LoopThread:
         try:
             raise handover.error
         finally:
-            handover.error = None  # the traceback refers to this frame, and a cycle would keep the client alive
+            # Break the cycle from the error's traceback to this frame, which would keep the client alive.
+            handover.error = None
 
     async def run_async(self, call: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine on the loop, and await its result on the caller's own event loop."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self.loop))
 
     def clean_up(self, call: Coroutine[Any, Any, object]) -> None:
-        """Run a coroutine that releases something, and wait for it if that is possible.
+        """Run a cleanup coroutine, and wait for it unless this is the loop's thread or Python is shutting down.
 
-        The garbage collector ends the `with` blocks of abandoned generators, in any thread and even at exit.
+        Both can happen when the garbage collector exits the `with` block of an abandoned generator.
         """
         if sys.is_finalizing():
             call.close()
@@ -157,7 +160,7 @@ def loop_thread() -> LoopThread:
 class Blocking(Generic[A_co]):
     """Base class of blocking wrappers around an object that lives on the background loop."""
 
-    # make: recreates the target in a forked child. Without it, only the parent can use the object.
+    # `make` recreates `target` in a forked child. Without `make`, only the parent process can use this wrapper.
     def __init__(self, target: A_co, make: Callable[[], A_co] | None = None) -> None:
         self._thread = loop_thread()
         self._target = target
@@ -192,7 +195,7 @@ class BlockingContext(Blocking[C_co]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if not self._is_inherited:  # otherwise the parent exits the block
+        if not self._is_inherited:  # a forked child leaves the cleanup to its parent
             self._thread.clean_up(self._target.__aexit__(kind, error, traceback))
 
 
@@ -213,7 +216,7 @@ def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Cal
 def with_shortcut(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], run: Callable[..., R]
 ) -> Callable[Concatenate[Blocking[A], P], R]:
-    """Like `blocking`, but call `run` with the loop's thread, the target and the method's arguments instead."""
+    """Like `blocking`, but the wrapper calls `run(thread, target, *args, **kwargs)` in place of `method`."""
 
     @_wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -272,7 +275,7 @@ def _wraps(method: Callable[..., Any], returned: Any = None) -> Callable[[F], F]
 
 
 def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
-    """Iterate over `items` from another thread. Items are read ahead, because waking that thread is slow."""
+    """Iterate over `items` outside the loop's thread. Items are read ahead, because waking a thread is slow."""
     queue: asyncio.Queue[object] = asyncio.Queue(READ_AHEAD_MAX)
 
     async def taken() -> list[object]:

@@ -27,7 +27,7 @@ class _LastingExecutor(ThreadPoolExecutor):
             future = Future[R]()
         try:
             future.set_result(function(*args, **kwargs))
-        except Exception as error:  # raised by the future
+        except Exception as error:  # `future.result()` raises this error
             future.set_exception(error)
         return future
 
@@ -47,16 +47,16 @@ def _fastest_loop() -> asyncio.AbstractEventLoop:
         return asyncio.new_event_loop()
     try:
         import uvloop
-    except ImportError:  # as on Windows
+    except ImportError:  # uvloop is not available on Windows, for example
         return asyncio.new_event_loop()
 
     class ForkSafeLoop(uvloop.Loop):
-        """Resolves host names in Python's threads. If libuv has started threads, a forked child crashes at exit."""
+        """Resolves host names in Python's threads, because libuv's threads make a forked child crash at exit."""
 
         async def create_connection(  # type: ignore[override]
             self, protocol: Any, host: Any = None, port: Any = None, **options: Any
         ) -> Any:
-            if host is None:  # the caller has a socket
+            if host is None:  # the caller passed a socket instead of a host
                 return await super().create_connection(protocol, **options)
             if options.get("ssl"):
                 options.setdefault("server_hostname", host)

@@ -17,10 +17,12 @@ from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 
-GETS_MIN: Final = 100  # the consecutive gets after which another connection is worth its cost
-IDLE_SECONDS: Final = 30.0  # a longer pause resets that count; nothing would notice if an idle connection broke
-# How long the shortcut is disabled after a failure. Each new connection has its own rate, so the pause also keeps new
-# connections from evading a rate limit.
+GETS_MIN: Final = 100  # the shortcut opens its connection after this many consecutive gets
+# A longer pause between gets closes the connection and restarts the count, since an idle connection may break
+# unnoticed.
+IDLE_SECONDS: Final = 30.0
+# How long the shortcut is disabled after a failure. The pause also keeps a client from evading a rate limit by
+# reconnecting, since each new connection is limited separately.
 PAUSE_SECONDS: Final = 60.0
 WAIT_SHARE: Final = 0.25  # the fraction of `slow_seconds` for which the shortcut waits
 
@@ -83,6 +85,7 @@ class DirectGets:
 
 
 def _open(endpoint: Endpoint) -> Any:
-    if has_greenlets() or not (endpoint.is_ready and hasattr(endpoint.channel, "open_direct")):  # only native channels
+    # Only native channels have `open_direct`.
+    if has_greenlets() or not (endpoint.is_ready and hasattr(endpoint.channel, "open_direct")):
         return None
     return endpoint.channel.open_direct(_RANGE)

@@ -15,19 +15,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, final
 
-PARK_SECONDS_MAX: Final = 1.0  # a callback that blocks the loop must not block the exit
+PARK_SECONDS_MAX: Final = 1.0  # the longest wait for the loop to park, so that a stuck callback cannot block the exit
 
 
 @final
 class Parking:
-    """Parks a loop after the last `atexit` handler, since any handler may still use a client."""
+    """Blocks the loop's thread at exit, but only after the last `atexit` handler, since handlers may use a client."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.parked_by: int | None = None  # the ID of the exiting thread
+        self.parked_by: int | None = None  # the ID of the thread that parked the loop at exit
         self._loop = loop
         self._resumed = threading.Event()
         if not isinstance(loop, asyncio.BaseEventLoop):  # asyncio's own loops are safe
-            atexit.register(id, _Trigger(self))  # `atexit` releases the arguments when all handlers have run
+            # `atexit` drops its arguments after all handlers have run, which calls `_Trigger.__del__`.
+            atexit.register(id, _Trigger(self))
 
     def park(self) -> None:
         parked, resumed = threading.Event(), threading.Event()
@@ -42,7 +43,7 @@ class Parking:
 
     @contextmanager
     def lifted(self) -> Iterator[None]:
-        """Let the loop run again, for a destructor of another object that `atexit` releases."""
+        """Let the parked loop run during the `with` block, for a destructor that uses a client at exit."""
         self.parked_by = None
         self._resumed.set()
         try:

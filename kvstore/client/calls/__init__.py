@@ -121,7 +121,7 @@ class Calls:
         timeout: float | None,
         is_idempotent: bool,
     ) -> R:
-        """Make a call. Nearly all calls succeed at once, so a `kind` object is created only for the other cases."""
+        """Make a call. A `kind` object, which handles retries, is created only if the call does not succeed at once."""
         pool, keys, timeout = self._pool, self._keys, timeout or self.timeout
         endpoint, begun = pool.pick(), None
         rpc: Any = method(endpoint) if endpoint.is_ready and timeout > 0 else None
@@ -168,7 +168,8 @@ class Calls:
             return first
 
         call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
-        call.waits_for_login = False  # `timeout` allows for a first message that takes minutes to build
+        # Limit login retries to `dial_timeout`. `timeout` may be minutes, because a first message can be slow to build.
+        call.waits_for_login = False
         return await call.run()
 
 

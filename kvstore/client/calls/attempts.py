@@ -41,8 +41,8 @@ Headers: TypeAlias = list[tuple[str, str]] | None
 # A timeout may be infinite, but grpcio treats a deadline after the year 2262 as expired. This is about 30 years.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
-# These codes are the outcome of a write. A member returns other errors before it looks up the idempotency key, so those
-# errors say nothing about earlier attempts.
+# An error with one of these codes is the final result of a write. A member returns other errors before it looks up the
+# idempotency key, so they do not reveal whether an earlier attempt was applied.
 _OUTCOME_CODES: Final = frozenset(
     {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
 )
@@ -86,7 +86,7 @@ class Call(Generic[Q, R]):
     """A read, and the base class of writes."""
 
     is_idempotent = True  # applying the request twice has the same effect as applying it once
-    # A login fails during an election, so it is retried until the deadline. If False, only for `dial_timeout`.
+    # Whether a login is retried until the call's deadline, or only for `dial_timeout`. Logins fail during elections.
     waits_for_login = True
 
     def __init__(
@@ -141,8 +141,8 @@ class Call(Generic[Q, R]):
         return left if left > 0 else 0.0
 
     def _share(self, seconds: float) -> float:
-        """Return how much of a timeout one member gets. The member may never respond, so time must be left to try
-        another.
+        """Return the part of `seconds` that one member gets. The rest is kept for another member, in case the first
+        never responds.
         """
         return seconds / 2 if len(self._pool.endpoints) > 1 else seconds
 
@@ -202,12 +202,13 @@ class Call(Generic[Q, R]):
         return asyncio.create_task(self.run())
 
     def is_outcome(self, error: BaseException) -> bool:
-        """Return whether the error is the result of the call, rather than that of one attempt."""
+        """Return whether the error is the final result of the call, and not just the failure of one attempt."""
         if not isinstance(error, ClientError):
             return True
         if error.message.startswith(table.APPLIED):
             return True
-        if error.message.startswith(table.DELETE_TOO_LARGE):  # an earlier attempt may have found fewer keys
+        # An earlier attempt may have matched fewer keys, and succeeded.
+        if error.message.startswith(table.DELETE_TOO_LARGE):
             return False
         is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
         return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
@@ -216,7 +217,7 @@ class Call(Generic[Q, R]):
         response = None if begun is None else begun.response
         if seconds <= 0 and response is None:
             raise DeadlineExceeded("the deadline expired before the request could be sent")
-        # Round up so that calls have identical headers, which are much cheaper for both sides.
+        # Round up to a millisecond, so that calls have identical timeout headers, which are much cheaper to process.
         seconds = ceil(1000 * seconds) / 1000
         if self._pool.credentials is None:
             return self._send_once(endpoint, seconds) if response is None else response
@@ -252,14 +253,14 @@ class Call(Generic[Q, R]):
 
 @final
 class SmallRead(Call[Q, R]):
-    """A read that is cheap for a member, so a slow response points to a fault, and a second attempt is harmless."""
+    """A read that is cheap for a member. A slow response suggests a fault, so the read also goes to the next member."""
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         return self._send_hedged(endpoint)
 
 
 class Write(Call[Q, R]):
-    """A write. The `outcome_unknown` of its error covers all attempts."""
+    """A write. If it fails, the error's `outcome_unknown` is True if any of its attempts may have been applied."""
 
     is_idempotent = False
     _doubt: ClientError | None = None  # the error of the last attempt that may have been applied

@@ -1,4 +1,4 @@
-"""Lets a worker learn that a call of a task is rate limited, although the client waits and retries by itself."""
+"""A callback for rate-limited calls. The client retries them silently, so a worker could not otherwise notice."""
 
 from collections.abc import Callable
 from contextvars import ContextVar

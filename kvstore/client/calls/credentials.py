@@ -26,13 +26,13 @@ class Credentials:
         # One lock for each member, so that a login at an unreachable member does not hold up those at the others.
         self._locks: defaultdict[Any, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.token = ""
-        self.is_done = False  # logged in, or authentication is off
+        self.is_done = False  # True after a login, or if authentication is off
 
     def __repr__(self) -> str:
         return f"Credentials({self._user!r})"
 
     async def log_in(self, channel: Any, timeout: float) -> None:
-        """Log in, unless that is done. Raises TimeoutError, or an AioRpcError that does not contain the password."""
+        """Log in if needed. Raises TimeoutError, or an AioRpcError that does not contain the password."""
         if self.is_done:
             return
         async with asyncio.timeout(timeout), self._locks[channel]:
@@ -100,7 +100,7 @@ class _WithToken:
 
 @final
 class _NativeWithToken(_WithToken):
-    """Adds the extensions of the native channel's unary methods."""
+    """Also provides `begin` and `call_of`, which only the unary methods of a native channel have."""
 
     __slots__ = ()
 

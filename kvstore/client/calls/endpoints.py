@@ -28,12 +28,12 @@ EOF: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # missing from the stub
 
 _READY: Final = grpc.ChannelConnectivity.READY
 
-LOGIN_SECONDS: Final = 5.0  # checking a password is slow on purpose, and the token goes through the log
+LOGIN_SECONDS: Final = 5.0  # password hashing is slow on purpose, and the token goes through the Raft log
 BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 2.0
 QUOTA_RETRY_SECONDS: Final = 2.0
 
-# How grpc-core's pick-first policy says that a call found no connection.
+# The error text with which grpc-core reports that a call found no connection, and so was never sent.
 _NEVER_LEFT: Final = "failed to connect to all addresses"
 
 
@@ -98,7 +98,7 @@ class Endpoint:
 
     @property
     def is_ready(self) -> bool:
-        """Whether `connect` certainly has nothing to do."""
+        """Whether the channel is connected and any required login is done, so that `connect` can be skipped."""
         return (self._credentials is None or self._credentials.is_done) and self.channel.get_state() is _READY
 
     @property
@@ -214,7 +214,8 @@ class EndpointPool:
         self._preferred = self._index(preferred)
 
     def _index(self, endpoint: Endpoint) -> int:
-        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0  # removed during a call
+        # `learn` may have removed the endpoint while a call was using it.
+        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0
 
     def only(self, url: str) -> "EndpointPool":
         """Return a pool with only this endpoint, sharing its connection. The endpoint need not be in this pool."""
@@ -293,7 +294,7 @@ async def wait_for_quota(refusal: ClientError) -> None:
 
     Another stream may close meanwhile, and a broken stream soon stops counting towards the quota.
     """
-    # Not structlog, which by default writes to standard output, where the program may be printing the stream.
+    # structlog is avoided here: by default it writes to standard output, where the program may be printing the stream.
     log = logging.getLogger("kvstore.client.endpoints")
     log.warning("a stream was refused and will be retried: %s", refusal.message)
     await asyncio.sleep(with_jitter(QUOTA_RETRY_SECONDS))

@@ -15,9 +15,9 @@ from kvstore.client.calls.endpoints import Endpoint
 from kvstore.rpc.wire.deadlines import Deadlines
 
 ATTEMPT_SECONDS: Final = 1.0  # the wait before the next member is tried; the shortest election takes as long
-ATTEMPTS_MIN: Final = 4  # a short deadline is divided among this many attempts
-HEDGES_MAX: Final = 100  # each hedge awaits the next hedge in its own task, and cancelling them is recursive
-POLL_SECONDS: Final = 0.1  # the polling interval while no other member is free
+ATTEMPTS_MIN: Final = 4  # an attempt counts as slow after at most the call's timeout divided by this
+HEDGES_MAX: Final = 100  # the most hedges of one call; they are nested tasks, so cancelling them is recursive
+POLL_SECONDS: Final = 0.1  # how often a hedge checks for a free member while all members have an attempt
 
 
 def slow_seconds(timeout: float) -> float:
@@ -31,12 +31,12 @@ class Hedged(Protocol):
         """Continue with the other members in a new task, or return None if none of them is free."""
 
     def is_outcome(self, error: BaseException) -> bool:
-        """Return whether the error settles the call, so that no other attempt is worth waiting for."""
+        """Return whether the error is the call's final result, so that no other attempt is worth waiting for."""
 
 
 @final
 class Hedge:
-    """Starts the hedge after a delay, and interrupts the current task once the hedge has settled the call."""
+    """Starts a second attempt after a delay. If that attempt yields the final result, interrupts the slow one."""
 
     def __init__(
         self, call: Hedged, endpoint: Endpoint, loop: asyncio.AbstractEventLoop, timers: Deadlines, start_at: float
@@ -67,7 +67,7 @@ class Hedge:
             self._caller.cancel()
 
     def stop_waiting(self) -> bool:
-        """Call this when the slow attempt has finished. Returns whether only this hedge cancelled the attempt."""
+        """Call this when the slow attempt has finished. Returns True if this hedge, and nothing else, cancelled it."""
         self._is_waiting = False
         self._timers.remove(self, self._grain)
         return self._has_interrupted and self._caller.uncancel() <= self._cancelling

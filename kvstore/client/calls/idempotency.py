@@ -17,10 +17,12 @@ from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
-REFRESH_SECONDS: Final = 60.0  # soon enough to notice an upgrade, and before the clocks drift far apart
-RANDOM_DIGITS: Final = 20  # each has four bits; keys must differ only among one user's writes in a millisecond
-# HTTP/2 does not compress these characters, because their Huffman codes are long. Decoding a compressed key would cost
-# a member a tenth of the time of a put.
+# How long a member's reported features are cached: short enough to notice an upgrade, and to limit clock drift.
+REFRESH_SECONDS: Final = 60.0
+# Each digit has four random bits. That is enough, since only one user's keys of the same millisecond must differ.
+RANDOM_DIGITS: Final = 20
+# The digits of a generated key. HTTP/2 leaves these characters uncompressed, because their Huffman codes are long.
+# Decompressing a key would cost a member a tenth of the time of a put.
 _DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
 _SUFFIXES: Final = _DIGITS[:16].decode()
 
@@ -51,7 +53,7 @@ if sys.platform != "win32":
 
 @final
 class KeySource:
-    """What a client knows about its cluster's support for idempotency keys."""
+    """Generates idempotency keys, and caches whether the cluster supports them."""
 
     def __init__(self) -> None:
         self.is_supported = False
@@ -60,7 +62,7 @@ class KeySource:
         self.limits = NO_LIMITS
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
-        self._prefix = ""  # shared by the latest keys
+        self._prefix = ""  # the timestamp and random digits that the latest keys share
         self._prefix_ms = 0
         self._prefix_forks = 0
         self._used = len(_SUFFIXES)
@@ -113,7 +115,7 @@ def takes_key(request_type: Any) -> bool:
 
 
 def check_key(key: str) -> None:
-    """Raise ValueError unless a program's own key is valid. HTTP/2 would drop spaces at its ends."""
+    """Raise ValueError if a caller's idempotency key is invalid. HTTP/2 would drop leading and trailing spaces."""
     is_text = isinstance(key, str) and key.isascii() and key.isprintable()
     if not (is_text and 0 < len(key) <= KEY_LENGTH_MAX and key == key.strip()):
         raise ValueError(

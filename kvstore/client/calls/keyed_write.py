@@ -28,8 +28,9 @@ from kvstore.client.errors import (
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
 from kvstore.errors import Code, KvError
 
-RETRY_SECONDS_MAX: Final = 0.25  # between attempts, so that a write completes soon after an election
-# A program's own key does not prove its age, so it must not be repeated when the cluster may have forgotten it.
+RETRY_SECONDS_MAX: Final = 0.25  # the longest wait between attempts, so that a write completes soon after an election
+# The longest timeout of a write with a caller's own idempotency key. Such a key has no timestamp, so a retry that
+# arrives after the cluster has forgotten the key would be applied again.
 OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
 
 NOT_SUPPORTED: Final = (
@@ -72,7 +73,7 @@ class KeyedWrite(Write[Q, R]):
 
     def _attempt(self, endpoint: Endpoint, has_queried: bool = False) -> Awaitable[R]:
         keys = self._keys
-        if self._doubt is None:  # no attempt has been applied, so the key can still be chosen
+        if self._doubt is None:  # no earlier attempt can have been applied, so the key may still change
             if not has_queried and (not keys.is_fresh() or (self._own_key and not keys.is_supported)):
                 return self._query_and_attempt(endpoint)
             if self._own_key and not keys.is_supported:
@@ -130,7 +131,8 @@ class KeyedWrite(Write[Q, R]):
             if not self._is_temporary(error, status):
                 return None
         elif status == KEY_OUT_OF_TIME and not self._own_key:
-            self._keys.forget()  # the machine was suspended, or the log time has jumped; the next attempt has a new key
+            # The key's timestamp was rejected: the machine was suspended, or the log time jumped. Query the time again.
+            self._keys.forget()
         elif status != table.NOT_SUPPORTED_FOR_LEARNER or len(self._pool.endpoints) == 1:
             return super()._wait_after(error, endpoint)
         if not self._left or self._pool.is_closed:
@@ -141,7 +143,7 @@ class KeyedWrite(Write[Q, R]):
 
     @staticmethod
     def _is_temporary(error: ClientError, status: KvError) -> bool:
-        """Return whether another attempt may still find out what became of the write."""
+        """Return whether the error is temporary, so that a retry may still learn if the write was applied."""
         if isinstance(error, Unavailable | Overloaded):
             return not isinstance(error, NoSpace)
         return error.code is Code.CANCELLED or status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)

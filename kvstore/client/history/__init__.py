@@ -90,7 +90,7 @@ HistoryBudget = HistoryRetention  # the former name
 
 @final
 class Past(Generic[T]):
-    """Keys or differences in key order. It can be iterated once."""
+    """A stream of past keys or of differences, in key order. It can be iterated once."""
 
     def __init__(
         self,

@@ -38,7 +38,7 @@ class EraseResult:
     """The result of `Client.erase_history`."""
 
     erasure: Erasure
-    values: int  # the number of past values that the history had
+    values: int  # the number of past values found in the history
     keys: int  # the number of keys that had those values
     first_keys: tuple[bytes, ...]  # up to ten of these keys
     kept: int  # the number of keys that exist, and whose current values are not erased
@@ -53,8 +53,8 @@ class ErasureProgress:
 
     member_id: int
     name: str
-    finished: int  # the member's files hold no value of the erasures up to this number
-    activity: str  # what the member is doing about later erasures
+    finished: int  # all erasures up to this number are complete in the member's files
+    activity: str  # what the member is doing for the unfinished erasures
     problem: str  # why the member cannot continue: it is unreachable, or lacks disk space
 
 
@@ -98,7 +98,7 @@ class ErasureCalls:
             raise ValueError("the key or prefix to erase must not be empty")
         first, end = key_range(key, range_end, prefix, False)
         request = pb.EraseRequest(key=first, range_end=end, revision=revision, dry_run=dry_run)
-        # With a revision, a repeated request erases nothing more.
+        # A request with a fixed revision is idempotent, so it is safe to retry.
         send = self._calls.read if dry_run else self._calls.repeat if revision else self._calls.mutate
         found = await send(lambda e: e.history.Erase, request, timeout)
         return EraseResult(

@@ -41,7 +41,7 @@ class Election(LockBase):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        with suppress(ClientError):  # the key is then deleted with the session
+        with suppress(ClientError):  # if resigning fails, the key is deleted with the session
             await self.resign()
         if self._own_session:
             await self._session.__aexit__(kind, error, traceback)

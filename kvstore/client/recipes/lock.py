@@ -62,7 +62,7 @@ async def _release(contender: Contender) -> None:
     """Release the lock even if the caller is cancelled. Errors are ignored, since the caller may be gone."""
 
     async def delete() -> None:
-        with suppress(ClientError):  # the key is then deleted with the session
+        with suppress(ClientError):  # if the delete fails, the key is deleted with the session
             await contender.delete()
 
     await asyncio.shield(delete())

@@ -23,7 +23,7 @@ _FIRST: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend
 
 
 class Contender:
-    """A client's entry in the queue: a key whose create revision is its position."""
+    """A client's entry in the queue for a lock or an election. It is a key, and its create revision is its position."""
 
     def __init__(self, session: Session, name: Bytes) -> None:
         self._session = session
@@ -34,7 +34,7 @@ class Contender:
         self.header: Header | None = None  # from the response that showed the contender to be first
 
     async def win(self, value: Bytes = b"") -> None:
-        """Return when the contender is first. Raises SessionExpired. Call `delete` when giving up."""
+        """Wait until this contender is first in the queue. Raises SessionExpired. Call `delete` when giving up."""
         await self._session.run(self._win(to_bytes(value)))
 
     async def _win(self, value: bytes) -> None:
@@ -61,7 +61,7 @@ class Contender:
         return joined.header, holder
 
     async def _wait_first(self) -> None:
-        """Return when no key is older."""
+        """Wait until the queue has no key that is older than this contender's."""
         youngest_older = _FIRST | {"order": "descend", "max_create_revision": self.revision - 1}
         while True:
             found = await self._session.retry(partial(self._client.get, self._prefix, **youngest_older))

@@ -158,16 +158,16 @@ class SubscriptionInfo:
     topic: str  # a name or pattern; empty if the group reads the keys from `key` to `range_end`
     key: bytes
     range_end: bytes
-    waiting: int  # unassigned messages; at most 10,000 are counted beyond the 1,000 in the queue
+    waiting: int  # unassigned messages: up to 1,000 in the queue, and at most 10,000 more that are not queued yet.
     running: int  # messages assigned to consumers
     delayed: int  # failed messages that wait for a retry
     parked: int  # the former name of `dead_letters`
     readers: int  # the former name of `consumers`
     revision: int  # the offset: messages up to this revision are processed or in the group's queue
     missed_revision: int  # unread messages before this revision were pruned; 0 if none were
-    is_ordered: bool = False  # if only older clients have opened it, the keys are empty and `waiting` is unknown
+    is_ordered: bool = False  # if only older clients have subscribed, `key`, `range_end` and `waiting` are unknown
     active_consumer: str = ""  # the host and process id, or the lease, of an ordered subscription's active subscriber
-    retries: int | None = None  # None if it is not set, as are `backoff` and `run_timeout`
+    retries: int | None = None  # this field, `backoff` and `run_timeout` are None if they are not set
     backoff: float | None = None  # seconds
     run_timeout: float | None = None  # seconds
 
@@ -241,8 +241,8 @@ class TaskCalls:
         for task in tasks:
             if not task.id:
                 task.id = new_id()
-            # These tasks need an idempotency key. The cluster may no longer know the id when a retry arrives, or the
-            # retry would look like a duplicate.
+            # For these tasks, the id is not enough to detect a retry, so the request gets an idempotency key. The
+            # cluster may have forgotten the id when the retry arrives, or may report the retry as a duplicate task.
             if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
         request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))
@@ -303,15 +303,15 @@ class TaskCalls:
         """
         if txn is None and not tasks:
             await self._completions.complete(pb.TaskCompleteRequest(id=id_, token=token, result=result), timeout)
-            return _COMPLETED  # only a failed comparison could have prevented the completion
+            return _COMPLETED  # without a transaction, no comparison can fail
         await self._require_options(tasks, timeout)
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(
             id=id_, token=token, result=result, tasks=tasks, **await self._field(txn, timeout)
         )
-        # The failure branch leaves the attempt open, so the fencing token would not stop a retry from running that
-        # branch again.
+        # A transaction with a failure branch needs an idempotency key. That branch leaves the attempt open, so a retry
+        # would still have a valid fencing token, and would run the branch again.
         if txn is not None and txn.failure:
             response = await self._write(lambda e: e.tasks.Complete, request, timeout)
         else:
@@ -394,7 +394,8 @@ class TaskCalls:
         queue, state: return only tasks in this queue or state.
         prefix: return only tasks whose id starts with this text.
         """
-        name = "FAILED" if state == "dead" else (state or "unknown").upper()  # as in `QueueInfo.dead`
+        # "dead" is accepted to match `QueueInfo.dead`.
+        name = "FAILED" if state == "dead" else (state or "unknown").upper()
         if name not in TaskState.keys():  # noqa: SIM118 (it is not a dictionary)
             raise InvalidOption(f"state must be one of {', '.join(TaskState.keys()[1:]).lower()}, not {state!r}")
         wanted = TaskState.Value(name)
@@ -418,7 +419,7 @@ class TaskCalls:
                 workers=one.workers,
             )
             for one in response.queues
-            if not names or one.name in names  # an older member returns all
+            if not names or one.name in names  # an older member ignores `names` and returns all queues
         ]
 
     async def set_queue(
@@ -451,7 +452,7 @@ class TaskCalls:
             response = await self._read(lambda e: e.tasks.Schedules, request, timeout)
             found += response.schedules
             more = response.more
-        return [one for one in found if name in ("", one.name)]  # an older member returns all
+        return [one for one in found if name in ("", one.name)]  # an older member ignores `name`
 
     async def _require_owners(self, owner: str, timeout: float | None) -> None:
         if owner:

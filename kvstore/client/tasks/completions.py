@@ -60,7 +60,7 @@ class CompletionBatcher:
                 elif found.error.startswith(APPLIED):  # resending would run its transaction again
                     one.fail(from_status(Code(found.code), found.error, mutation=True))
                 else:
-                    refused.append(one)  # the completion may succeed after a retry or a new login
+                    refused.append(one)  # resend it alone; it may succeed after a retry or a new login
             if refused:
                 await asyncio.gather(*[self._send_one(one) for one in refused])
 
@@ -77,7 +77,7 @@ class _Completion:
     future: "asyncio.Future[pb.TaskCompleteResponse]"
 
     def succeed(self, response: pb.TaskCompleteResponse) -> None:
-        if not self.future.done():  # the caller is still waiting
+        if not self.future.done():  # the caller may have been cancelled
             self.future.set_result(response)
 
     def fail(self, error: Exception) -> None:

@@ -1,4 +1,4 @@
-"""Submits a group, in several requests if it is large. The cluster creates all of its tasks or none."""
+"""Submits a group of tasks, in several requests if it is large. The cluster creates all of the tasks or none."""
 
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
@@ -23,8 +23,8 @@ async def submit_in_parts(
     position = GroupPart(group=secrets.token_hex(16))
     response = await send(TaskSubmitRequest(tasks=first, part=position))
     position.offset = len(first)
-    # Only a cluster with members of an earlier version returns an id here, because it creates the tasks of each part
-    # immediately.
+    # Only a cluster with members of an earlier version returns the final task's id this early. Such a cluster creates
+    # the tasks of each request immediately.
     final_id = response.ids[0] if response.ids else ""
     for part in others:
         request = TaskSubmitRequest(tasks=part, part=position)

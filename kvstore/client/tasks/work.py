@@ -13,11 +13,11 @@ from kvstore.common.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
 CONNECT_SECONDS: Final = 2.0
-RESEND_SECONDS: Final = 1.0  # a start is resent, because it gets no response if its proposal is lost
+RESEND_SECONDS: Final = 1.0  # the interval for resending a start report, which gets no response if Raft loses it
 
 
 def must_confirm(attempt: pb.TaskAttempt) -> bool:
-    """Whether `WorkStream.start` has to wait for the cluster."""
+    """Whether `WorkStream.start` must wait until the cluster has confirmed the start of this attempt."""
     return attempt.awaits_start and needs_start(attempt.task, attempt.is_suspect)
 
 
@@ -35,7 +35,7 @@ class WorkStream:
         self._pool = pool
         self._hello = pb.TaskWorkRequest(worker=worker, queues=queues, capacity=capacity, reports_starts=reports_starts)
         self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
-        self._starts: dict[int, asyncio.Future[bool]] = {}  # by token
+        self._starts: dict[int, asyncio.Future[bool]] = {}  # starts that await confirmation, by fencing token
         self._has_ended = False
         self.reconnects = True  # if False, iteration stops when the first connection closes
 
@@ -54,7 +54,7 @@ class WorkStream:
     def beat(self, progress: dict[int, str], stalled: Sequence[int] = ()) -> None:
         """Send a heartbeat for running attempts. `progress` maps each fencing token to a progress text.
 
-        stalled: the tokens of attempts that wait for the cluster, which then stops their run timeouts.
+        stalled: the tokens of attempts that are waiting for the cluster. Their run timeouts are stopped.
         """
         beats = [pb.TaskBeat(token=token, progress=text) for token, text in progress.items()]
         self._outbox.put_nowait(pb.TaskWorkRequest(beats=beats, stalled=stalled, is_beat=True))

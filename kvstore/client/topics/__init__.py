@@ -20,7 +20,8 @@ from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 ID_SECONDS: Final = 600  # the minimum time for which a message id is deduplicated
 _EVENT_DIGITS: Final = 16
-_EVENTS_MAX: Final = 10**12  # so event numbers begin with four zeros, unlike most other keys under the prefix
+# The bound on event numbers. They therefore begin with four zeros, unlike most other keys under the prefix.
+_EVENTS_MAX: Final = 10**12
 _PAGE: Final = 1000
 
 
@@ -101,7 +102,9 @@ class TopicCalls:
     async def _publish_once(
         self, marker: bytes, when: list[Compare], put: PutRequest, timeout: float | None
     ) -> TxnResult:
-        """Publish unless the id's marker key exists. The transaction is idempotent, so it is retried."""
+        """Publish unless `marker`, the key that records the message id, exists. This is idempotent, so it is
+        retried.
+        """
         while True:
             lease = await self._id_lease()
             reads = [txn.get(marker), *[txn.get(put.key, keys_only=True) for _ in when]]
@@ -112,7 +115,7 @@ class TopicCalls:
                 self._ids = (0, 0.0)
 
     async def _id_lease(self) -> int:
-        """Return the lease for id markers. Each lease is used for ten minutes and expires ten minutes later."""
+        """Return the lease for keys that record message ids. It is used for ten minutes, and lasts ten minutes more."""
         now = asyncio.get_running_loop().time()
         if now >= self._ids[1]:
             self._ids = ((await self._kv.lease_grant(2 * ID_SECONDS)).id, now + ID_SECONDS)
@@ -126,7 +129,7 @@ class TopicCalls:
             name = kvs[0].key[len(TOPIC_KEYS) :].partition(b"/")[0]
             if topics.split_key(kvs[0].key) is not None:
                 found.append(name.decode(errors="replace"))
-            first = TOPIC_KEYS + name + b"0"  # the character after "/"
+            first = TOPIC_KEYS + name + b"0"  # skip the rest of this topic: "0" is the character after "/"
         return found
 
     async def append(
@@ -138,7 +141,7 @@ class TopicCalls:
             keys under the prefix are ignored.
         events: the events, in order.
         expected: the stream's version, which is the number of the last event that was appended, even if that event has
-            been deleted. Raises `VersionConflict` if the version is another.
+            been deleted. Raises `VersionConflict` if the version differs.
 
         After an error with `outcome_unknown`, the events may have been appended. With `expected`, a retry cannot append
         them twice.
@@ -156,7 +159,8 @@ class TopicCalls:
         except (PermissionDenied, InvalidRequest) as error:
             if isinstance(error, InvalidRequest) and error.message != TOO_MANY_OPS.message:
                 raise
-        return await append(None)  # the version key exceeds the user's permissions or --max-txn-ops
+        # Retry without the version key, which the user may not access or which made the txn exceed --max-txn-ops.
+        return await append(None)
 
     async def _append(
         self,

@@ -18,7 +18,7 @@ def error_text(error: object) -> str:
 
 
 def failure_of(error: BaseException | None) -> str:
-    """Describe the exception that ended a consumer's block, or return "" if the message is not to blame for it."""
+    """Describe the exception that ended a consumer's `with` block. Returns "" if it is not the message's fault."""
     return error_text(error) if error is not None and _is_failure(error) else ""
 
 

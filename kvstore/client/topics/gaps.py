@@ -49,7 +49,7 @@ class PendingGap:
     mark_seen: Callable[[], Coroutine[Any, Any, object]]
 
     async def report(self) -> None:
-        """Call `on_gap`, or raise the error if there is none. If `on_gap` raises, the gap is reported again later."""
+        """Call `on_gap`, or raise `self.error` if `on_gap` is None. If `on_gap` raises, the gap is reported again."""
         if self.on_gap is not None and inspect.isawaitable(result := self.on_gap(self.error)):
             await result
         await self.mark_seen()
@@ -78,8 +78,8 @@ async def follow_past_gaps(
 ) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
     """Like `follow_lists`, for an ordered subscription at the offset `after`, but continue after pruned history.
 
-    This also waits while the cluster is unreachable or the quota is full, and may then repeat changes of the last
-    revision.
+    It also waits while the cluster is unreachable or the quota is full. After such a wait, changes of the last revision
+    may be yielded again.
     """
     refused: RevisionError | None = None
     while True:

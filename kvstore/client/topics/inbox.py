@@ -44,11 +44,13 @@ class Inbox:
         self._is_closed = False
         self._stream: WorkStream | None = None
         self._reading: asyncio.Task[None] | None = None
-        self._assigned: dict[int, str] = {}  # task ids of unsettled messages, by fencing token
-        self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()  # some may have been reassigned
+        # The task ids of messages that are not yet acknowledged or failed, by fencing token.
+        self._assigned: dict[int, str] = {}
+        # Prefetched messages and gaps. Some may have been reassigned to another consumer since they arrived.
+        self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()
         self._changed = asyncio.Event()
         self._current = 0  # the token of the message that the loop is handling
-        self._is_stalled = False  # the handler has outlived its attempt, so the consumer takes no messages
+        self._is_stalled = False  # the handler is still busy with a cancelled attempt, so no messages are accepted
         self._error: Exception | None = None  # a background error, which the consumer's loop raises
         self.is_start_stored = False  # whether the cluster knows that the message from `next` has started
 
@@ -68,7 +70,7 @@ class Inbox:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def close(self, failure: str) -> None:
-        """Release all messages. If there is a `failure`, the message that was being handled fails with it instead."""
+        """Return all messages to the group. If `failure` is set, the message being handled fails with that error."""
         self._is_closed = True
         self._changed.set()
         async with AsyncExitStack() as stack:
@@ -82,12 +84,12 @@ class Inbox:
                 until_admitted(partial(leave, id_, token, errors.get(token, ""), is_released=not errors.get(token)))
                 for token, id_ in assigned.items()
             ]
-            await asyncio.gather(*returns, return_exceptions=True)  # revoking the lease releases any that remain
+            await asyncio.gather(*returns, return_exceptions=True)  # if a release fails, revoking the lease releases it
 
     # The consumer's loop
 
     def poll(self) -> Message | None:
-        """Return the next message if it can start without waiting. The thread of a blocking loop may call this."""
+        """Return the next message if it can start without waiting. A blocking consumer calls this from its thread."""
         self._current = 0
         while not (self._is_stalled or self._error or self._session.needs_pause):
             try:
@@ -104,9 +106,9 @@ class Inbox:
         return None
 
     async def next(self) -> Message | PendingGap | None:
-        """Wait for the next message, and start it. A gap is returned likewise, but is never blamed for a failure.
+        """Wait for the next message or gap, and start its attempt. A later failure is never blamed on a gap.
 
-        Returns None once the consumer's block has ended.
+        Returns None once the consumer's `with` block has ended.
         """
         self._current = 0
         if not self._is_opened:
@@ -173,7 +175,7 @@ class Inbox:
             self._current = 0
 
     async def settle(self, tokens: list[int], call: Awaitable[T]) -> T:
-        """Await an acknowledgement. If the cluster is slow, request that it stops the messages' run timeouts."""
+        """Await an acknowledgement. If it is slow, request that the cluster stop the run timeouts of these messages."""
         if self._stream is None or not self._session.run_timeout:
             return await call
         timer = asyncio.get_running_loop().call_later(STALL_SECONDS, partial(self._stream.beat, {}, tokens))
@@ -202,7 +204,7 @@ class Inbox:
             )
 
     async def _pass_gap(self, attempt: TaskAttempt) -> None:
-        with suppress(SessionExpired):  # the gap is then also reported to another consumer
+        with suppress(SessionExpired):  # if the session has expired, another consumer gets the gap again
             await self._session.retry(lambda: self._tasks.complete_many([(attempt.task.id, attempt.token)]))
         self.forget(attempt.token)
 
@@ -244,14 +246,14 @@ class Inbox:
                 stream.set_capacity(0)
             if token in self._assigned:
                 await self.fail(self._assigned[token], token, "cancelled")
-        if self._is_stalled:  # other consumers should not have to wait for this handler
+        if self._is_stalled:  # release the prefetched messages, so that they do not wait for this handler
             waiting = [attempt for attempt, _ in list(self._buffer) if self.has(attempt.token)]
             for attempt in waiting:
                 self.forget(attempt.token)
             await asyncio.gather(*[self.fail(one.task.id, one.token, is_released=True) for one in waiting])
 
     def _add(self, attempt: TaskAttempt) -> str:
-        """Buffer a message. Returns the reason if it can never be handled."""
+        """Buffer a message or gap and return "". If the message can never be handled, return the reason instead."""
         if not attempt.HasField("change"):
             gap = gap_in(attempt)
             if gap is None:

@@ -56,7 +56,8 @@ def subscription_request(
         raise InvalidOption("a subscription reads either a topic or keys, not both")
     if only_new and (from_revision or from_time):
         raise InvalidOption("only_new cannot be combined with from_revision or from_time")
-    # Unix time in seconds or milliseconds would be read as a time in 1970, and would replay every message.
+    # An int is Unix time in nanoseconds. Reject seconds and milliseconds, which would be read as a time in 1970 and
+    # would replay every message.
     if not isinstance(from_time, datetime | int | None) or (isinstance(from_time, int) and 10**9 < from_time < 10**13):
         raise InvalidOption(f"from_time must be a datetime, or Unix time in nanoseconds, not {from_time!r}")
     first, end = key_range(key, range_end, prefix, False) if key or prefix else (b"", b"")

@@ -18,10 +18,13 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import RETRY_SECONDS, Session, T
 from kvstore.client.topics.throttling import until_admitted
 
-BLOCKED_SECONDS_MAX: Final = 300.0  # a handler without a `run_timeout` that blocks for longer counts as hung
+# Without a `run_timeout`, a handler that blocks the event loop for longer is considered hung, and its lease is no
+# longer renewed.
+BLOCKED_SECONDS_MAX: Final = 300.0
 PINGS_PER_TTL: Final = 10
 PING_SECONDS_MAX: Final = 0.5
-TRUSTED_PART: Final = 0.8  # the fraction of the TTL in which the lease counts as held; a renewal may be noticed late
+# After a renewal, the lease is trusted for only this fraction of its TTL, since the renewal may be noticed late.
+TRUSTED_PART: Final = 0.8
 
 
 @final
@@ -48,7 +51,7 @@ class SubscriptionSession(Session):
         return await super().retry(lambda: until_admitted(call))
 
     async def pause(self) -> None:
-        """Let the loop run its other work, and wait while another consumer may have taken over."""
+        """Yield to the event loop, and wait while the lease may have expired and another consumer may be active."""
         await asyncio.sleep(0)
         while self._is_in_doubt() and not self.is_lost:  # noqa: ASYNC110 (either of two threads may renew the lease)
             await asyncio.sleep(RETRY_SECONDS)

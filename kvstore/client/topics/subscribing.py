@@ -43,7 +43,7 @@ class SubscriptionCalls:
     ) -> Subscription:
         """Read changes in revision order, resuming at an offset that the cluster stores. Requires kvstore.
 
-        One subscriber per name is active at a time, and `async with` waits until it is this one. Iterate over the
+        One subscriber per name is active at a time, and `async with` waits to become that one. Iterate over the
         subscription, and call `done`, `ack` or `failed` for each change. To share messages among consumers, use
         `consume`.
 
@@ -58,7 +58,7 @@ class SubscriptionCalls:
         key, range_end, prefix: the keys to read instead, as for `get`. Without a topic or keys, a new subscription
             reads all keys.
         from_revision, from_time, only_new: where to start if no offset is stored yet. The default is the first change.
-        retries: how many times a failed change is retried before it is dead-lettered. By default, none is skipped.
+        retries: how many times a failed change is retried before it is dead-lettered. The default is no limit.
         backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
         run_timeout: the seconds that the handler may take for a change. The default is no limit.
         """

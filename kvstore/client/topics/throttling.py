@@ -1,4 +1,6 @@
-"""Makes consumers wait for their user's rate limit, since giving up would cost a healthy message an attempt."""
+"""Makes consumers wait out a rate limit. Giving up would count as a failed attempt of a message that is not
+at fault.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""The Tasks API that the project uses: Django's own, or the backport `django-tasks`, which has the same names."""
+"""Selects the Tasks API of the Django project: Django's own, or the backport `django-tasks` with the same names."""
 
 from importlib.util import find_spec
 from typing import TYPE_CHECKING

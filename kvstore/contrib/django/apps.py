@@ -5,4 +5,4 @@ from django.apps import AppConfig
 
 class KvstoreConfig(AppConfig):  # type: ignore[misc]
     name = "kvstore.contrib.django"
-    label = "kvstore"  # the default, "django", is also that of other libraries' integrations
+    label = "kvstore"  # the default label, "django", would clash with other libraries' Django apps

@@ -37,8 +37,8 @@ FINISHED: Final = {"done": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILE
 class KvstoreBackend(BaseTaskBackend):
     """Stores Django's tasks in kvstore's queues. `manage.py kvstore_worker` runs them.
 
-    The asynchronous methods also use the background loop. Under WSGI each asynchronous view has a new event loop, which
-    would need a new connection.
+    Even the asynchronous methods run on the client's background event loop. Under WSGI, each asynchronous view has a
+    new event loop, and using that loop would need a new connection each time.
     """
 
     supports_defer = True
@@ -128,7 +128,7 @@ class KvstoreBackend(BaseTaskBackend):
             if info.state != "done":
                 runs = records.read_runs(await client.get(records.runs_prefix(self.settings.prefix, id_), prefix=True))
                 if info.attempt and not runs and (again := await client.tasks.get(id_)).state == "done":
-                    info = again  # the task completed meanwhile, which deleted the keys of its runs
+                    info = again  # the task completed between the two reads, which deleted its attempt records
         except (NotFound, InvalidRequest, UnicodeError):
             raise exceptions.TaskResultDoesNotExist(id_) from None
         return info, runs
@@ -139,21 +139,22 @@ class KvstoreBackend(BaseTaskBackend):
             args, keywords = json.loads(info.payload or b"[[], {}]")
         except (ImportError, SuspiciousOperation, TypeError, ValueError) as error:
             if f'"{records.ENQUEUED}":'.encode() in info.payload:
-                raise  # Django has enqueued the task, so a 404 would hide that its code is missing
+                raise  # Django enqueued this task, so reporting "does not exist" would hide that its code is missing
             raise also_as(exceptions.TaskResultDoesNotExist, error) from error
         enqueued, kwargs = records.split(self.alias, keywords)
         value = None
         if info.state == "done":
             stored = json.loads(info.result)
             value, runs = stored["value"], [Run(**run) for run in stored["runs"]]
-        # A task that a worker holds is still READY until its function starts.
+        # A task that is assigned to a worker counts as READY until its function starts.
         status = FINISHED.get(info.state, "RUNNING" if info.state == "running" and runs else "READY")
         finished = info.time_ms / 1000 if info.state in FINISHED else None
         task = records.as_enqueued(task, enqueued)
         result = records.task_result(task, info.id, enqueued, args, kwargs, runs, status, finished, value)
         if info.state == "cancelled":
             result.errors.append(_error(TaskCancelled, "the task was cancelled"))
-        elif info.state == "failed" and not (runs and runs[-1].exception_class):  # such as a timeout
+        # A failure without an exception, such as a timeout.
+        elif info.state == "failed" and not (runs and runs[-1].exception_class):
             result.errors.append(_error(TaskFailed, info.error))
         return result
 

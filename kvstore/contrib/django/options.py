@@ -17,7 +17,7 @@ TASK_OPTIONS: Final = ("retries", "backoff", "backoff_max", "run_timeout", "star
 OPTIONS: Final = ("endpoints", *CLIENT_OPTIONS, "prefix", *TASK_OPTIONS)
 FAILED_KEEP_SECONDS: Final = 7 * 86400  # how long the cluster keeps a dead-lettered task by default
 
-_APPS: Final[dict[str, App]] = {}  # by their options
+_APPS: Final[dict[str, App]] = {}  # the shared apps, by their endpoints and client options
 
 
 @final
@@ -57,5 +57,5 @@ class Options:
 
     @property
     def client(self) -> Client:
-        """The running loop's client. Django creates a backend for each thread or request, and they share the client."""
+        """The client for the running event loop. Django creates a backend per thread or request, and all share it."""
         return self._app.client

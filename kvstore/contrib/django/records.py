@@ -1,7 +1,7 @@
-"""What Django's `TaskResult` shows beyond a kvstore task, and where that is stored.
+"""The data that Django's `TaskResult` needs and a kvstore task lacks, and where that data is stored.
 
-The payload has an `Enqueued`. Each attempt writes a `Run` to a key of its own, so that an attempt on a lost worker
-cannot overwrite a later one. The completion of a task moves those keys into its result.
+The task's payload contains an `Enqueued`. Each attempt writes a `Run` to a key of its own, so that an attempt on a lost
+worker cannot overwrite a later one. When the task completes, the runs are moved from those keys into its result.
 """
 
 import json
@@ -47,13 +47,13 @@ class Run:
 
 
 def split(alias: str, keywords: Mapping[str, Any]) -> tuple[Enqueued, dict[str, Any]]:
-    """Separate the keyword arguments of a payload. A task that Django did not enqueue belongs to `alias`."""
+    """Split a payload's keywords into `Enqueued` and the task's own. Without `Enqueued`, the backend is `alias`."""
     kwargs = dict(keywords)
     return Enqueued(**kwargs.pop(ENQUEUED, {"backend": alias})), kwargs
 
 
 def find_task(path: str, id_: str) -> "base.Task[..., Any]":
-    """Import a task. Only a `Task` is accepted, or anyone who can write to a queue could call any function."""
+    """Import a task. Only a `Task` is accepted, so that write access to a queue cannot call arbitrary functions."""
     task = import_string(path)
     if not isinstance(task, base.Task):
         raise SuspiciousOperation(f"Task {id_} does not point to a Task ({path})")
@@ -69,7 +69,7 @@ def read_runs(found: GetResult) -> list[Run]:
 
 
 def shortened(runs: Sequence[Run]) -> list[Run]:
-    """Drop the tracebacks of all but the last runs."""
+    """Drop the tracebacks of all but the last `TRACEBACKS_MAX` runs."""
     return [*(replace(run, traceback="") for run in runs[:-TRACEBACKS_MAX]), *runs[-TRACEBACKS_MAX:]]
 
 
@@ -93,7 +93,8 @@ def task_result(
     finished: float | None = None,
     value: object = None,
 ) -> "base.TaskResult[Any]":
-    # The times come from the clocks of three machines, so each time is raised to at least the previous time.
+    # The times of enqueuing, starting and finishing come from different machines' clocks. Keep them in order by raising
+    # each to at least the previous one.
     times = [max(run.time, enqueued.time or 0) for run in runs]
     result: base.TaskResult[Any] = base.TaskResult(
         task=task,

@@ -28,7 +28,8 @@ from kvstore.tasks.attempt.outcome import Failure
 log = Logger(__name__)
 
 RETRIES: Final = 3  # the cluster's default
-RUN_SLACK_SECONDS: Final = 86400  # a run's key is written before its task finishes, and must outlast the task
+# Added to the TTL of an attempt's key. The key is written before the task finishes, and must outlast the task.
+RUN_SLACK_SECONDS: Final = 86400
 
 
 def worker_app(backend: KvstoreBackend) -> App:
@@ -50,7 +51,8 @@ class _Functions(dict[str, TaskFunction[..., Any]]):
         if isinstance(name, str) and not super().__contains__(name):
             try:
                 task = records.find_task(name, name)
-            except (Exception, SystemExit) as error:  # the worker releases the task, for a worker with newer code
+            # If the import fails, the worker releases the task, so that a worker with newer code can run it.
+            except (Exception, SystemExit) as error:
                 log.warning("could not import task", name=name, error=repr(error))
                 return False
             self[name] = TaskFunction(_Function(self._backend, task).run, name, options={})
@@ -78,13 +80,13 @@ class _Function:
         try:
             value = normalize_json(task.call(*context, *args, **kwargs))
         except BaseException as error:
-            if attempt.is_cancelled:  # the attempt has another outcome already
+            if attempt.is_cancelled:  # the worker has already decided this attempt's outcome
                 raise
             failure = Failure.of(error)
             runs.fail(error, failure)
             if not _is_final(failure, attempt, enqueued.retries):
                 raise
-            # Receivers find the exception in `sys.exc_info()`.
+            # Send the signal inside `except`, because its receivers look for the exception in `sys.exc_info()`.
             signals.task_finished.send_robust(sender, task_result=result("FAILED", time.time()))
             raise NonRetryable(failure.error.rstrip().rpartition("\n")[2]) from error
         if not attempt.is_cancelled:
@@ -107,7 +109,7 @@ def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool
 
 @final
 class _Runs:
-    """The runs of a task, the last of which is the current attempt. Creating this object records its start."""
+    """The records of a task's attempts, ending with the current one. The constructor stores that attempt's start."""
 
     def __init__(self, options: Options, attempt: Attempt) -> None:
         self._options = options
@@ -123,13 +125,13 @@ class _Runs:
         loop_thread().run(self._save())
 
     def complete(self) -> Sequence[Run]:
-        """Return the runs for the task's result, whose commit deletes their keys."""
+        """Return the runs for the task's result, and have the task's completion delete their keys."""
         if self._is_saved:
             self._attempt.delete(self._prefix, prefix=True)
         return records.shortened(self.all)
 
     async def _save(self) -> None:
-        """Store the current run. An error is only logged, because a task must not fail for its statistics' sake."""
+        """Store the current run. An error is only logged, because failed bookkeeping must not fail the task."""
         ttl = self._options.keep_seconds + RUN_SLACK_SECONDS
         put = txn.put(self._key, json.dumps(asdict(self.all[-1])), ttl=ttl)
         try:

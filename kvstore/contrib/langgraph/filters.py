@@ -14,7 +14,7 @@ _ORDERINGS: Final = {"$gt": operator.gt, "$gte": operator.ge, "$lt": operator.lt
 
 
 def value_filter(wanted: Any) -> Test:
-    """Return a test for a JSON value. An object in the filter names operators, or some of the value's fields."""
+    """Return a predicate for a JSON value. The keys of a dict in `wanted` are operators (`$gt`) or field names."""
     if isinstance(wanted, dict):
         tests = [_condition(name, operand) for name, operand in wanted.items()]
         return (lambda value: all(test(value) for test in tests)) if tests else lambda value: isinstance(value, dict)
@@ -37,7 +37,8 @@ def _condition(name: str, operand: Any) -> Test:
 
     def is_ordered(value: Any) -> bool:
         if isinstance(value, str) or isinstance(operand, str):
-            with suppress(TypeError, ValueError, OverflowError):  # other texts, such as dates, are ordered as texts
+            # Compare as numbers if possible. Other strings, such as dates, are compared as text below.
+            with suppress(TypeError, ValueError, OverflowError):
                 return bool(_ORDERINGS[name](float(value), float(operand)))
         try:
             return bool(_ORDERINGS[name](value, operand))
@@ -56,6 +57,6 @@ def namespace_matches(namespace: tuple[str, ...], condition: MatchCondition) -> 
 
 
 def fixed_prefix(conditions: Sequence[MatchCondition]) -> tuple[str, ...]:
-    """Return the labels with which every matching namespace starts."""
+    """Return the leading namespace segments that every matching namespace must have."""
     paths = [condition.path for condition in conditions if condition.match_type == "prefix"]
     return max((tuple(takewhile(lambda label: label != "*", path)) for path in paths), key=len, default=())

@@ -29,7 +29,7 @@ _SPLIT: Final = b">"
 
 
 class Records:
-    """The records under a prefix. Every path ends with a slash, and no record's path starts with another's."""
+    """Stores values of any size under a prefix. Each path ends with a slash, and none is a prefix of another."""
 
     def __init__(self, client: Client, prefix: bytes) -> None:
         self._client = client
@@ -46,7 +46,7 @@ class Records:
         values = {}
         async for record in Scan(self._client, self._records + prefix):
             value, _ = await self._resolve(record)
-            if value is None:  # a deletion is overtaking this read, and what was read so far is incomplete
+            if value is None:  # a concurrent deletion removed this value, so the values read so far are incomplete
                 return {}
             values[record.key.removeprefix(self._records)] = value
         return values
@@ -109,9 +109,10 @@ class Records:
             ]
             return (await self._client.txn(when, then, discard)).succeeded
         except Unavailable:
-            raise  # another call would only delay the error
+            raise  # trying to delete the parts would only delay the error
         except ClientError:
-            with suppress(ClientError):  # an earlier attempt may have written the record, which then needs its parts
+            # Delete the uploaded parts, unless an earlier attempt has written the record that refers to them.
+            with suppress(ClientError):
                 await self._client.txn([txn.value(key).equals(record)], otherwise=discard)
             raise
 

@@ -44,7 +44,7 @@ class State(NamedTuple):
     parent: str | None
     run: str | None
     stored_channels: Sequence[str]
-    replayed_channels: Sequence[str]  # delta channels, whose values are rebuilt from the ancestors' writes
+    replayed_channels: Sequence[str]  # LangGraph's delta channels, rebuilt from the writes of ancestor checkpoints
 
 
 class Summary(NamedTuple):
@@ -90,7 +90,7 @@ class Threads:
         summary = packb(tuple(Summary(state.metadata if is_small else None, state.run)))
         entries = [txn.put(key, summary) for key in self._index_keys(address)]
         while not await self._records.write(address.path + _STATE, packb(tuple(state)), also=entries):
-            pass  # another write or a deletion came first
+            pass  # a concurrent write or deletion removed the uploaded parts, so try again
 
     async def put_writes(self, address: Address, task: str, writes: Sequence[Write]) -> None:
         """Add writes of one task. At each position, the first regular write wins, but the last special write wins.
@@ -98,7 +98,7 @@ class Threads:
         Special writes, such as errors and interrupts, have negative positions.
         """
         path = address.path + _PENDING + folder(task)
-        stored, revision = None, 0  # most tasks write once, so the first attempt does not read
+        stored, revision = None, 0  # assume that nothing is stored yet, since most tasks write only once
         while True:
             merged = {write.position: write for write in _writes(stored)}
             merged |= {write.position: write for write in writes if write.position < 0 or write.position not in merged}
@@ -108,7 +108,8 @@ class Threads:
             stored, revision = await self._records.read(path)
 
     async def get(self, address: Address) -> Saved | None:
-        # The state sorts after the writes. If it is still there, no deletion has removed writes between two pages.
+        # The checkpoint's state is read last, because its key sorts after those of the writes. If the state still
+        # exists, no concurrent deletion has removed writes during the read.
         values = await self._records.read_all(address.path)
         state = values.pop(address.path + _STATE, None)
         if state is None:
@@ -203,7 +204,7 @@ class Threads:
 
 
 def _descending(id_: str) -> bytes:
-    """Encode an id so that greater ids sort first. The tilde puts an id after those that begin with it."""
+    """Encode an id so that greater ids sort first. The tilde makes "a" sort after "ab", as that order requires."""
     return id_.encode().translate(_INVERTED).hex().encode() + b"~"
 
 

@@ -14,8 +14,8 @@ from kvstore.tasks.group_ids import chosen_ids, member_ids
 
 GroupResult: TypeAlias = tuple[str, bytes] | TaskFailed | TaskCancelled  # (task name, encoded result), or an error
 
-RESULTS_MAX: Final = 1000  # per request
-READS_MAX: Final = 50  # tasks with chosen ids that are read at the same time
+RESULTS_MAX: Final = 1000  # the most tasks listed in one request
+READS_MAX: Final = 50  # the most concurrent reads of tasks whose ids the submitter chose
 
 
 async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
@@ -35,15 +35,17 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
     while unread:
         take([one for one in await asyncio.gather(*[_get(tasks, id_) for id_ in unread[:READS_MAX]]) if one])
         del unread[:READS_MAX]
-    for prefix in (prefix_of_derived, QUALIFIED_ID):  # a task gets a qualified id if another queue has its id
+    # Also list the ids that the cluster has prefixed, which it does if another queue already has a task's id.
+    for prefix in (prefix_of_derived, QUALIFIED_ID):
         after = prefix if len(found) < last.waits_for else ""
         while after:
             page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
             take(page)
     if len(found) < last.waits_for:
         missing = next(id_ for id_ in ids if id_ not in found)
-        # A list omits tasks that the user may not read. NotFound means that the group was submitted through the
-        # low-level API, which does not derive the ids.
+        # Find out why a result is missing. A listing omits tasks that the user may not read, which is an error.
+        # NotFound is not an error: the group was submitted through the low-level API, whose task ids are not derived
+        # from the final task's.
         with suppress(NotFound):
             with suppress(PermissionDenied):
                 await tasks.get(missing)

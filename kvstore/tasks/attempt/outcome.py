@@ -11,7 +11,7 @@ from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.errors import NonRetryable, Retry
 
-MESSAGE_LENGTH_MAX: Final = 2000  # of each part of a traceback in the stored error
+MESSAGE_LENGTH_MAX: Final = 2000  # the most characters of each traceback part in the stored error
 LOGGED_LENGTH_MAX: Final = 100_000
 
 
@@ -35,7 +35,7 @@ class Failure:
     is_leaving: bool = False
     delay: float | None = None
     is_requested: bool = False  # the task raised `Retry`
-    is_throttled: bool = False  # a call of the task raised `RateLimited` or `NoSpace`
+    is_throttled: bool = False  # a client call in the task raised `RateLimited` or `NoSpace`
 
     @staticmethod
     def of(error: BaseException) -> "Failure":

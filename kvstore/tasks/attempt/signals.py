@@ -12,11 +12,13 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 def on_stop_signals(handler: Callable[[], object]) -> None:
     """Call `handler` on SIGTERM and SIGINT, in this process only.
 
-    A process that a task forks gets the default behaviour back, because `multiprocessing` stops its own with SIGTERM.
+    A process that a task forks gets the default handlers back, because `multiprocessing` stops its processes with
+    SIGTERM.
     """
     ours, forking = os.getpid(), threading.local()
 
-    def block() -> None:  # Python would discard a signal that arrives right after the fork
+    # Block the signals during a fork, because Python would discard one that arrives right after it.
+    def block() -> None:
         forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
     def unblock() -> None:

@@ -23,9 +23,10 @@ from uuid import UUID
 
 from kvstore.tasks.codec.models import encode_model, is_model
 
-_BYTES: Final = "$base64"  # marks bytes; bare base64 would look like a str that an older program passed for bytes
-_TYPE, _VALUE = "$type", "$value"  # the member of a union that a value belongs to, and its data
-_KEY: Final = "$key"  # wraps a key that would otherwise be taken for a str
+# Marks base64-encoded bytes. Without it, they could not be told from a str that an older program passed for bytes.
+_BYTES: Final = "$base64"
+_TYPE, _VALUE = "$type", "$value"  # the fields that name a value's type within a union, and hold its data
+_KEY: Final = "$key"  # wraps a dict key that would otherwise be decoded as a str
 _WRAPPED_KEY: Final = f'{{"{_KEY}":'
 _CONVERTED_KEY: Final = re.compile(r'"(?:[-\d][-+.e\d]*|true|false|null|NaN|-?Infinity)":')
 
@@ -78,7 +79,7 @@ def decode(data: Any, hint: Any) -> Any:
         return data
     if kind in (Union, UnionType):
         return _decode_union(data, _members(hint))
-    if not isinstance(kind, type):  # of these types, only a Literal can stand for more than JSON data
+    if not isinstance(kind, type):  # not a class; only a Literal of enum members needs decoding
         return next((one for one in get_args(hint) if isinstance(one, Enum) and one.value == data), data)
     if _is_record(kind):
         return _decode_record(data, hint, kind)
@@ -90,7 +91,7 @@ def decode(data: Any, hint: Any) -> Any:
 
 def check_keys(text: str) -> None:
     """Raise ValueError if `json` has written two keys of a dict, such as 1 and "1", as the same text."""
-    if _CONVERTED_KEY.search(text):  # most payloads have no such key, and need not be parsed
+    if _CONVERTED_KEY.search(text):  # most payloads have no key that `json` converted, and skip the parse
         json.loads(text, object_pairs_hook=_dict)
 
 
@@ -139,7 +140,7 @@ def _decode_scalar(data: Any, kind: type[Any]) -> Any:
 
 
 def _items(convert: _Convert, value: Any, hint: Any, kind: type) -> Any:
-    """Convert the items of a container. Anything that is not the container `hint` is returned as it is."""
+    """Convert the items of a container. A value that does not match the container type `hint` is left unchanged."""
     arguments = get_args(hint)
     if isinstance(value, dict):
         if kind in _MAPPINGS and arguments:
@@ -271,7 +272,8 @@ def _encode_union(value: Any, members: list[Any]) -> Any:
             if _is_same(decode(data, member), value):
                 is_guessed = _is_same(_decode_union(data, members), value)
                 return data if is_guessed else {_TYPE: _name(member), _VALUE: data}
-    exact = [member for member in members if member is type(value)]  # a class whose instances cannot be compared
+    # Fall back on the value's exact class, in case its instances cannot be compared for equality.
+    exact = [member for member in members if member is type(value)]
     return {_TYPE: _name(exact[0]), _VALUE: encode(value, exact[0])} if exact and not is_plain(exact[0]) else value
 
 

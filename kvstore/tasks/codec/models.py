@@ -15,7 +15,7 @@ def encode_model(value: Any, kind: type[Any]) -> Any:
     """Return JSON data from which `kind` restores the model. Raises an exception if the model does not round-trip."""
     errors: list[Exception] = []
     unset = _unset(value)
-    for by_alias in (True, False):  # a model may write an alias that it does not read
+    for by_alias in (True, False):  # try field names too, since a model may not accept the aliases it writes
         text = value.model_dump_json(by_alias=by_alias, round_trip=True, exclude=unset or None)
         if _MASKED in text and "Secret" in repr(value):
             raise TypeError(f"pydantic masks the secrets of a {kind.__name__}, so they would be lost")

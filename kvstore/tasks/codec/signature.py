@@ -12,7 +12,7 @@ from typing import Any, Final, final
 from kvstore.client.durations import InvalidOption
 from kvstore.tasks import codec
 
-SHAPES_MAX: Final = 64  # the number of cached call shapes: a count of positional arguments plus keyword names
+SHAPES_MAX: Final = 64  # how many checked calls are cached, by their number of positional arguments and their keywords
 USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
@@ -26,10 +26,11 @@ class Signature:
         self._name = name
         # A decorator may supply arguments itself, so only the outermost function says which calls are possible.
         self._called = _signature(function, follow_wrapped=False)
-        self._check_call = lru_cache(SHAPES_MAX)(self._bind)  # binding takes longer than encoding a small call
+        # Cached, because binding is slower than encoding a small call.
+        self._check_call = lru_cache(SHAPES_MAX)(self._bind)
         self._declared = _signature(function, follow_wrapped=True)
         inner = inspect.unwrap(function)
-        namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` is that of a partial
+        namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` unwraps a `functools.partial`
         self._hints = {one.name: _hint(one.annotation, namespace) for one in self._declared.parameters.values()}
         self._result = _hint(self._declared.return_annotation, namespace)
         # A wrapper that takes `*args` may insert arguments and shift the positions, which its signature does not
@@ -37,7 +38,7 @@ class Signature:
         called = self._called.parameters.values()
         self._may_shift = inner is not function and any(one.kind is one.VAR_POSITIONAL for one in called)
         if not self._may_shift and self._called.parameters.keys() < self._hints.keys():
-            self._declared = self._called  # the wrapper names the parameters that it leaves to the caller
+            self._declared = self._called  # the wrapper's parameters are the ones that the caller must supply
         self._is_plain = all(map(codec.is_plain, self._hints.values()))
         self._is_result_plain = codec.is_plain(self._result)
 
@@ -49,7 +50,7 @@ class Signature:
             problem = f"the arguments do not fit the task {self._name}: {error}"
             if self._called.parameters:
                 raise InvalidOption(problem) from None
-            # A program that only submits may declare a task as a stub without parameters.
+            # Only warn, because a program that just submits tasks may declare them as stubs without parameters.
             warnings.warn(problem, stacklevel=3)
         if self._is_plain:
             return dump_arguments(self._name, args, kwargs)
@@ -79,7 +80,8 @@ class Signature:
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         call = json.loads(payload or b"[[], {}]")
-        args, kwargs = call[:2] if len(call) == 3 and isinstance(call[2], dict) else call  # see group_ids.py
+        # A third element holds the ids of a group's tasks (group_ids.py).
+        args, kwargs = call[:2] if len(call) == 3 and isinstance(call[2], dict) else call
         return (args, kwargs) if self._is_plain else self._convert(codec.decode, args, kwargs)
 
     def encode_result(self, result: object) -> bytes:

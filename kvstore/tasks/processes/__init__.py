@@ -1,1 +1,1 @@
-"""A worker's other processes: the children that run tasks, their guards, and the keeper."""
+"""A worker's helper processes: children run tasks, guards kill children, and the keeper renews the worker's lease."""

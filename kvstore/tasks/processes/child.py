@@ -23,8 +23,8 @@ from kvstore.tasks.processes import guard
 from kvstore.tasks.processes.child_main import LENGTH, Finished, Load, Outage, Run, Setup, encode
 from kvstore.tasks.processes.child_output import ChildOutput
 
-LOAD_SECONDS: Final = 600.0  # for a child to import the app and run the process hooks
-EXIT_SECONDS: Final = 5.0  # for an idle child to run the rest of its hooks and exit
+LOAD_SECONDS: Final = 600.0  # the time that a child has to import the app and run the process hooks
+EXIT_SECONDS: Final = 5.0  # the time that an idle child has to finish its hooks and exit
 POLL_SECONDS: Final = 0.01
 
 
@@ -56,7 +56,8 @@ class Child:
         """Have the child import the function, which also proves that the child is alive. Return a failure, or None."""
         inner = function.function
         module, qualified_name = inner.__module__, getattr(inner, "__qualname__", function.name)
-        # The partial is registered in an app, so search the wrapped function's module.
+        # A `partial` cannot be imported by name. The child looks for the app that registered it in the wrapped
+        # function's module.
         if isinstance(inner, partial) and module == "functools":
             module, qualified_name = getattr(inner.func, "__module__", None) or module, f"app with {function.name!r}"
         try:
@@ -191,7 +192,7 @@ class Children:
 
     def _end(self, child: Child) -> None:
         if not child.is_ready:
-            child.kill()  # before the failure is reported, so that the next attempt cannot overlap this one
+            child.kill()  # kill it before the failure is reported, so that the next attempt cannot overlap this one
         ending = asyncio.create_task(child.end())
         self._ending.add(ending)
         ending.add_done_callback(self._ending.discard)

@@ -37,7 +37,7 @@ from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.hooks import around
 
-LENGTH: Final = struct.Struct("!Q")  # precedes each message
+LENGTH: Final = struct.Struct("!Q")  # the length prefix of each message
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """Reports that a call of the task function has to wait for the cluster."""
+    """Reports that a client call inside the task function has to wait for the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class _Server:
         self._app: App | None = None
         self._functions: dict[str, TaskFunction[..., Any]] = {}
         self._stack = ExitStack()
-        self._loop = asyncio.Runner()  # shared by the attempts, so that their connections stay usable
+        self._loop = asyncio.Runner()  # one event loop for all attempts, so that their connections stay usable
 
     def serve(self) -> None:
         with self._stack:
@@ -158,7 +158,8 @@ class _Server:
         if initializer := pickle.loads(self._setup.initializer):
             initializer()
         process: Any = multiprocessing.current_process()
-        process._inheriting = True  # makes a main module that starts a worker on import fail, instead of recursing
+        # With this flag, a main module that starts a worker on import fails instead of starting processes recursively.
+        process._inheriting = True
         multiprocessing.spawn.prepare(self._setup.preparation)
         del process._inheriting
 
@@ -174,7 +175,7 @@ class _Server:
 
 
 def _find(load: Load, hook_modules: Sequence[str]) -> TaskFunction[..., Any]:
-    """Import a task function, with the app that has registered it if one of the modules refers to that app."""
+    """Import a task function. If one of the imported modules has the app that registered it, use that registration."""
     modules = [importlib.import_module(name) for name in (load.module, *hook_modules)]
     found: Any = modules[0]
     for name in load.qualified_name.split("."):

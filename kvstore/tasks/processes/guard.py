@@ -23,7 +23,8 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 
 def main(worker: int, socket: int) -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # the guard adopts orphans, even those that start a session of their own
-    for number in (signal.SIGTERM, signal.SIGINT):  # systemd signals every process, but only the worker stops a child
+    # Ignore these signals. systemd sends them to every process, but only the worker may stop a child.
+    for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL])
     if child := os.fork():
@@ -52,7 +53,7 @@ def _guard(worker: int, child: int) -> NoReturn:
         os.killpg(child, signal.SIGKILL)
     while killed := [orphan for orphan in _children() if _kill(orphan)]:
         for orphan in killed:
-            os.waitpid(orphan, 0)  # the guard has adopted this orphan's children, and kills them next
+            os.waitpid(orphan, 0)  # the guard then adopts this orphan's children, and kills them in the next round
     code = os.waitstatus_to_exitcode(status)
     os._exit(code if code >= 0 else SIGNALLED - code)
 

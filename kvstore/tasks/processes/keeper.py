@@ -1,4 +1,4 @@
-"""The worker's side of its keeper process, which keeper_main.py describes."""
+"""Starts the keeper process (keeper_main.py), which renews a worker's lease while the worker is blocked."""
 
 import math
 import os
@@ -31,7 +31,7 @@ class Keeper:
         self._needs_heartbeats = False
 
     def pulse(self, deadline: float) -> None:
-        """Tell the keeper that the event loop is running, and the earliest deadline of the attempts on it."""
+        """Tell the keeper process that the event loop is running. `deadline` is the loop's earliest run timeout."""
         self._deadline = deadline
         try:
             if self._process is None and time.monotonic() - self._started_at > RESTART_SECONDS:
@@ -45,7 +45,7 @@ class Keeper:
             self.close()
 
     def announce(self, deadline: float, needs_heartbeats: bool) -> None:
-        """Tell the keeper about an attempt before the attempt starts, because it may block the next pulse."""
+        """Tell the keeper process about an attempt before it starts, since the attempt may block the event loop."""
         if deadline < self._deadline or needs_heartbeats > self._needs_heartbeats:
             self._needs_heartbeats |= needs_heartbeats
             self.pulse(min(deadline, self._deadline))

@@ -1,8 +1,8 @@
 """The keeper: a small process that stands in for its worker while a task holds the GIL or blocks the event loop.
 
-The worker's event loop sends pulses to the keeper. If they stop although the worker is neither dead nor stopped, the
-keeper renews the lease, and takes over the worker's stream with a capacity of zero to send the heartbeats
-(stand_in.py). The worker takes the stream back by reconnecting.
+The worker's event loop sends regular messages, called pulses, to the keeper. If the pulses stop while the worker is
+alive and not suspended, the keeper renews the lease. It also takes over the worker's stream, with a capacity of zero,
+to send the heartbeats (stand_in.py). The worker takes the stream back by reconnecting.
 
 Most workers never block, so this file runs as a script, and imports nothing from kvstore until the client is needed.
 """
@@ -19,12 +19,13 @@ import time
 from contextlib import suppress
 from typing import BinaryIO, Final, final
 
-# The lease, the earliest deadline of an attempt on the loop, and whether an attempt has a heartbeat timeout.
+# The format of a pulse, the worker's regular message: its lease, the earliest deadline of an attempt on its event loop,
+# and whether any attempt has a heartbeat timeout.
 PULSE: Final = struct.Struct("!qd?")
 BLOCKED_SECONDS: Final = 0.9  # the worker counts as blocked after this long without a pulse
 BLOCKED_SECONDS_MAX: Final = 300.0  # after this long, the worker counts as hung and loses its tasks
 POLL_SECONDS: Final = 0.2
-INTERRUPT_SIGNAL: Final = signal.SIGURG  # ignored by default, and hardly used
+INTERRUPT_SIGNAL: Final = signal.SIGURG  # interrupts an overdue task; SIGURG is ignored by default, and rarely used
 
 
 @final
@@ -50,7 +51,8 @@ class Watched:
 
     def is_blocked(self) -> bool:
         """Return whether the keeper must act for the worker. Exits this process if the worker has exited."""
-        if os.getppid() != self.pid:  # a process that a task has forked may keep the pipe open
+        # Check the parent too, because a process that a task has forked may keep the pipe open after the worker exits.
+        if os.getppid() != self.pid:
             os._exit(0)
         is_hung = time.monotonic() - self.pulsed_at > BLOCKED_SECONDS_MAX
         return bool(self.lease) and self.is_silent and not is_hung and not self._is_stopped()
@@ -70,14 +72,16 @@ class Watched:
 
 
 def main() -> None:
-    for number in (signal.SIGTERM, signal.SIGINT):  # the worker still needs its keeper during the grace period
+    # Ignore these signals, because a stopping worker still needs this process during its grace period.
+    for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
     pid, sys.path[:], settings = pickle.load(sys.stdin.buffer)
     worker = Watched(pid)
     threading.Thread(target=worker.read_pulses, args=(sys.stdin.buffer,), daemon=True).start()
     while not (worker.is_blocked() or worker.needs_heartbeats):
         time.sleep(POLL_SECONDS)
-    from kvstore.tasks.processes.stand_in import run  # imports the client, which takes most of the memory
+    # Imported late, because the client accounts for most of this process's memory.
+    from kvstore.tasks.processes.stand_in import run
 
     run(worker, *pickle.loads(settings))
 

@@ -11,7 +11,7 @@ from kvstore.client.tasks.work import WorkStream
 
 POLL_SECONDS: Final = 0.2
 RENEW_SECONDS: Final = 1.0
-HANDOVER_POLLS: Final = 25  # the keeper's stream stays open for this many polls while the worker reconnects
+HANDOVER_POLLS: Final = 25  # once the worker is unblocked, it has this many polls to take its stream back
 
 
 class Watched(Protocol):

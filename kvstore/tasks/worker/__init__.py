@@ -1,7 +1,7 @@
 """The worker, which runs assigned tasks and completes each one atomically with its writes.
 
-A worker is identified by a lease, which it keeps through any outage. Only when the cluster says that the lease is gone
-have its tasks been reassigned. The worker then stops them and starts again with a new lease.
+A worker is identified by a lease, which it keeps through any outage. Its tasks are reassigned only if the lease
+expires. When the cluster reports that, the worker stops those tasks and starts again with a new lease.
 """
 
 import asyncio
@@ -32,18 +32,20 @@ from kvstore.tasks.worker.task_log import TaskLog
 log = Logger(__name__)
 
 CONCURRENCY: Final = 8
-TTL_SECONDS: Final = 10  # until the tasks of an unreachable worker are reassigned
-GRACE_SECONDS: Final = 30.0  # for running tasks to finish after `stop`
+TTL_SECONDS: Final = 10  # the time after which the tasks of an unreachable worker are reassigned
+GRACE_SECONDS: Final = 30.0  # the time that running tasks have to finish after `stop`
 GIVE_BACK_SECONDS: Final = CANCEL_SECONDS + 2  # the time to release unfinished tasks after the grace period
 HEARTBEAT_SECONDS: Final = 0.5
 HEARTBEAT_SECONDS_MIN: Final = 0.02
 HEARTBEATS_PER_TIMEOUT: Final = 4
 BLOCKED_WARNING_SECONDS: Final = 2.0
-STALL_SECONDS: Final = 0.05  # after this long in a report, the cluster is told not to enforce `run_timeout`
+# If reporting an outcome takes longer than this, the cluster is told not to enforce the attempt's `run_timeout`.
+STALL_SECONDS: Final = 0.05
 POLL_SECONDS: Final = 0.1  # how often `until_empty` checks the queues
-EMPTY_POLLS: Final = 3  # consecutive polls, because a group's failure reaches its final task only through a timer
+# `until_empty` needs this many empty polls in a row, because a group's failure reaches its final task with a delay.
+EMPTY_POLLS: Final = 3
 RETRY_SECONDS: Final = 1.0
-ABANDONED_MAX: Final = 100  # with this many functions that could not be stopped, the worker takes no tasks
+ABANDONED_MAX: Final = 100  # the worker takes no tasks while this many task functions run on after being stopped
 
 
 @final
@@ -93,7 +95,7 @@ class Worker:
         self._until_empty = until_empty
         self._must_sync = sync_schedules and bool(app.name)
         self._stopping = asyncio.Event()
-        self._jobs: dict[int, Job] = {}  # by token
+        self._jobs: dict[int, Job] = {}  # by fencing token
         self._tasks: set[asyncio.Task[None]] = set()  # one for each job
         self._beaten_at = 0.0  # the monotonic time of the last heartbeat
         task_log = TaskLog(task_logger)
@@ -152,7 +154,7 @@ class Worker:
         try:
             log.info("schedules synchronized", app=self._app.name, deleted=await self._app.sync_schedules())
             self._must_sync = False
-        except (NoSpace, QuotaExceeded) as error:  # the worker is needed to free the space
+        except (NoSpace, QuotaExceeded) as error:  # start anyway, because the worker is needed to free the space
             log.error("could not store the app's schedules", reason=error.message)
 
     async def _serve(self, session: Session) -> None:
@@ -249,7 +251,8 @@ class Worker:
             token = assigned.token
             if token not in self._jobs:  # assignments are resent after a reconnect
                 job = self._jobs[token] = Job(assigned, assigned.task, must_confirm(assigned), stopped=stopped)
-                if not job.must_confirm:  # otherwise a late report could cost the task an attempt
+                # Attempts with a recorded start report at once, since a delayed report could cost the task an attempt.
+                if not job.must_confirm:
                     job.linger = linger
                     linger.running += 1
                 task = create_task(self._handle(session, stream, job))
@@ -259,7 +262,9 @@ class Worker:
                     self._beat_faster(stream, job)
         for token in message.cancelled:
             if held := self._jobs.get(token):
-                is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS  # the cluster starts timing earlier
+                # A cancellation just before the deadline is the run timeout, because the cluster's timer starts
+                # earlier.
+                is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS
                 held.stop(held.timeout_failure() if is_late else STOPPED if held.started_at else NOT_STARTED)
 
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:

@@ -13,7 +13,9 @@ from kvstore.tasks.attempt.outcome import Failure
 STOPPED: Final = Failure("the attempt was stopped")
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
-LINGER_SECONDS: Final = 0.005  # counted from the assignment, so a longer attempt never waits
+# The longest wait for other attempts, to report together. It counts from the assignment, so a longer attempt never
+# waits.
+LINGER_SECONDS: Final = 0.005
 
 
 @final
@@ -46,12 +48,12 @@ class Job:
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
     deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
     progress: str = ""  # the latest progress text, until a heartbeat has sent it
-    has_met_outage: bool = False  # a call of the function had to wait for the cluster
+    has_met_outage: bool = False  # a client call inside the task had to wait for the cluster
     is_reporting: bool = False  # the attempt has an outcome, which the cluster may be slow to accept
     report_stall: Callable[[], object] = bool  # tells the cluster to stop enforcing the run timeout
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
     linger: ReportLinger | None = None
-    runs_in: "asyncio.Task[None] | None" = None  # None after the run, so that the report is never cancelled
+    runs_in: "asyncio.Task[None] | None" = None  # the asyncio task that `stop` cancels; None while reporting
 
     def stop(self, outcome: Failure) -> None:
         """Stop the attempt, unless it has an outcome already."""
@@ -70,7 +72,7 @@ class Job:
         return Failure(error)
 
     def note_outage(self) -> None:
-        """Record that a call of the function has to wait for the cluster. Any thread may call this."""
+        """Record that a client call inside the task has to wait for the cluster. Any thread may call this."""
         if not self.has_met_outage:
             self.has_met_outage = True
             self.report_stall()

@@ -29,10 +29,11 @@ from kvstore.tasks.worker.task_log import TaskLog
 T = TypeVar("T")
 
 RETRY_SECONDS: Final = 1.0
-PUT_BACK_SECONDS: Final = 0.5  # the first delay of a task that this worker cannot run
-CONFLICT_SECONDS: Final = 0.02  # the delay after a task's second conflict; there is none after the first
+PUT_BACK_SECONDS: Final = 0.5  # the initial delay before a task that this worker cannot run is assigned again
+# The delay after a task's commit conditions have failed twice. After the first failure, the task reruns at once.
+CONFLICT_SECONDS: Final = 0.02
 DELAY_SECONDS_MAX: Final = 10.0
-CONFLICTS_MAX: Final = 100  # per task on one worker; further conflicts count as failures
+CONFLICTS_MAX: Final = 100  # after this many conflicts of a task on one worker, further ones use up retries
 REMEMBERED_MAX: Final = 10_000  # the number of tasks whose conflicts are remembered
 CONDITION_FALSE: Final = "a condition of the task's transaction was false"
 
@@ -49,7 +50,7 @@ class Reporter:
         self._app = app
         self._log = log
         self._conflicts: dict[str, tuple[int, int]] = {}  # by task id: the conflict count and a hash of the conditions
-        self._ignores_delays = False  # the cluster has a member of an older version
+        self._ignores_delays = False  # True if the cluster has an older member, which ignores retry delays
 
     async def report(self, session: Session, job: Job, outcome: Outcome) -> None:
         """Report an outcome, retrying through outages until the cluster has it or the attempt is reassigned."""
@@ -103,7 +104,7 @@ class Reporter:
             self._log.failed(job, failure)
         delay = failure.delay if failure.is_released else None
         if delay and self._ignores_delays:
-            await asyncio.sleep(min(delay, RETRY_SECONDS))  # the task comes straight back, so wait here
+            await asyncio.sleep(min(delay, RETRY_SECONDS))  # the cluster would reassign the task at once, so wait here
         state = await self._retry(
             session,
             job,

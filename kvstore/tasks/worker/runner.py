@@ -30,7 +30,7 @@ from kvstore.tasks.worker.job import NOT_STARTED, Job
 from kvstore.tasks.worker.task_log import TaskLog
 from kvstore.tasks.worker.threads import Threads
 
-CANCEL_SECONDS: Final = 3.0  # for a cancelled coroutine to return, before it is abandoned
+CANCEL_SECONDS: Final = 3.0  # the time that a cancelled coroutine has to return, before the worker stops waiting
 
 
 @final
@@ -46,7 +46,8 @@ class Runner:
         self._keeper = keeper
         self._log = log
         self._slots = asyncio.Semaphore(concurrency)
-        self._suspect = asyncio.Lock()  # suspects run one at a time, to show which of them kills the worker
+        # Tasks that are suspected of killing workers run one at a time, so that a crash identifies the guilty one.
+        self._suspect = asyncio.Lock()
         self._threads = Threads()
         self._on_loop: dict[Attempt, Job] = {}
         self.in_threads: set[Attempt] = set()
@@ -168,7 +169,9 @@ class Runner:
 
     @contextmanager
     def interrupting(self) -> Iterator[None]:
-        """Let the keeper's signal interrupt a coroutine that blocks the loop beyond its `run_timeout`."""
+        """Install a signal handler with which the keeper process interrupts a coroutine that blocks the event loop
+        beyond its `run_timeout`.
+        """
 
         def interrupt(*_: object) -> None:
             attempt = running.get(None)

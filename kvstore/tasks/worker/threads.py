@@ -47,7 +47,8 @@ class Threads:
             try:
                 call = self._calls.get(timeout=POLL_SECONDS)
             except Empty:
-                # Python waits for this thread at exit, even if the program never closed the pool.
+                # Exit with the program. If the pool was never closed, Python would otherwise wait for this thread
+                # forever.
                 if not threading.main_thread().is_alive() and self._reserve():
                     return
                 continue

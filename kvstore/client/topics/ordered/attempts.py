@@ -1,9 +1,9 @@
 """Counts the failed attempts of an ordered subscription's changes, also when a handler kills its process.
 
-With `retries`, a key stores the counts and whether a subscriber is active. A new subscriber that finds the key still
-marked as active knows that its predecessor crashed, but not on which change, because acknowledgements are batched. So
-it records the start of each of the next changes. Only a crash during such a change counts as a failed attempt. Without
-a crash or a failure, nothing is written for a change.
+If the subscription has `retries`, a key stores the counts and whether a subscriber is active. A new subscriber that
+finds the key still marked as active knows that its predecessor crashed. It does not know on which change, because
+acknowledgements are batched. So it records the start of each of the next changes, and only a crash during a recorded
+change counts as a failed attempt. Without a crash or a failure, nothing is written for a change.
 """
 
 import json
@@ -16,7 +16,7 @@ from kvstore.client.topics.ordered.turn import Turn
 from kvstore.common.offsets import Offset, attempts_key
 from kvstore.pb.tasks_pb2 import Subscription
 
-SUSPECTS_MAX: Final = 2048  # the most changes whose start is stored after a crash
+SUSPECTS_MAX: Final = 2048  # after a crash, the start of at most this many changes is recorded in the cluster
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
 SUBSCRIBER_GONE: Final = "the subscriber is gone"
@@ -37,9 +37,10 @@ class Attempts:
         self._source = source
         self._key = attempts_key(source.name)
         self._is_stored = source.HasField("retries")
-        self._started: Offset | None = None  # the change whose start is stored
+        self._started: Offset | None = None  # the change that the cluster has on record as being handled
         self._suspects = 0
-        self._failed_at = time.monotonic()  # failures under an earlier subscriber count from this subscriber's start
+        # When the last attempt failed. After a takeover, the backoff counts from this subscriber's start.
+        self._failed_at = time.monotonic()
 
     @property
     def is_idle(self) -> bool:
@@ -64,15 +65,15 @@ class Attempts:
         await self._store(is_active=False)
 
     async def start(self, offset: Offset) -> None:
-        """Record that a change is about to be delivered, if its handler may kill the process."""
+        """Record that a change is about to be delivered, if it has failed before or may have caused a crash."""
         if offset[0] > self._turn.first_revision:
-            self._suspects = 0  # this change was made after the crash
+            self._suspects = 0  # this change was made after the crash, so it cannot have caused the crash
         if self._is_stored and (self._suspects or offset in self.failures):
             self._suspects, self._started = max(self._suspects - 1, 0), offset
             await self._store()
 
     async def finish(self) -> None:
-        """Note that the handler has survived its change, and forget the failures of committed changes."""
+        """Record that the handler has returned without crashing, and forget the failures of committed changes."""
         if self._started is not None:
             await self._turn.flush()
             started, self._started = self._started, None

@@ -21,15 +21,15 @@ from kvstore.pb.tasks_pb2 import TaskSetSubscriptionRequest
 
 @final
 class ChangeReader:
-    """Fills `pending` with the changes after an offset. Without an offset, the request's start applies."""
+    """Fills `pending` with the changes after an offset, or from the request's start point if there is no offset."""
 
     def __init__(
         self, calls: Calls, request: TaskSetSubscriptionRequest, after: Offset, changed: asyncio.Event
     ) -> None:
         self.pending: deque[Change] = deque()
-        self.gap: MessagesPruned | None = None  # comes after the pending changes; reading waits until it is cleared
-        self.error: Exception | None = None  # also comes after the pending changes; reading has stopped
-        self.backlog_end: Offset | None = None  # the last change that existed at the start, once that is known
+        self.gap: MessagesPruned | None = None  # a gap after `pending`; reading pauses until it is cleared
+        self.error: Exception | None = None  # the error that stopped reading; it is raised after `pending` is delivered
+        self.backlog_end: Offset | None = None  # the last change that existed when reading began, once it is known
         self._calls = calls
         self._last = after
         self._changed = changed
@@ -55,7 +55,7 @@ class ChangeReader:
     async def _read(self) -> None:
         try:
             await self._follow()
-        except Exception as error:  # raised again by the iteration
+        except Exception as error:  # the subscriber's iteration raises this error
             self.error = error
             self._changed.set()
 
@@ -82,7 +82,8 @@ class ChangeReader:
     def _wanted(self, items: list[Change | CaughtUp]) -> list[Change]:
         """Return the changes to deliver.
 
-        The subscriptions' own keys are left out, or a subscriber to all keys would see its own commits.
+        Keys that store the state of subscriptions are left out. Otherwise a subscriber to all keys would see its own
+        commits.
         """
         changes = [one for one in items if type(one) is Change and not one.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
         changes = [one for one in changes if not one.event.kv.erased]

@@ -1,7 +1,8 @@
 """Delivers the dead letters of an ordered subscription that someone has retried.
 
-They are tasks in the subscription's queue, so the active subscriber is a worker of that queue. The offset has passed
-them, and they arrive between the other changes. The same stream tells the subscriber when its queue is paused.
+A retried dead letter is a task in the subscription's queue, so the active subscriber is a worker of that queue. The
+subscription's offset is already past these changes, so they are delivered out of order, between the others. The
+worker's stream also tells the subscriber when its queue is paused.
 """
 
 import asyncio
@@ -26,10 +27,10 @@ PRUNED: Final = "the message was pruned from the history, or erased"
 @final
 class Redelivery:
     def __init__(self, turn: Turn, tasks: TaskCalls, name: str) -> None:
-        self.waiting: TaskAttempt | None = None  # assigned, but not delivered yet
+        self.waiting: TaskAttempt | None = None  # a retried dead letter that is assigned but not yet delivered
         self.change: Change | None = None  # the change that was delivered last
-        self.is_held = False  # that change has not been acknowledged or failed yet
-        self._attempt = TaskAttempt()  # the attempt of that change
+        self.is_held = False  # `change` has not been acknowledged or failed yet
+        self._attempt = TaskAttempt()  # the attempt that delivered `change`
         self._turn = turn
         self._tasks = tasks
         self._queue = SUBSCRIPTION_QUEUE + name

@@ -1,4 +1,4 @@
-"""The active subscriber of an ordered subscription during one turn: it delivers changes and records their outcomes."""
+"""Delivers an ordered subscription's changes and records their outcomes, while this subscriber holds the lock."""
 
 import asyncio
 from collections.abc import Sequence
@@ -25,7 +25,7 @@ UNREGISTERED: Final = (
     "dead letters need a registered subscription: upgrade all members, and use a name of at most 107 bytes of "
     "printable text that no consumer group has"
 )
-KEY_BYTES_MAX: Final = 1024  # the most bytes of its key that a dead letter stores
+KEY_BYTES_MAX: Final = 1024  # a dead letter stores at most this many bytes of the change's key
 
 
 def _offset(change: Change) -> Offset:
@@ -37,7 +37,7 @@ class Subscriber:
     def __init__(
         self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first: bool
     ) -> None:
-        """request: the subscription as the cluster stores it. Its id is 0 if it is not registered."""
+        """`request` has the subscription as the cluster stores it. An unregistered subscription has the id 0."""
         self.turn = turn
         self._calls = calls
         self._request = request
@@ -47,13 +47,16 @@ class Subscriber:
         self._reader: ChangeReader | None = None
         self._delivered = self._previous = turn.offset  # the offsets of the last two changes that were delivered
         self._handling: Change | None = None  # the last delivered change, until it is acknowledged or has failed
-        self._has_gone_back = not is_first  # if True, the handler may hold changes that will be delivered again
+        # True once delivery has restarted from an earlier offset. The handler may then hold changes that will be
+        # delivered again.
+        self._has_gone_back = not is_first
         self._dead_letter: Offset | None = None  # the offset of the newest dead letter
-        self._floor = NO_OFFSET if is_first else turn.offset  # changes up to here belong to an earlier turn
+        # Changes up to this offset date from before this subscriber last acquired the lock.
+        self._floor = NO_OFFSET if is_first else turn.offset
         self._run_timeout = turn.session.run_timeout = self._source.run_timeout_ms / 1000
         turn.is_paused = self._source.queue.paused
         self._timer: asyncio.Task[None] | None = None
-        self._expiring: asyncio.Task[None] | None = None  # the timer, once it has fired
+        self._expiring: asyncio.Task[None] | None = None  # the task that handles a run timeout, once it has fired
         self._background = [asyncio.create_task(turn.watch())]
         if self._source.id:
             self._background.append(asyncio.create_task(self._redelivery.watch()))
@@ -62,10 +65,11 @@ class Subscriber:
         await self._attempts.open()
 
     async def close(self, error: str = "") -> None:
-        """Commit the acknowledgements and release the lock. `error` fails the change that is being handled."""
+        """Commit the acknowledgements and release the lock. If `error` is set, the change being handled fails."""
         self._stop_timer()
         try:
-            with suppress(TimeoutError, ClientError):  # the next subscriber then receives those changes again
+            # After an error, the next subscriber receives the uncommitted changes again
+            with suppress(TimeoutError, ClientError):
                 async with asyncio.timeout(self._calls.timeout):
                     if self._expiring is not None:
                         await self._expiring
@@ -108,12 +112,15 @@ class Subscriber:
         """Begin an iteration. Changes that an earlier iteration delivered but did not commit are delivered again."""
         if self._reader is not None:
             await self.turn.flush()
-            # A program that polls with a timeout begins many iterations, and each must not start reading afresh.
+            # Keep the reader if possible, because a program that polls with a timeout begins many iterations.
             if self._delivered != self.turn.offset or self._reader.error is not None:
                 await self._read_after(self.turn.offset)
 
     async def next(self) -> Change | MessagesPruned | None:
-        """Wait for the next change or gap. A gap repeats until `pass_gap`. Returns None if the turn is over."""
+        """Wait for the next change or gap. Returns None once this subscriber has lost or released the lock.
+
+        The same gap is returned until `pass_gap` is called.
+        """
         self._stop_timer()
         if self._expiring is not None:
             await asyncio.wait([self._expiring])
@@ -125,7 +132,8 @@ class Subscriber:
                 self._reader = ChangeReader(self._calls, self._request, self._delivered, self.turn.changed)
             if self.turn.session.needs_pause:
                 await self.turn.session.pause()
-            elif self.turn.is_paused or self.turn.session.is_lost:  # `watch` is about to end the turn of a lost lease
+            # If the lease is lost, `Turn.watch` is about to notice that and to set `changed`.
+            elif self.turn.is_paused or self.turn.session.is_lost:
                 await self.turn.changed.wait()
             elif self._redelivery.waiting is not None:
                 self._handling = await self._redelivery.take()
@@ -148,7 +156,7 @@ class Subscriber:
         await self._skip((gap.last_revision, END_OF_REVISION))
 
     async def _skip(self, offset: Offset) -> None:
-        """Move on to an offset. It is committed only if the handler has committed all changes before it."""
+        """Skip delivery up to `offset`. The new offset is committed only if all delivered changes are committed."""
         before, self._delivered = self._delivered, max(offset, self._delivered)
         await self.turn.flush()
         if before <= self.turn.offset:
@@ -164,7 +172,8 @@ class Subscriber:
                 await self._skip(self._dead_letter)
             return
         if failure is not None and (backoff := self._attempts.backoff(failure)):
-            await asyncio.wait(self._background[:1], timeout=backoff)  # the wait also stops when the turn ends
+            # The first background task is `Turn.watch`, so losing the lock cuts the backoff short.
+            await asyncio.wait(self._background[:1], timeout=backoff)
         await self._attempts.start(_offset(change))
         if not self.turn.is_over and reader is self._reader and reader.pending and reader.pending[0] is change:
             self._deliver(reader.pending.popleft())
@@ -191,7 +200,7 @@ class Subscriber:
     # Acknowledging and failing
 
     def own(self, given: Change | Message) -> Change:
-        """Return the `Change` in a handler's argument.
+        """Return the `Change` that a handler has passed back, directly or inside a `Message`.
 
         Raises `InvalidOption` for a change of another subscription, because committing it would skip unread changes.
         """
@@ -272,7 +281,7 @@ class Subscriber:
                 and reader.pending[0] is change
                 and not self.turn.is_over
             ):
-                await self._prepare(reader)  # at once, since the program may be about to exit
+                await self._prepare(reader)  # store the dead letter now, since the program may be about to exit
 
     def _go_back(self, last: Change) -> None:
         self._has_gone_back, self._delivered = True, self._previous
@@ -289,7 +298,7 @@ class Subscriber:
             await reader.close()
 
     async def _add_dead_letter(self, change: Change, failure: Failure) -> bool:
-        """Store a dead letter, which is idempotent. Returns False if the turn is over."""
+        """Store a dead letter, which is idempotent. Returns False if this subscriber no longer holds the lock."""
         request = TaskAddDeadLetterRequest(
             name=self._source.name,
             id=self._source.id,

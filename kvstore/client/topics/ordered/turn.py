@@ -57,11 +57,11 @@ class Turn:
         self._key = offset_key(name)
         self._contender = Contender(session, self._key)
         self._stored: bytes | None = None  # the value of the offset's key
-        self._unsure: Offset | None = None  # the offset of the last commit that was sent, which may have been applied
-        self._is_expired = False  # the turn has ended because the lease expired
+        self._unsure: Offset | None = None  # the offset in the last commit sent, whose outcome may be unknown
+        self._is_expired = False  # the lock was lost because the lease expired
         self._has_successor = False
         self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
-        self._acked: Offset | None = None  # the newest acknowledged change that is not being committed yet
+        self._acked: Offset | None = None  # the newest acknowledged offset that still waits to be committed
         self._flushing: asyncio.Task[None] | None = None
 
     async def begin(self) -> None:
@@ -72,16 +72,17 @@ class Turn:
         await self._reload()
 
     async def watch(self) -> None:
-        """Return when the turn is over. Run this in the background."""
+        """Return when this subscriber loses the lock or the offset is moved back. Run this in the background."""
         error: ClientError | None = None
         try:
-            # A restore with --mark-compacted ends the wait, so an idle subscriber notices it too.
+            # A restore with --mark-compacted makes `wait_deleted` return, so even an idle subscriber notices the
+            # restore.
             while (revision := await self._check()) and not await self._is_rewound():
                 deleted = partial(wait_deleted, self._client, self._contender.key, revision)
                 try:
                     await self.session.run(self.session.retry(deleted))
                 except SessionExpired:
-                    pass  # the next `_check` decides whether the turn is over
+                    pass  # the next `_check` finds out whether the lock is lost
                 except WatchCanceled as refusal:
                     if QUOTA_EXCEEDED not in refusal.message:
                         raise
@@ -105,7 +106,7 @@ class Turn:
         await self._contender.delete()
 
     async def pass_on(self) -> None:
-        """Call this before the subscriber's next turn. Raises SessionExpired if another one has taken over."""
+        """Call this before waiting for the lock again. Raises SessionExpired if another subscriber has taken over."""
         if self._is_expired:
             await self._check_not_replaced()
         self._has_successor = True
@@ -119,7 +120,10 @@ class Turn:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _check(self) -> int:
-        """Return a revision at which the lock was still held, or end the turn and return 0. Raises SessionExpired."""
+        """Return a revision at which the lock was still held. If it is lost, call `end` and return 0.
+
+        Raises SessionExpired if another subscriber has taken over.
+        """
         found = await self._persist(partial(self._client.get, self._contender.key))
         if found.kvs and found.kvs[0].create_revision == self._contender.revision and not self.session.is_lost:
             return found.header.revision
@@ -138,7 +142,7 @@ class Turn:
         holders = (await self._persist(partial(first, self._client, self._key))).kvs
         stored = (await self._persist(partial(self._client.get, self._key))).value
         if self._has_successor:
-            return  # the holder may be this subscriber, with another lease
+            return  # this subscriber may have acquired the lock again, with another lease
         is_held = bool(holders) and holders[0].key != self._contender.key
         if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
             self._stored, self.offset = stored, self._unsure
@@ -158,31 +162,31 @@ class Turn:
         return stored, offset
 
     async def _reload(self) -> None:
-        """Read the stored offset, unless the turn is over and someone else may have changed it."""
+        """Read the stored offset. It is ignored if the lock is lost, since another subscriber may have changed it."""
         stored, offset = await self._read_offset()
         if not await self._check():
             return
         if offset < self.offset:
-            self.end()  # committing the next change would skip those in between
+            self.end()  # the offset was moved back, so committing the next change would skip those in between
         else:
             self._stored, self.offset = stored, offset
 
     async def _is_rewound(self) -> bool:
-        committed = self.offset  # read first, since another commit may finish during the request
+        committed = self.offset  # copied first, since another commit may advance it during the read
         return (await self._read_offset())[1] < committed
 
     @property
     def is_held(self) -> Compare:
-        """The condition that fences a transaction."""
+        """The comparison that lets a transaction succeed only while this subscriber holds the lock."""
         return txn.create_revision(self._contender.key).equals(self._contender.revision)
 
     async def write(self, operation: txn.Request) -> bool:
-        """Apply an idempotent write. Returns False if the turn is over."""
+        """Apply an idempotent write. Returns False if this subscriber no longer holds the lock."""
         done = await self._persist(partial(self._client.txn, [self.is_held], [operation]))
         return done.succeeded or bool(await self._check())
 
     def ack(self, offset: Offset) -> None:
-        """Advance the offset in the background. An error that retrying cannot cure ends the turn."""
+        """Advance the offset in the background. An error that retrying cannot cure stops the subscriber."""
         if offset > self.newest_ack:
             self._acked = self.newest_ack = offset
         if self._flushing is None or self._flushing.done():
@@ -212,7 +216,7 @@ class Turn:
         compares: Sequence[Compare] = (),
         tasks: Sequence[Task] = (),
     ) -> bool:
-        """Commit an offset with the writes. Returns False if a comparison fails or the turn is over."""
+        """Commit an offset with the writes. Returns False if a comparison fails or the lock is lost."""
         async with self._committing:
             if offset < self.offset and (operations or tasks):
                 raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
@@ -235,19 +239,21 @@ class Turn:
     ) -> bool:
         """Store the offset, or find that an earlier request did. Returns whether the offset has moved."""
         before, key, value = self.offset, self._key, encode_offset(offset)
-        # A request that got no response may still arrive, even after its retry. It must then fail this comparison.
+        # A request that got no response may still arrive after its retry. Comparing the stored offset keeps it from
+        # being applied twice.
         unchanged = txn.version(key).equals(0) if self._stored is None else txn.value(key).equals(self._stored)
         when = [self.is_held, unchanged, *compares]
         then = [txn.put(key, value), *operations]
         if tasks:
             made = await self._tasks.submit(tasks, txn.txn(when, then))
             succeeded = made.txn is not None and made.txn.succeeded
-            if not succeeded and made.duplicates:  # either this request was applied before, or duplicates prevent it
+            # Either this request was applied before, or a duplicate task kept the transaction from running.
+            if not succeeded and made.duplicates:
                 await self._reload()
                 if self.offset != before:
                     return True
-                # `Client.txn` skips duplicate tasks instead of failing. With tasks it needs feature level 4, which the
-                # cluster may lack if the request was only a repeat.
+                # Use `Client.txn`, which skips duplicate tasks instead of failing. If all tasks exist already, leave
+                # them out: `txn` with tasks needs feature level 4, which the cluster may lack.
                 succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
             warn_if_reused([task for task in tasks if task.id in made.duplicates])
         else:

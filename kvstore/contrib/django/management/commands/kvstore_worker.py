@@ -49,7 +49,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         except ImproperlyConfigured as error:
             raise CommandError(error) from None
         queues = _queues(backend, options["queues"])
-        autodiscover_modules("tasks")  # so that a broken module stops the worker now
+        autodiscover_modules("tasks")  # import them now, so that a broken module fails at start-up
         logger = structlog.get_logger("kvstore.tasks.worker") if options["verbosity"] else None
         worker = Worker(app, queues, concurrency=options["concurrency"], grace=options["grace"], task_logger=logger)
         try:
@@ -58,7 +58,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             raise CommandError(f"the cluster rejected this worker or is unreachable: {error.message}") from None
         if worker.has_running_threads and self._called_from_command_line:
             sys.stdout.flush()
-            os._exit(0)  # Python would wait for ever for a function that hangs
+            os._exit(0)  # a normal exit would wait forever for a task's thread that hangs
 
 
 def _backend(alias: str) -> KvstoreBackend:
@@ -105,7 +105,8 @@ def _stopped_by_signals(worker: Worker) -> Iterator[None]:
             os._exit(1)
         loop.call_soon_threadsafe(worker.stop)
 
-    if threading.current_thread() is not threading.main_thread():  # a test has used `call_command`
+    # Only the main thread can set signal handlers. A test may use `call_command` in another thread.
+    if threading.current_thread() is not threading.main_thread():
         yield
         return
     on_stop_signals(stop)
