@@ -279,8 +279,7 @@ class Change:
     user: str
     request_id: str
     sub: int = 0  # the position among the changes of the same revision
-    # for a PUT, later TTL changes
-    ttl_changes: tuple[TtlChange, ...] = field(default=(), repr=False, compare=False)
+    ttl_changes: tuple[TtlChange, ...] = field(default=(), repr=False, compare=False)  # for a PUT, later TTL changes
 
     @property
     def revision(self) -> int:
