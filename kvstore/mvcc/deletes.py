@@ -1,10 +1,11 @@
-"""Deletes of ranges and revokes of leases, which may cover any number of keys and therefore work in slices.
+"""Range deletes and lease revokes. Both may cover any number of keys, so they work in time slices.
 
-A small one deletes key by key. A big one writes its rows of `versions` and `events` before the commit, where nobody
-sees them, and removes its keys from `latest` in one step: a delete by a range tombstone, a revoke by a mark
-(leases.py). Watchers read its events from the store. The result is the same.
+A small delete or revoke removes its keys one by one. A big one writes its rows of `versions` and `events` before the
+commit, while readers still ignore them. It then removes all its keys from `latest` in one step: a delete writes a range
+tombstone, and a revoke writes a row that hides the lease's keys (leases.py). Watchers read the events of a big one from
+the store. Clients see the same result either way.
 
-The group must not be used until a function of this module has returned.
+While a function of this module runs, nothing else may use its write group.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.transaction import WriteGroup
 from raft.varint import varint
 
-# A delete or revoke is big if it takes its group above so many keys or bytes.
+# A delete or revoke is big if its write group would then exceed this many keys or bytes.
 BIG_DELETE: Final = 10_000
 BIG_DELETE_BYTES: Final = 16 << 20
 FILE_KEYS_MIN: Final = 30_000  # for fewer deletions, a table file's flush and fsyncs cost more than the file saves
@@ -36,7 +37,7 @@ _Found = tuple[list[bytes], list[bytes]]  # some keys, and their KeyValues
 async def delete_keys(
     group: WriteGroup, low: bytes, high: bytes | None, found: Callable[[list[bytes]], None] | None
 ) -> int:
-    """Delete the live keys of [low, high), and return their number. `found` gets their KeyValues, some at a time."""
+    """Delete the live keys of [low, high), and return their number. Their KeyValues are passed to `found` in chunks."""
     budget = group.budget()
     scan = _KeyScan(group, low, high)
     waiting: list[_Found] = []  # the keys found so far, while the delete may still turn out to be small
@@ -72,7 +73,7 @@ async def revoke(group: WriteGroup, lease: int) -> None:
     budget = group.budget()
     keys: list[bytes] = []  # the keys found so far, while the revoke may still turn out to be small
     kvs: list[bytes] = []
-    # If an earlier revoke of this id has left hidden rows, they must stay hidden.
+    # If an earlier revoke of this lease ID has left hidden rows, this revoke counts as big, so that they stay hidden.
     unseen, is_big = _UnseenRows(group, budget), bool(group.ended.get(lease))
     size = 0
     for key in _read_ahead(group, group.leases.keys(lease)):
@@ -82,7 +83,7 @@ async def revoke(group: WriteGroup, lease: int) -> None:
             kvs.append(kv)
             size += len(kv)
             group.deletes += 1
-        # Many small leases in one group are as much work as a large one.
+        # Count the whole write group, since revoking many small leases is as much work as revoking a large one.
         is_big = is_big or group.deleted_bytes + size > BIG_DELETE_BYTES or group.changed_keys + len(keys) > BIG_DELETE
         if is_big and (size > BIG_DELETE_BYTES or len(keys) >= _CHUNK):
             group.hide_keys(keys)
@@ -115,7 +116,10 @@ async def _delete_each(group: WriteGroup, keys: list[bytes], kvs: list[bytes], b
 
 @final
 class _KeyScan:
-    """The live keys of a range. If the group has no changes there, all but the first are read without checks."""
+    """Scans the live keys of a range.
+
+    If the scan has no rows to filter out, all chunks after the first use the faster `Engine.unchecked_rows`.
+    """
 
     def __init__(self, group: WriteGroup, low: bytes, high: bytes | None) -> None:
         self._engine = group.store.engine
@@ -129,7 +133,7 @@ class _KeyScan:
         return self._scan.done
 
     def next(self) -> _Found:
-        """Return the next keys. There may be none before the end."""
+        """Return the next keys and their KeyValues. An empty result does not mean that the scan is done."""
         if self._unchecked is not None:
             return self._next_unchecked(self._unchecked)
         rows = self._scan.rows(_CHUNK)
@@ -151,7 +155,7 @@ class _KeyScan:
                 break
         if keys:
             self._at = schema.LATEST + keys[-1] + b"\0"
-        else:  # the rows have ended or a read has failed, and an ordinary scan of the rest tells which
+        else:  # the range has ended or a read has failed; a checked scan of the rest raises if it is the latter
             self._scan = StoredScan(self._engine.scan(self._at, self._high), {})
             self._unchecked, self._may_skip_checks = None, False
         return keys, kvs
@@ -167,7 +171,7 @@ class _UnseenRows:
     def __init__(self, group: WriteGroup, budget: Budget) -> None:
         self._group = group
         self._budget = budget
-        # Keys whose rows are not written yet, with the first sub-revision
+        # Chunks of keys whose rows are not written yet, each with the sub-revision of its first key.
         self._chunks: list[tuple[list[bytes], int]] = []
         self._count = 0  # the number of these keys
         self._size = 0  # the size of their rows

@@ -10,7 +10,7 @@ from typing import Final
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import SHORT_VARINTS, varint, varint_at
 
-_UNSIGNED: Final = (1 << 64) - 1  # this mask turns a negative number into the one that protobuf writes
+_UNSIGNED: Final = (1 << 64) - 1  # masks a negative int64 to the unsigned number that protobuf encodes
 _LEASE_TAG: Final = 0x30
 _LEASE_FIELD_BYTES_MAX: Final = 11
 
@@ -29,7 +29,7 @@ def field(tag: bytes, content: bytes) -> bytes:
 def key_value(key: bytes, create: bytes, mod: bytes, version: int, value: bytes, lease: int) -> bytes:
     """Encode a KeyValue. `create` and `mod` are revisions as varints, so that a request encodes its revision once."""
     if value:
-        try:  # the table nearly always suffices, and is twice as fast as calling varint
+        try:  # the lookup table nearly always suffices, and is twice as fast as calling varint
             key_size, count, size = SHORT_VARINTS[len(key)], SHORT_VARINTS[version], SHORT_VARINTS[len(value)]
         except IndexError:
             key_size, count, size = varint(len(key)), varint(version), varint(len(value))

@@ -1,9 +1,9 @@
-"""What the transactions of one log entry may cost in apply, whatever the store holds (docs/reference/limits.md).
+"""Limits on what the transactions of one log entry may cost to apply, whatever the store holds.
 
-The limits on compares and on ignore_value decide whether a request is applied. They are therefore constants, count only
-live keys, and take effect at LEVEL_GUARDED. The limit on responses only decides whether the caller gets its response.
-
-Every request has a share of its own, which it uses first, so an expensive request cannot make ordinary ones fail.
+The limits on compares and on ignore_value decide whether a request is applied, so all members must agree on them. They
+are therefore constants, count only live keys, and take effect at LEVEL_GUARDED. The limit on responses only decides
+whether the caller gets its response. Every request has a share of its own, which it uses before the entry's common
+allowance, so an expensive request cannot make ordinary ones fail. See docs/reference/limits.md.
 """
 
 from typing import Final, final

@@ -25,8 +25,8 @@ class AppliedEvent:
         self.key = key
         self.event = event  # the encoded mvccpb.Event, without prev_kv
         self.is_delete = is_delete
-        # The encoded KeyValue before the change; None if there was none, and always None if the event was read back
-        # from the store: then prev_kv() finds it.
+        # The encoded KeyValue before the change, or None if the key did not exist. It is always None for an event that
+        # was read back from the store; use prev_kv() for such an event.
         self.prev = prev
 
     def __eq__(self, other: object) -> bool:
@@ -48,8 +48,8 @@ class RevisionEvents:
     def __init__(self, revision: int, events: list[AppliedEvent], stored: bool = False) -> None:
         self.revision = revision
         self.events = events
-        # True after a big delete. Then `events` is empty, since it would have hundreds of thousands of objects, and
-        # callers use read_events instead.
+        # True if the events must be read from the store with `read_events`. That is so after a big delete: `events`
+        # stays empty, since it would hold hundreds of thousands of objects.
         self.stored = stored
 
     def __eq__(self, other: object) -> bool:
@@ -72,11 +72,11 @@ async def read_events(
     range_end: bytes = b"\0",
     meter: Meter | None = None,
 ) -> list[RevisionEvents]:
-    """Events of revisions [low, high] on the keys of [key, range_end), oldest first.
+    """Return the events of revisions [low, high] on the keys of [key, range_end), oldest first.
 
-    Ends after the revision with which the events reach `bytes_max`. To go on, call it again with the revision after the
-    last one returned; an empty result means that there are no more up to `high`. Revisions without such events are left
-    out. This also finds events from before the compact revision.
+    Reading stops at the end of the revision in which the events reach `bytes_max`. To continue, call this again with
+    the revision after the last one returned. An empty result means that there are no more events up to `high`.
+    Revisions without matching events are left out. Events from before the compact revision are returned too.
     """
     high = min(high, reader.current_revision)  # rows of later revisions are not visible
     first, end = range_bounds(key, range_end)

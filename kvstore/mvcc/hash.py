@@ -1,11 +1,11 @@
 """hash_kv: a hash of everything that clients can read, from the compact revision up to some revision.
 
-Members compare it to find out whether one of them has diverged. So it must be the same on all members with the same
-revision and compact revision, no matter how much of what is compacted each has removed. It therefore covers exactly
-what can be read: of each key the versions in (compact revision, revision], and the newest one at or before the compact
-revision if the key existed then; each with its event, in key order, newest first.
+Members compare the hash to find out whether one of them has diverged. So it must be the same on all members with the
+same revision and compact revision, however many compacted rows each has deleted. It therefore covers exactly what can
+be read. For each key, that is its versions in (compact revision, revision], and its newest version at or before the
+compact revision if the key existed then. Each version is hashed with its event, in key order, newest first.
 
-The hash is only compared, and only with other members' of the same kind, so it need not be etcd's.
+The hash is compared only among members of kvstore, so it need not equal etcd's.
 """
 
 from typing import Final
@@ -49,7 +49,7 @@ async def corrupt_key(reader: Reader) -> bytes | None:
     budget = reader.budget()
     versions = Versions(reader, b"", None, reader.current_revision, reader.current_revision)
     latest = reader.scan_latest(b"", None)
-    live: list[tuple[bytes, bytes]] = []  # rows of `latest` that were read but not yet compared, the next one last
+    live: list[tuple[bytes, bytes]] = []  # rows of `latest` that are not compared yet, in reverse order
     while not versions.done:
         for version in versions.next():
             if version.gone:

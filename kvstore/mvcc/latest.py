@@ -1,4 +1,4 @@
-"""The live keys among the rows of `latest`: a large revoke leaves rows behind, which do not count (leases.py)."""
+"""Finds the live keys in `latest`, skipping the stale rows that a large revoke leaves behind (leases.py)."""
 
 from abc import ABC, abstractmethod
 from typing import Final, NamedTuple, final
@@ -8,15 +8,15 @@ from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.scans import Scan
 from kvstore.pb.kv_pb2 import KeyValue
 
-# Maps each revoked lease whose rows may remain (leases.py) to the revision of its revoke, or to 0 if only rows `k`
-# remain. The dict is replaced, never modified.
+# Maps each lease whose rows await cleanup (leases.py) to the revision of its revoke. The revision is 0 if only its
+# bindings to keys (rows `k`) await cleanup. The dict is replaced, never modified.
 Ended = dict[int, int]
 
 
 class Hidden(NamedTuple):
-    """Rows of `latest` from `low` up to `high`. Outside them, no large revoke has left a row behind.
+    """The interval of rows of `latest` in which large revokes may have left stale rows behind.
 
-    It may be wider than necessary, and differs between members: it only decides which reads can skip the checks.
+    It may be wider than necessary, and differs between members. It only decides which reads must check for such rows.
     """
 
     low: bytes
@@ -57,11 +57,11 @@ class LatestScan(ABC):
 
     @abstractmethod
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        """The next pairs of row key and encoded KeyValue, at most `count`. There may be none before the end."""
+        """Return up to `count` pairs of row key and encoded KeyValue. An empty result does not mean `done`."""
 
     @abstractmethod
     def count(self, count: int) -> int:
-        """Skip keys, at most `count`. Returns how many; it may be 0 before the end."""
+        """Skip up to `count` keys, and return how many were skipped. A result of 0 does not mean `done`."""
 
 
 @final

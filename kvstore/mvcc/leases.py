@@ -7,13 +7,13 @@
 When a lease expires is not part of the state: the leader decides it (server/lessor.py).
 
 Since the KeyValue decides whether a key is bound, a superfluous row `k` does no harm. So a delete of a million keys
-need not remove theirs at once: LeaseSweeper does it later.
+need not remove their rows `k` at once: LeaseSweeper does that later.
 
-A revoke deletes all keys of a lease in one revision. Up to some thousands are deleted like any others. The rows of more
-keys cannot be removed from `latest` in one batch: that would hold the event loop for seconds, and no range tombstone
-could cover them. Instead the revoke writes that the lease was revoked at revision R, and from then on all readers
-ignore rows of `latest` that name this lease and are not newer than R (`hides` in latest.py). The sweeper removes these
-rows in slices, and then the mark. If the same id is granted again meanwhile, its keys are newer than R.
+A revoke deletes all keys of a lease in one revision. Up to some thousands of keys are deleted one by one. A larger
+revoke cannot remove its rows from `latest` in one batch: that would hold the event loop for seconds, and no range
+tombstone could cover them. Instead it writes a row `m ended/` with its revision R. From then on, all readers ignore the
+rows of `latest` that name this lease and are not newer than R (`hides` in latest.py). LeaseSweeper removes these rows
+in slices, and then the row `m ended/`. If the id is granted again meanwhile, its new keys are newer than R and visible.
 
 Neither clients nor other members can see how far the sweeper has got.
 """
@@ -35,7 +35,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
 _ROW: Final = Struct(">qq")
-_HEAD_BYTES: Final = 9  # the bytes before the key in a row `k`
+_HEAD_BYTES: Final = 9  # the bytes before the key in a binding (row `k`): the row's kind and the lease ID
 
 
 class LeaseRow(NamedTuple):
@@ -67,7 +67,7 @@ async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]
 
 
 async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:
-    """The keys bound to a lease, in key order. Raises KvError if they do not fit into the budget for responses."""
+    """Return the keys bound to a lease, in key order. Raises KvError if they exceed the memory for responses."""
     budget = reader.budget()
     found: list[bytes] = []
     with Meter(reader.responses) as meter:
@@ -90,14 +90,14 @@ class LeaseChange(NamedTuple):
 
 @final
 class LeaseOverlay:
-    """What a write group changes about leases and rows `k`, until its commit."""
+    """A write group's uncommitted changes to leases and to their bindings to keys (rows `k`)."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         self._rows: dict[int, LeaseRow | None] = {}
-        self._bound: dict[int, dict[bytes, bool]] = {}  # lease -> key -> whether to write or to delete its row `k`
-        self._dropped: set[int] = set()  # leases whose rows `k` are all to be deleted
-        self._untidy: set[int] = set()  # leases with rows `k` of deleted keys, which are left to the sweeper
+        self._bound: dict[int, dict[bytes, bool]] = {}  # lease -> key -> True to bind the key, False to unbind it
+        self._dropped: set[int] = set()  # leases whose bindings are all to be deleted
+        self._untidy: set[int] = set()  # leases whose bindings to deleted keys are left for LeaseSweeper
         self._ended: Ended = {}
         self.changes: list[LeaseChange] = []
 
@@ -132,7 +132,7 @@ class LeaseOverlay:
         return merge(stored, added)
 
     def end(self, lease: int, hidden_from: int) -> None:
-        """Remove the lease. `hidden_from` is the revision of a revoke that leaves rows to the sweeper, or 0."""
+        """Remove the lease. `hidden_from` is the revoke's revision if LeaseSweeper must delete its rows, or else 0."""
         self._rows[lease] = None
         self.changes.append(LeaseChange(lease, None, False))
         if hidden_from:
@@ -177,7 +177,7 @@ class LeaseOverlay:
 
 
 def _stored_keys(scan: Scan) -> Iterator[bytes]:
-    count = 1  # some callers want only the first
+    count = 1  # read one row first, since some callers want no more
     while rows := scan.keys(count):
         count = _CHUNK
         for row in rows:
@@ -186,9 +186,7 @@ def _stored_keys(scan: Scan) -> Iterator[bytes]:
 
 @final
 class LeaseSweeper:
-    """Removes the rows that large revokes and deletes leave behind. Check `pending` at startup and after each
-    commit.
-    """
+    """Removes the rows that large revokes and deletes leave behind. Check `pending` at startup and after commits."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
@@ -199,7 +197,7 @@ class LeaseSweeper:
         return bool(self._store.ended) and not self._running
 
     async def run(self) -> None:
-        """Return when nothing is left, including what was added meanwhile."""
+        """Sweep until no stale rows are left, including those that appear meanwhile."""
         assert not self._running, "one run at a time"
         self._running = True
         try:
@@ -209,7 +207,7 @@ class LeaseSweeper:
             self._running = False
 
     async def _sweep_all(self) -> None:
-        """Sweep all marked leases on one budget, because a big delete may mark thousands with one key each."""
+        """Sweep the leases in `store.ended` on one time budget, since there may be thousands with one key each."""
         store = self._store
         engine, budget = store.engine, store.background_budget()
         store.newly_marked.clear()
@@ -217,7 +215,7 @@ class LeaseSweeper:
             await self._sweep(lease, revision, budget)
             await budget.pause_if_spent()
             if store.engine is not engine:
-                return  # the store has been swapped: the new state has marks of its own
+                return  # a snapshot has replaced the state, which has its own leases to sweep
         newer = {lease: store.ended[lease] for lease in sorted(store.newly_marked)}
         batch = engine.batch()
         batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))

@@ -40,7 +40,7 @@ _MARK: Final = Struct(">qq")
 
 class LiveBytes(NamedTuple):
     keys: int = 0  # the size of the live keys and the leases
-    written: int = 0  # the size of all rows since the store began
+    written: int = 0  # the size of all rows written since the store was created
     base_keys: int = 0  # `keys` and `written` at the compact revision, or shortly before it
     base_written: int = 0
 
@@ -49,11 +49,11 @@ class LiveBytes(NamedTuple):
         return self.base_keys + self.written - self.base_written
 
     def compacted(self, mark: tuple[int, int]) -> "LiveBytes":
-        """The sizes after a compaction. mark: `keys` and `written` as of its revision."""
+        """Return the sizes after a compaction. `mark` is (`keys`, `written`) as of the compact revision."""
         return self if mark[1] < self.base_written else self._replace(base_keys=mark[0], base_written=mark[1])
 
     def put(self, batch: WriteBatch, before: "LiveBytes", revision: int) -> None:
-        """Add the rows to the batch that makes `revision` visible."""
+        """Write these sizes, and a size mark if one is due, to the batch that makes `revision` visible."""
         batch.put(schema.META_LIVE, _LIVE.pack(*self))
         if self.written // MARK_BYTES > before.written // MARK_BYTES:
             put_mark(batch, revision, self.keys, self.written)
@@ -69,7 +69,7 @@ def load_live(engine: Engine) -> LiveBytes:
     row = engine.get(schema.META_LIVE)
     if row is not None:
         return LiveBytes(*_LIVE.unpack(row))
-    # The store was written by a version without a quota. The next commit writes the row.
+    # The store was written by a release without a quota, so add up the sizes. The next commit stores them.
     keys, scan = 0, engine.scan(*schema.latest_rows(b"", None))
     while rows := scan.rows(_CHUNK):
         keys += sum([len(kv) + KEY_BYTES for _, kv in rows])
@@ -87,7 +87,7 @@ def delete_marks(batch: WriteBatch, engine: Engine, revision: int) -> None:
 
 
 def mark_at(scan: Scan) -> tuple[int, int]:
-    """The newest mark at or before a revision. scan: begins at its `live_mark_row`. NO_MARK if there is none."""
+    """Return the newest size mark at or before a revision, or NO_MARK. `scan` starts at that `live_mark_row`."""
     rows = scan.rows(1)
     if not rows:
         return NO_MARK

@@ -1,9 +1,9 @@
-"""Scans within a write group: the live keys of the database, merged with changes that are not in it yet.
+"""Scans within a write group: the live keys of the database, merged with the group's uncommitted changes.
 
 One entry can scan the same range thousands of times, so a scan must cost in proportion to the keys that it returns.
-Scans therefore remember the intervals in which they found only deleted or overwritten rows, and later ones skip these.
-Rows that were deleted earlier, but that RocksDB still steps over, show only in the time that a step takes. So the gaps
-of a slow step are remembered too, which changes no result.
+Scans therefore remember the intervals in which they found only deleted or overwritten rows, and later scans skip them.
+RocksDB's own tombstones are invisible to a scan, and only make it slow. So after a slow step, the gaps between its rows
+are remembered too. That changes no result.
 
 A set of intervals is a sorted list of rows of `latest`: low, high, low, high, and so on.
 """
@@ -16,7 +16,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.latest import LatestScan
 from kvstore.mvcc.slices import Clock
 
-_STEP_NS: Final = 100_000  # a step is slow if it takes longer than this, and _ROW_NS for each row
+_STEP_NS: Final = 100_000  # a step is slow if it takes longer than this plus _ROW_NS for each row
 _ROW_NS: Final = 10_000
 
 
@@ -32,10 +32,10 @@ def covers(intervals: list[bytes], row: bytes) -> bool:
 
 @final
 class OverlayScan(LatestScan):
-    """The group must not change while the scan is in use.
+    """Scans the stored keys merged with a write group's changes. The group must not change meanwhile.
 
-    overlay: changed keys with their KeyValue, or None if deleted. written: those that have a KeyValue, in order.
-    obsolete: intervals in which no row of the database counts any more. The scan adds to them.
+    `overlay` maps each changed key to its KeyValue, or to None if it was deleted. `written` lists the changed keys that
+    are not deleted, in order. `obsolete` has the intervals without any live stored row, and the scan adds to it.
     """
 
     def __init__(
@@ -78,7 +78,8 @@ class OverlayScan(LatestScan):
         began = self._clock()
         rows = self._scan.rows(count)
         is_slow = self._clock() - began > _STEP_NS + _ROW_NS * len(rows)
-        is_short = len(rows) < count and not self._scan.is_unfiltered  # rows of a revoked lease may be left out
+        # The scan may have skipped a revoked lease's rows
+        is_short = len(rows) < count and not self._scan.is_unfiltered
         for row, kv in rows:
             if row[1:] in self._overlay:
                 self._has_skipped = True
@@ -95,7 +96,7 @@ class OverlayScan(LatestScan):
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         if not self._ahead and self._at < self._high:
             self._refill(count)
-        # Written keys can be merged only as far as the database has been read.
+        # Merge in the group's keys only up to the last stored row that was read, so that the result stays in order.
         found = self._ahead[:count]
         limit = self._ahead[count][0] if len(self._ahead) > count else self._at
         for key in self._written[self._next_written : min(self._next_written + count, self._written_end)]:

@@ -55,7 +55,8 @@ class QuotaTable:
         self.lengths: list[int] = []  # the distinct lengths of the prefixes, ascending
         self.refusals: dict[bytes, int] = {}  # by prefix: the writes refused since this process started, for /metrics
         self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
-        self.subscriptions: Callable[[], dict[str, Subscription]] = dict  # by queue, as apply sees them; Tasks sets it
+        # Returns the subscriptions by queue, as apply sees them. `Tasks` sets this callback.
+        self.subscriptions: Callable[[], dict[str, Subscription]] = dict
 
     def load(self, scan: Scan) -> None:
         """Read all quotas from a scan of ROWS. Raises DecodeError if a row is corrupt."""
@@ -81,11 +82,11 @@ class QuotaChanges:
 
     def __init__(self, table: QuotaTable) -> None:
         self._table = table
-        # These are shared with the table until a quota is set or removed, so that ordinary writes copy nothing.
+        # These three are shared with the table until a quota is set or removed, so that ordinary writes copy nothing.
         self.prefixes = table.prefixes
         self.users = table.users
         self._lengths = table.lengths
-        self._edited: dict[bytes, PrefixQuota] = {}  # this group's copies
+        self._edited: dict[bytes, PrefixQuota] = {}  # copies of the quotas that this write group has changed
         self._rows: dict[bytes, bytes | None] = {}  # the changed rows of users and of removed prefixes
 
     def quota(self, prefix: bytes) -> PrefixQuota:
@@ -123,7 +124,7 @@ class QuotaChanges:
         for prefix in prefixes:
             quota = self.edit(prefix)
             if not quota.HasField("uncounted") or key < quota.uncounted:
-                # The fields are unsigned, and a corrupt row must not make apply fail.
+                # Stop at 0: the fields are unsigned, and a corrupt row must not make apply fail.
                 quota.used_keys = max(0, quota.used_keys + keys)
                 quota.used_bytes = max(0, quota.used_bytes + size)
 

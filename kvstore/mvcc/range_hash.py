@@ -1,10 +1,10 @@
 """Hashes of ranges of keys, so that members can tell which of their keys differ and not only that some do.
 
-A key's hash covers what hash.py covers: the versions in (compact revision, revision], and the newest one before if the
-key existed then. With the same two revisions it is the same on all members, whatever each has compacted by now.
+A key's hash covers what hash.py covers: its versions in (compact revision, revision], and the newest earlier version if
+the key existed then. Given these two revisions, all members compute the same hash, however many rows each has deleted.
 
-In addition, the key's row of `latest`, which serves reads of the newest revision, must agree with its newest event.
-Otherwise the key is corrupt (`damaged`), which needs no comparison with other members.
+In addition, the key's row of `latest`, which serves reads of the newest revision, must agree with its newest event. If
+they disagree, the key is corrupt (`damaged`). That check needs no other member.
 """
 
 from collections.abc import AsyncGenerator, Iterator
@@ -81,7 +81,7 @@ async def hash_keys(
 async def hash_ranges(
     view: ReadView, low: bytes, ends: list[bytes], compact: int, revision: int
 ) -> AsyncGenerator[RangeHash, None]:
-    """Hash consecutive ranges from `low` on, which end before the keys `ends`. Without `ends`, cut ranges by size."""
+    """Hash consecutive ranges from `low` on. `ends` has their exclusive ends; if it is empty, cut ranges by size."""
     given = iter(ends)
     end = next(given, None)
     value, damaged, versions, size = 0, False, 0, 0
@@ -108,11 +108,11 @@ def _each(versions: Versions) -> Iterator[Version]:
 
 @final
 class _Live:
-    """The rows of `latest`, in step with those of `versions`."""
+    """Reads the rows of `latest` in step with a scan of `versions`."""
 
     def __init__(self, scan: LatestScan) -> None:
         self._scan = scan
-        self._rows: list[tuple[bytes, bytes]] = []  # the next one last
+        self._rows: list[tuple[bytes, bytes]] = []  # rows that are read but not consumed, in reverse order
 
     def _next(self) -> bytes | None:
         while not self._rows and not self._scan.done:

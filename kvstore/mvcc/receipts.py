@@ -5,11 +5,12 @@
     i k GENERATION KEY   -> a receipt that came when its shared row was full
     i r GENERATION KEY   -> a response that is large or may hold values
 
-Looking for a row and writing it would be most of what a key costs a member. START is as long as the time in a timed
-key, so the keys of one millisecond share a row, and an entry needs only a few rows for all of its receipts.
+With one row for each idempotency key, reading and writing that row would be most of the key's cost. So rows are shared.
+A key is split into START and END, where START is as long as the timestamp that a timed key begins with. The keys of one
+millisecond therefore share a row, and an entry needs only a few rows for all of its receipts.
 
-A generation is a period of log time. It comes first in a row's key, so forgetting is one range deletion for each kind
-of row, however many keys there are, and nothing about a single key is held in memory.
+A generation is a period of log time. It comes first in a row's key, so deleting a generation takes one range deletion
+for each kind of row, however many keys it has. Nothing about a single key is held in memory.
 """
 
 from struct import Struct
@@ -24,9 +25,9 @@ SHARED: Final = schema.RECEIPT + b"s"
 RECEIPTS: Final = schema.RECEIPT + b"k"
 RESPONSES: Final = schema.RECEIPT + b"r"
 GENERATION_BYTES: Final = 4
-FULL_BYTES: Final = 3000  # a shared row of this size takes no more receipts, so it rarely becomes a blob
+FULL_BYTES: Final = 3000  # a shared row of this size is full, so that it rarely grows into a blob file
 
-_END_AT: Final = GENERATION_BYTES + 14  # where a name is split into START and END
+_END_AT: Final = GENERATION_BYTES + 14  # where GENERATION KEY is split between the shared row's key and END
 _LENGTHS: Final = Struct(">II")  # the lengths of END and of RECEIPT
 _SIZES: Final = Struct(">4sQQ")
 
@@ -38,7 +39,7 @@ class ReceiptRows:
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         self._shared: dict[bytes, bytes] = {}  # by GENERATION START: the rows that were read; b"" if there is none
-        self._receipts: dict[bytes, bytes] = {}  # by row
+        self._receipts: dict[bytes, bytes] = {}  # receipts that did not fit into their shared row, by row key
         self._responses: dict[bytes, bytes] = {}
         self._forgotten: list[bytes] = []  # the generations to delete at the commit
         self._drops_responses = False
@@ -74,7 +75,7 @@ class ReceiptRows:
         return self._receipts.get(row) or self._store.get(row)
 
     def has_any(self, names: list[bytes]) -> bool:
-        """Whether one of these names has a receipt. Reading their rows together is much faster."""
+        """Whether any of these names has a receipt. This is much faster than calling `receipt` for each."""
         starts, shared = {name[:_END_AT] for name in names}, self._shared
         unread = [start for start in starts if start not in shared]
         for at, row in enumerate(self._store.engine.rows([SHARED + start for start in unread])):
@@ -143,7 +144,7 @@ class ReceiptRows:
         for rows in (self._receipts, self._responses):
             for row, value in rows.items():
                 put(row, value)
-        for generation in self._forgotten:  # after the puts, since one write group can span several generations
+        for generation in self._forgotten:  # delete last, since this write group may have written to the generation
             for kind in (SHARED, RECEIPTS, RESPONSES):
                 batch.delete_range(kind + generation, schema.after(kind + generation))
         put(schema.RECEIPT, b"".join([_SIZES.pack(one, *sizes) for one, sizes in sorted(self._sizes.items())]))
@@ -153,7 +154,7 @@ class ReceiptRows:
 
 
 def _find(shared: bytes, end: bytes) -> bytes | None:
-    """Return the receipt in a shared row whose name has this end."""
+    """Return the receipt that a shared row stores under `end`, the last part of its idempotency key."""
     at = 0
     while at < len(shared):
         end_bytes, receipt_bytes = _LENGTHS.unpack_from(shared, at)

@@ -1,4 +1,4 @@
-"""Rows in the order of their keys, some at a time, and the large values that rows of `latest` only name."""
+"""Scans that read rows in key order, some at a time, and fetch the large values that rows of `latest` point to."""
 
 from typing import Final, Protocol, final
 
@@ -8,8 +8,8 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_erased
 
 CHUNK_BYTES: Final = 256 << 10  # the most that one step reads, since values may be large
-_KEYS_BYTES: Final = 2 << 20  # the most that one step reads of keys alone, which are rarely large
-LARGE: Final = schema.EVENT[0]  # the first byte of a row of `latest` that names an event instead of having the KeyValue
+_KEYS_BYTES: Final = 2 << 20  # the most bytes that one step of `keys` reads; keys are rarely large
+LARGE: Final = schema.EVENT[0]  # the first byte of a `latest` value that points to an event and holds no KeyValue
 
 
 class Database(Protocol):
@@ -46,7 +46,7 @@ def value_in(iterator: RdictIter, row: bytes) -> bytes | None:
 class Scan:
     """Rows of [low, high) in key order, some at a time, as of the moment when the iterator was made.
 
-    They must be of one kind. Rows of `latest` come with their KeyValue, even if it is large and stored with its event.
+    All rows must be of one kind. Rows of `latest` come with their KeyValue, even if it is stored in an event.
     """
 
     __slots__ = ("_at", "_engine", "_high", "_iterator", "_of_latest", "done")
@@ -60,7 +60,7 @@ class Scan:
         self.done = low >= high  # there are no more rows
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        """The next rows, at most `count` and about 256 KiB. There are none only at the end."""
+        """Return the next rows, at most `count` and about 256 KiB. An empty result means that the scan is done."""
         found: list[tuple[bytes, bytes]] = []
         if self.done:
             return found
@@ -135,7 +135,7 @@ class ScanBack:
             iterator.prev()
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        """The next rows, at most `count` and about 256 KiB. There are none only at the end."""
+        """Return the next rows, at most `count` and about 256 KiB. An empty result means that the scan is done."""
         found: list[tuple[bytes, bytes]] = []
         iterator, size = self._iterator, 0
         while len(found) < count and size < CHUNK_BYTES:

@@ -36,7 +36,7 @@ RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years 
 _SUB_MAX: Final = 2**32 - 1
 
 AUTH: Final = b"a"  # + a row of kvstore/auth/table.py: users and roles
-LATEST: Final = b"l"  # the KeyValue; if that has LARGE_BYTES or more, the row key of the event that has it
+LATEST: Final = b"l"  # + key: its KeyValue, or, from LARGE_BYTES on, the row key of the event that holds it
 LARGE_BYTES: Final = 4 << 10
 VERSION: Final = b"v"
 EVENT: Final = b"e"
@@ -44,12 +44,12 @@ RECORD: Final = b"r"
 META: Final = b"m"
 CLUSTER: Final = b"c"
 LEASE: Final = b"g"  # + id
-LEASED: Final = b"k"  # + id + key: the key may be bound to the lease; its KeyValue decides (leases.py)
+LEASED: Final = b"k"  # + id + key: a binding, which counts only if the key's KeyValue names the lease (leases.py)
 
 DEADLINE: Final = b"t"  # + log time + key: the order in which keys expire (ttls.py)
-TTL: Final = b"x"  # + key: its deadline, and the mod revision that the deadline is for
+TTL: Final = b"x"  # + key: the key's deadline, and the mod revision that the deadline is for
 TTL_RECORD: Final = b"y"  # + revision + key: what the history knows about the TTL of that change
-TTLS_UNRECORDED: Final = TTL_RECORD  # the last revision whose TTLs the history does not know; missing: it knows all
+TTLS_UNRECORDED: Final = TTL_RECORD  # the last revision whose TTLs were not recorded; absent if all were
 
 RECEIPT: Final = b"i"  # + a row of receipts.py: the outcomes of writes with an idempotency key
 TASK: Final = b"q"  # + a row of kvstore/state/tasks/
@@ -66,13 +66,13 @@ META_STATE: Final = META + b"state"
 # The revision up to which pruned history has been deleted (history/pruning.py).
 META_PRUNED: Final = META + b"forgotten"
 META_HORIZON: Final = META + b"horizon"  # META_PRUNED for each key, if keys differ: a HistoryHorizon
-META_COMPACTED: Final = META + b"compacted"  # the progress of earlier versions, which deleted only rows of `versions`
+META_COMPACTED: Final = META + b"compacted"  # how far an earlier release has deleted the rows of `versions`
 META_ERASED: Final = META + b"erased"  # how many erasures are done, and the last row that the next one has handled
-META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have left no value in the database's files
+META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have also been removed from RocksDB's files
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
 META_ENDED: Final = META + b"ended/"  # + id of a revoked lease whose rows are not all deleted yet (leases.py)
 META_LIVE: Final = META + b"live"  # the size that the quota counts (live.py)
-LIVE_MARKS_END: Final = META_LIVE + b"0"  # after all marks of live.py
+LIVE_MARKS_END: Final = META_LIVE + b"0"  # the upper bound of the size marks (live.py)
 META_SEEN: Final = META + b"seen/"  # + member, 8 bytes: (boot, sequence) of its newest request
 
 _REVISION_SUB: Final = Struct(">QI")
@@ -102,9 +102,9 @@ def latest_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
 
 
 def escape(key: bytes) -> bytes:
-    """Escaped keys sort as the keys do, whatever follows them.
+    """Escape a key so that escaped keys sort in the order of the keys, whatever is appended to them.
 
-    They end in 00 01, and a 00 inside of them becomes 00 ff. So all versions of "a" come before those of "a" 00.
+    An escaped key ends in 00 01, and a 00 inside it becomes 00 ff. So all versions of "a" sort before those of "a" 00.
     """
     return key.replace(b"\0", b"\0\xff") + b"\0\x01"
 
@@ -125,7 +125,7 @@ def version_keys(keys: list[bytes], revision: int, first_sub: int) -> list[bytes
 
 
 def _numbered(head: bytes, first: int, count: int) -> list[bytes]:
-    """Return `head` with each of `count` consecutive subs. Only the last byte is added each time, which is faster."""
+    """Return `head` plus each of `count` consecutive sub-revisions. For speed, they share all but the last byte."""
     rows: list[bytes] = []
     while len(rows) < count:
         high, low = divmod(first + len(rows), 256)
@@ -150,9 +150,10 @@ def version_end(prefix: bytes) -> bytes:
 
 
 def version_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
-    """The bounds of all versions of all keys in [low, high).
+    """Return the bounds of all versions of all keys in [low, high).
 
-    They lack the 00 01 at the end of an escaped key, and are right for [key, key+0) too: key 00 ff is above key 00 01.
+    The bounds omit the 00 01 that ends an escaped key. They are correct for a single key too: its upper bound is the
+    key plus 00 ff, which sorts after the key plus 00 01.
     """
     return (
         VERSION + low.replace(b"\0", b"\0\xff"),
@@ -193,7 +194,7 @@ def split_event(row: bytes) -> tuple[int, int]:
 
 
 def record_row(last_revision: int) -> bytes:
-    """The row for the record of an entry. The record of a revision is the first one at or after it."""
+    """Return the row of a log entry's record (author and time), which is stored under the entry's last revision."""
     return b"r" + _U64.pack(last_revision)
 
 
@@ -220,7 +221,7 @@ def leased_rows(lease: int) -> tuple[bytes, bytes]:
 
 
 def after(prefix: bytes) -> bytes:
-    """The end of all rows that begin with `prefix`, whose first byte must not be ff."""
+    """Return the exclusive upper bound of the rows that begin with `prefix`, whose first byte must not be ff."""
     head = prefix.rstrip(b"\xff")
     return head[:-1] + bytes((head[-1] + 1,))
 

@@ -1,12 +1,12 @@
-"""Long work in slices, so that the event loop can do other things in between.
+"""Splits long work into time slices, so that the event loop can do other things in between.
 
-Ranges, counts, hashes and big deletes would hold the loop for seconds (only iterating over a million keys takes 0.3 s),
-and a leader that sends no heartbeat for an election timeout is replaced. So such work checks its Budget after each
-small step, and pauses when the slice is used up. Other work may run in every pause, because long reads use a view, and
-nobody sees a long write before it is complete.
+Ranges, counts, hashes and big deletes would hold the loop for seconds (merely iterating over a million keys takes 0.3
+s), and a leader that sends no heartbeat for an election timeout is replaced. So such work checks its Budget after each
+small step, and pauses when the slice is used up. Other work may safely run in every pause, because long reads use a
+view, and a long write is invisible until it is complete.
 
-A small call needs about ten turns of the loop, and waits for every slice that runs in them. So the slices of reads are
-short, and reads queue for their next one: the call waits no longer beside ten long reads than beside one.
+A small call needs about ten iterations of the event loop, and waits for every slice that runs in them. So reads have
+short slices, and only one read resumes per iteration. Ten long reads then delay the small call no more than one does.
 
 The clock only decides when to pause; no result depends on it.
 """
@@ -38,9 +38,9 @@ class Budget:
     __slots__ = ("_clock", "_deadline", "_queue", "_rest_seconds", "_slice_ns")
 
     def __init__(self, clock: Clock, slice_ns: int, rest: float = 0, queue: asyncio.Lock | None = None) -> None:
-        """rest: the length of a pause, as a multiple of the slice. With 0, a pause lasts one turn of the loop.
+        """`rest` is the length of a pause, as a multiple of the slice. With 0, a pause lasts one loop iteration.
 
-        queue: among the budgets that share this lock, at most one resumes in each turn of the loop.
+        Among the budgets that share the lock `queue`, at most one resumes in each iteration of the event loop.
         """
         self._queue = queue
         self._clock = clock
@@ -70,8 +70,8 @@ class Budget:
 async def in_thread(work: Callable[[], T]) -> T:
     """Run blocking work, which must release the GIL, in a thread.
 
-    A thread cannot be cancelled. So a cancelled caller still waits for the thread, since the caller may go on to close
-    what the work uses.
+    A thread cannot be cancelled. A cancelled caller therefore still waits for the thread, so that it does not go on to
+    close something that the thread is using.
     """
     running = asyncio.ensure_future(asyncio.to_thread(work))
     try:

@@ -61,10 +61,10 @@ __all__ = [
 ]
 
 REVISION_EMPTY: Final = 1  # the revision of an empty store, as in etcd
-READ_AHEAD: Final = 256  # keys that are worth reading together
+READ_AHEAD: Final = 256  # how many keys are worth reading in one batch
 PAGE_BYTES: Final = 4096
-# Keys expire by the time of the last entry, which is the same on all members. If no entry follows a deadline for this
-# long, as in an outage, reads go by the member's own estimate of the log time.
+# Keys expire according to the time of the last entry, which is the same on all members. If no entry is applied for this
+# long after a deadline, as in an outage, reads use the member's own estimate of the log time instead.
 EXPIRY_GRACE_NS: Final = 1_000_000_000
 EXPIRED_COUNTED_MAX: Final = 256
 
@@ -73,7 +73,7 @@ EXPIRED_COUNTED_MAX: Final = 256
 class StoreOptions:
     slice_ns: int = SLICE_NS  # how long work may hold the event loop before it pauses
     clock: Clock = MONOTONIC  # only decides when to pause
-    engine: Callable[[Path], Engine] = Engine  # the simulator has one in memory
+    engine: Callable[[Path], Engine] = Engine  # opens the database; the simulator uses an in-memory engine
     count_walked_min: int = WALKED_MIN  # counts of fewer keys are not cached
     large_bytes: int = schema.LARGE_BYTES  # tests use a smaller number
     peek: Callable[[Path], Engine] = open_read_only  # opens an engine read-only
@@ -101,7 +101,7 @@ class Totals:
     """What this process has applied since it started, for /metrics. Each commit adds to it once."""
 
     puts: int = 0
-    deletes: int = 0  # delete requests and operations, whatever their number of keys; for a revoked lease, its keys
+    deletes: int = 0  # delete operations, however many keys each deletes, plus the keys of revoked leases
     txns: int = 0
     rows_bytes: int = 0  # the size of the written rows of `versions` and `events`
 
@@ -121,7 +121,7 @@ class Reader(ABC):
     """A source of rows for ranges, events and hashes: the store itself, a view of it, or a write group."""
 
     current_revision: int  # the newest revision that can be read by its number
-    compact_revision: int  # the oldest such revision
+    compact_revision: int  # the oldest revision that can be read by its number
     ended: Ended
 
     @property
@@ -158,11 +158,11 @@ class Reader(ABC):
 
     @abstractmethod
     def expired_until(self) -> int:
-        """The latest deadline that counts as passed, or 0 if no key has such a deadline."""
+        """Return the log time up to which deadlines have passed, or 0 if no key's deadline has passed."""
 
     @abstractmethod
     def get_ttl(self, key: bytes) -> bytes | None:
-        """The value of a key's row `x` (ttls.py)."""
+        """Return a key's stored TTL (row `x` in ttls.py): its deadline, and the mod revision that it is for."""
 
     def deadline_of(self, key: bytes, kv: bytes) -> int:
         """Return when a live key expires, or NEVER. `kv` is what get_latest(key) returns."""
@@ -183,7 +183,7 @@ class Reader(ABC):
         return None
 
     def begin_counts(self, low: bytes, high: bytes | None) -> KeyCounts | None:
-        """Return a KeyCounts for a walk over [low, high) that begins now, or None if its counts cannot be cached."""
+        """Return a KeyCounts to be filled by a scan of [low, high) that begins now, or None if none can be cached."""
         return None
 
 
@@ -191,9 +191,9 @@ class EngineReader(Reader):
     """A Reader that finds all rows in the engine."""
 
     first_revision: int  # the oldest revision whose state the history has; 0 if nothing is pruned
-    horizon: Horizon  # the oldest such revision for each key; never below `first_revision`
-    pruned: Horizon  # how far rows are deleted: up to `horizon`, and further for topics with limits
-    indexed_revision: int  # from here on, every change has its row of `versions`
+    horizon: Horizon  # `first_revision` for each key, which is later where a prefix has a shorter retention
+    pruned: Horizon  # up to which revision each key's rows get deleted: `horizon`, or later for topics with limits
+    indexed_revision: int  # from this revision on, every change has its row of `versions`
     hidden: Hidden
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
@@ -213,7 +213,7 @@ class EngineReader(Reader):
         return StoredScan(self.scan(*schema.latest_rows(low, high)), self.ended if self.may_hide(low, high) else {})
 
     def may_hide(self, low: bytes, high: bytes | None) -> bool:
-        """Whether a large revoke may have left rows behind among those of the keys [low, high)."""
+        """Whether a large revoke may have left stale rows of `latest` in the key range [low, high)."""
         return self.hidden.overlaps(*schema.latest_rows(low, high))
 
     def has_lease(self, lease: int) -> bool:
@@ -248,7 +248,7 @@ class EngineReader(Reader):
         return self._engine.scan(low, high)
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
-        """Rows of a kind that never changes, the last one first."""
+        """Scan rows in reverse order. Use this only for kinds of row that never change."""
         return self._engine.scan_back(low, high)
 
     def budget(self) -> Budget:
@@ -268,8 +268,8 @@ class EngineReader(Reader):
 class ReadView(EngineReader):
     """The store as it was when the view was made, whatever has been applied or compacted since.
 
-    Close it, because it keeps files and memory in use. Several scans of one view can be used in turn.
-    A scan keeps the files for as long as it exists, so a generator must not have one in a variable while it yields.
+    Close a view after use, because it keeps files and memory in use. Several scans of one view may be interleaved. A
+    scan also keeps the files for as long as it exists, so a generator must not hold a scan while it yields.
     """
 
     def __init__(self, store: "MvccStore", engine: Engine, options: StoreOptions) -> None:
@@ -355,7 +355,7 @@ class ReadView(EngineReader):
 
 @final
 class MvccStore(EngineReader):
-    """The open store. Only for the thread of one event loop."""
+    """The open store. Use it only from the thread of its event loop."""
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         super().__init__(engine, options)
@@ -366,14 +366,14 @@ class MvccStore(EngineReader):
         # must not raise.
         self.on_swap: list[Callable[[], None]] = []
         self.totals = Totals()
-        self.read_queue = asyncio.Lock()  # where the readers of views wait for their next slice
+        self.read_queue = asyncio.Lock()  # long reads queue here for their next time slice
         self.quotas = quotas.QuotaTable()
         self.estimate_time: Callable[[], int] = lambda: 0  # estimates the log time; the member sets it
         self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/tasks/)
         self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
         self.page_counts = PageCounts()
-        self._counts: list[KeyCounts] = []  # newest first
-        self._counting: KeyCounts | None = None  # the counts of the walk that is under way
+        self._counts: list[KeyCounts] = []  # the cached key counts, newest first
+        self._counting: KeyCounts | None = None  # the key counts that a running scan is filling
         self._load()
 
     @classmethod
@@ -409,7 +409,7 @@ class MvccStore(EngineReader):
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
             self.hidden = ANYWHERE if any(self.ended.values()) else NOWHERE
-            self.newly_marked: set[int] = set()  # the leases in `ended` that were marked since the sweeper's pass began
+            self.newly_marked: set[int] = set()  # leases added to `ended` since LeaseSweeper began its pass
             self.live = load_live(engine)
             self.deadlines = Deadlines(engine)
             self.auth = load_auth(engine)
@@ -423,12 +423,14 @@ class MvccStore(EngineReader):
         compacted = self.engine.get(schema.META_COMPACTED)
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
-        self.erasures = int.from_bytes(self.engine.get(schema.ERASURES) or b"", "big")  # how many are applied
-        # How many erasures have been carried out in the rows.
+        # How many erasures were requested
+        self.erasures = int.from_bytes(self.engine.get(schema.ERASURES) or b"", "big")
+        # How many of these erasures have finished rewriting their rows.
         self.erased = int.from_bytes((self.engine.get(schema.META_ERASED) or b"")[:8], "big")
         self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
-        # If this is not 0, only the states since the compact revision can be read (history/pruning.py).
+        # Not 0 while the rows of `versions` that an earlier release deleted are being rebuilt (history/pruning.py).
+        # Until then, only the states since the compact revision can be read.
         self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)
         self.indexed_revision = max(self.first_revision, self.compacted_revision and self.compacted_revision + 1)
 
@@ -542,10 +544,10 @@ class MvccStore(EngineReader):
         return index
 
     def swap(self, other: "MvccStore") -> Engine:
-        """Take over the state of `other`, which must be newer; do not use that object again. Returns the old engine.
+        """Take over the state of `other`, which must be newer and must not be used again. Returns the old engine.
 
-        Everybody who holds this store sees the new state from the next call on. Views and scans that have begun
-        continue in the old database, which stays open until nobody holds them or its engine any more.
+        All users of this store see the new state from their next call on. Open views and scans continue in the old
+        database, which stays open as long as any of them, or its engine, is referenced.
         """
         assert other.applied_index > self.applied_index, f"state {other.applied_index} is not newer"
         assert other.current_revision >= self.current_revision, (
@@ -572,12 +574,12 @@ class MvccStore(EngineReader):
         return old
 
     def size_bytes(self) -> int:
-        """The size of what clients can still read, as the quota counts it.
+        """Return the size of what clients can still read, as the quota counts it.
 
-        Never 0: etcdctl would not print that, and alert rules divide by it.
+        The size is never 0, because etcdctl would not print a 0, and alert rules divide by the size.
         """
         return max(self.live.total + self.task_bytes, PAGE_BYTES)
 
     def close(self) -> None:
-        """Close all views first: an open iterator keeps the directory locked."""
+        """Close the store. Close all views first, since an open iterator keeps the directory locked."""
         self.engine.close()

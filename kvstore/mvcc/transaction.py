@@ -45,23 +45,23 @@ _NEVER_SEEN: Final = (-1, -1)
 
 @final
 class WriteGroup(Reader):
-    """Use one at a time. A group that is not committed changes nothing visible."""
+    """The uncommitted changes of some log entries. Only one group may be in use at a time."""
 
     def __init__(self, store: MvccStore, *, emit_events: bool = True) -> None:
         """`emit_events` says whether to collect `events` for watchers."""
         self.store = store
         self._emit_events = emit_events
-        self._ahead: dict[bytes, bytes | None] = {}  # rows of `latest` as they are in the database
-        # The last key and result of `_look_up`, since a txn usually compares a key and then writes or returns it.
+        self._ahead: dict[bytes, bytes | None] = {}  # rows of `latest` that `read_ahead` has prefetched
+        # Caches the last key and result of `_look_up`, since a txn usually compares a key and then writes or reads it.
         self._last: tuple[bytes, bytes | None] = (b"", None)
         self._rows = store.engine.batch()
         self._versions: list[bytes] = []  # the `versions` rows of puts; RocksDB is faster if they are added together
         self._overlay: dict[bytes, bytes | None] = {}
         self._large_bytes = store.options.large_bytes
         self._large: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
-        self._sorted: list[bytes] | None = None  # the live keys of the overlay, from the first scan on
-        self._cleared: list[bytes] = []  # the intervals of big deletes (overlay.py)
-        self._obsolete: list[bytes] = []  # the cleared intervals, and others that scans need not read
+        self._sorted: list[bytes] | None = None  # the overlay's live keys in order; built by the first scan
+        self._cleared: list[bytes] = []  # the key intervals that big deletes have removed (overlay.py)
+        self._obsolete: list[bytes] = []  # `_cleared`, plus other intervals without live stored rows; scans skip them
         self._has_scanned = False
         self.deleted_bytes = 0  # the size of the KeyValues of `died`
         self._events_bytes = 0
@@ -72,7 +72,7 @@ class WriteGroup(Reader):
         self.write_receipts: Callable[[WriteBatch], None] | None = None
         self._born: list[bytes] = []  # keys that were created; `died` has those that were deleted one by one
         self.died: list[bytes] = []
-        self._live = store.live  # the sizes of live.py; the next two fields track the sums that grow
+        self._live = store.live  # the sizes that the quota counts; the next two fields accumulate its sums
         self._live_keys = store.live.keys
         self._written = store.live.written
         self._permanent_bytes = self.spills = 0
@@ -82,8 +82,8 @@ class WriteGroup(Reader):
         self.user = ""  # the user of the current request
         self._expired_until = 0
         self.auth = AuthChanges(store.auth)
-        self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None: writes need no counting
-        self.ended, self._hidden = store.ended, NOWHERE  # `_hidden` covers only this group's revokes
+        self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None if no prefix has a quota
+        self.ended, self._hidden = store.ended, NOWHERE  # `_hidden`: stale rows of this group's revokes
         self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
         self.tasks: dict[bytes, bytes | None] = {}  # changed rows of tasks; None: deleted
         self.has_subscriptions = False  # whether the tasks include a subscription
@@ -93,9 +93,9 @@ class WriteGroup(Reader):
         self.entry_time = store.last_entry_time
         self.feature_level = store.feature_level
         self.events: list[RevisionEvents] = []
-        # The current request's changes. `_sub` is their number, and `_stored` says whether they include a big delete.
+        # The current request's changes. `_sub` counts them, and `_stored` says whether they include a big delete.
         self._changes: list[AppliedEvent] = []
-        self._before: dict[bytes, bytes | None] = {}  # the KeyValues of the changed keys as of the revision before
+        self._before: dict[bytes, bytes | None] = {}  # each changed key's KeyValue at the previous revision
         self._sub, self._stored = 0, False
         self._mod = varint(self.current_revision + 1)
         self.revision_varint = b""  # the encoded revision of the last request that changed something
@@ -186,7 +186,8 @@ class WriteGroup(Reader):
         self._cost = None
 
     def begin_keyed_request(self, is_metered: bool) -> None:
-        # If the caller set this to None itself, compiled code would reject the bool that it reads later.
+        # This reset is in a method because, if the caller assigned None itself, its compiled code would assume that the
+        # field is still None, and reject the bool that it reads later.
         self.txn_succeeded = None
         self.is_metered = is_metered
 
@@ -198,7 +199,7 @@ class WriteGroup(Reader):
         return self._cost
 
     def meter(self, allowance: Allowance | None) -> Meter:
-        """Return a meter for a response, which holds its memory until `settle`."""
+        """Return a meter for a response. The response's memory stays reserved until `settle` is called."""
         if not self.is_metered:
             return unmetered()
         self._meters.append(Meter(self.store.responses, allowance))
@@ -216,7 +217,7 @@ class WriteGroup(Reader):
         self._overlay[key] = kv
 
     def _add_event(self, key: bytes, event: bytes, is_delete: bool, prev: bytes | None) -> None:
-        # A deletion shows the KeyValue of the revision before, even if the request itself has put the key.
+        # A deletion's prev_kv is that of the previous revision, even if the same request has put the key since.
         before = self._before.setdefault(key, prev)
         self._changes.append(AppliedEvent(key, event, is_delete, before if is_delete else prev))
         self._count_event_bytes(len(event) + len(prev or b""))
@@ -308,7 +309,7 @@ class WriteGroup(Reader):
         self.ttls.set(key, deadline, self.latest_revision)
 
     def _record_expiries(self, keys: list[bytes], kvs: list[bytes]) -> None:
-        """Record which of the keys that are being deleted had expired, whichever request deletes them."""
+        """Write an expiry record for each of these deleted keys whose TTL had expired, whichever request deletes it."""
         if not keys or self.feature_level < schema.LEVEL_TRANSACTIONS:
             return
         for key, kv, ttl in zip(keys, kvs, self.ttls.get_many(keys), strict=True):
@@ -352,7 +353,7 @@ class WriteGroup(Reader):
                 self._add_event(key, events[at], True, kvs[at])
 
     def count_deletions(self, keys: list[bytes], kvs: list[bytes]) -> int:
-        """Add deletions to the request and to the sizes, but write no events. Returns the sub of the first one."""
+        """Count deletions in the request and the sizes, without writing events. Returns the first sub-revision."""
         if self._expired_until:
             self._record_expiries(keys, kvs)
         self._live_keys -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
@@ -363,7 +364,7 @@ class WriteGroup(Reader):
         return self._sub - len(keys)
 
     def put_deletions(self, keys: list[bytes], first_sub: int) -> list[bytes]:
-        """Write the rows of `versions` and `events` for deletions that are counted. Returns the events."""
+        """Write the rows of `versions` and `events` for deletions passed to `count_deletions`. Returns the events."""
         revision, batch, events = self.current_revision + 1, self._rows, delete_events(keys, self._mod)
         # RocksDB inserts rows faster if those of one kind follow each other.
         for row in schema.version_keys(keys, revision, first_sub):
@@ -375,7 +376,8 @@ class WriteGroup(Reader):
     def delete_expired(self, keys: list[bytes]) -> bool:
         """Delete those of the keys that have expired, before a request puts them. Returns whether there were any.
 
-        The deletions are a revision of their own, since mirrors cannot repeat two changes of a key in one txn.
+        The deletions get a revision of their own. A mirror replays each revision as a txn, which cannot change a key
+        twice.
         """
         for key in keys if self._expired_until else []:
             ttl = self.ttls.get(key)
@@ -410,7 +412,8 @@ class WriteGroup(Reader):
     def hide_lease(self, lease: int) -> None:
         """Hide the stored keys of a lease. Their rows of `latest` stay until they are swept (leases.py)."""
         self._stored = self._sub > 0
-        # A revoke that finds no keys has no revision, and must not hide what the next revision binds to the same ID.
+        # A revoke without keys creates no revision. Use the current one then, so that keys that the next revision binds
+        # to the same lease ID are not hidden.
         self.ended = self.ended | {lease: self.latest_revision}
 
     @property
@@ -456,7 +459,7 @@ class WriteGroup(Reader):
         self._cluster[row] = value
 
     def count_for_quota(self, size: int) -> None:
-        """Count a row that stays for ever towards the quota."""
+        """Add the size of a permanent row to the size that the quota counts."""
         self._live_keys += size
         self._permanent_bytes += size
 
@@ -509,7 +512,7 @@ class WriteGroup(Reader):
         self.spills += 1
 
     def count_spilled(self, size: int) -> None:
-        """Count rows that have reached the engine without this group's batch."""
+        """Count the size of rows that were written to the engine directly, not through this group's batch."""
         self.store.writes += 1
         self._written += size
         self.spills += 1
@@ -550,7 +553,10 @@ class WriteGroup(Reader):
             self.store.format = needed
 
     async def settle(self) -> None:
-        """Wait until `commit` will not be delayed. Release the meters, since the RPC server counts responses next."""
+        """Wait until RocksDB will not delay `commit`.
+
+        Also release the memory reserved for responses, since the RPC server counts it from here on.
+        """
         if self.store.engine.crowded():
             await self.store.engine.settle(self.budget())
         while self._meters:
@@ -559,7 +565,7 @@ class WriteGroup(Reader):
     def _put_latest(self, batch: WriteBatch) -> None:
         for at in range(0, len(self._cleared), 2):
             batch.delete_range(self._cleared[at], self._cleared[at + 1])
-        # This must follow the range deletions, because the overlay's keys in these intervals are newer.
+        # Write the overlay after the range deletions, because its keys in these intervals were put after them.
         put, large_bytes = batch.put, self._large_bytes
         for key, kv in self._overlay.items():
             if kv is None:

@@ -23,7 +23,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 MILLISECOND: Final = 1_000_000
 NEVER: Final = 1 << 63  # later than every deadline
 LOOK_AHEAD_NS: Final = 1_000_000_000
-CHANGES_MAX: Final = 8  # TTL changes in one record, which keeps the first change and the latest ones
+CHANGES_MAX: Final = 8  # the most TTL changes in one record; the first change and the latest ones are kept
 _ROWS_BYTES: Final = 64
 _KEY_AT: Final = 9
 
@@ -41,7 +41,7 @@ def deadline_keys(rows: list[bytes]) -> list[bytes]:
 
 
 def ttl_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
-    """Return the bounds of the rows `x` of the keys in [low, high)."""
+    """Return the bounds of the TTL rows (rows `x`) of the keys in [low, high)."""
     return schema.TTL + low, schema.after(schema.TTL) if high is None else schema.TTL + high
 
 
@@ -60,7 +60,7 @@ def deadline_in(ttl: bytes | None, kv: bytes) -> int:
 
 @final
 class Deadlines:
-    """Knows where the stored deadlines begin, so that requests look for TTLs only while one of them is due.
+    """Tracks the earliest stored deadline, so that requests look up TTLs only while a deadline has passed.
 
     It only saves time: no result depends on it. It also keeps scans from stepping over the same deleted rows again.
     """
@@ -70,14 +70,14 @@ class Deadlines:
         first = engine.scan(schema.DEADLINE, schema.after(schema.DEADLINE)).keys(1)
         self.is_used = bool(first)  # False if the store has no TTL
         self.has_records = bool(engine.scan(schema.ttl_record_row(0), schema.after(schema.TTL_RECORD)).keys(1))
-        self.floor = first[0] if first else deadline_row(NEVER)  # no row `t` is before this one
+        self.floor = first[0] if first else deadline_row(NEVER)  # a lower bound for the rows of deadlines (rows `t`)
         self._earliest = split_deadline(self.floor)[0]
-        self._is_exact = True  # whether `floor` is a stored row, or no row exists
-        # How many keys have been given a TTL since the store was opened; the leader paces expiry by it
+        self._is_exact = True  # False if `floor` may be earlier than the first stored deadline
+        # How many keys have been given a TTL since the store was opened. The leader sets the rate of expiry by it.
         self.created = 0
 
     def earliest(self, now: int) -> int:
-        """Return the earliest deadline if it has passed, and otherwise a time after `now` that is not later than it."""
+        """Return the earliest deadline if it has passed. If it has not, return a lower bound for it after `now`."""
         if self._earliest <= now and not self._is_exact:
             end = deadline_row(now + LOOK_AHEAD_NS)
             first = self._engine.scan(self.floor, end).keys(1)
@@ -88,7 +88,7 @@ class Deadlines:
         self.floor, self._earliest, self._is_exact = floor, split_deadline(floor)[0], is_exact
 
     def changed(self, rows: dict[bytes, bool]) -> None:
-        """Note the rows `t` that a commit has added (True) or removed (False)."""
+        """Note the rows of deadlines (rows `t`) that a commit has added (True) or removed (False)."""
         for row, is_added in rows.items():
             if is_added and row < self.floor:
                 self.is_used = True
@@ -104,8 +104,8 @@ class TtlChanges:
     def __init__(self, engine: Engine, stored: Deadlines) -> None:
         self._engine = engine
         self._stored = stored
-        self._ttls: dict[bytes, bytes | None] = {}  # by key: the new value of its row `x`
-        self._deadlines: dict[bytes, bool] = {}  # rows `t` that were added (True) or removed
+        self._ttls: dict[bytes, bytes | None] = {}  # key -> its new TTL (row `x`), or None if removed
+        self._deadlines: dict[bytes, bool] = {}  # deadlines (rows `t`) that were added (True) or removed (False)
         self._earliest = NEVER  # the earliest of the added deadlines
         self._created = 0
         self.added_bytes = 0
@@ -117,7 +117,7 @@ class TtlChanges:
         return self._engine.get(schema.TTL + key) if self._stored.is_used else None
 
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
-        """Return `get` of each key. Together they are read faster."""
+        """Return `get` of each key, read in one batch for speed."""
         stored = self._engine.rows([schema.TTL + key for key in keys])
         return list(map(self._ttls.get, keys, stored)) if self._ttls else stored
 
@@ -147,7 +147,7 @@ class TtlChanges:
             self.removed_bytes += ttl_bytes(key)
 
     def due(self, now: int, count: int) -> list[bytes]:
-        """Return the first `count` rows `t` whose deadline has passed. Their TTLs may have been cancelled."""
+        """Return the first `count` deadlines (rows `t`) that have passed. Their TTLs may have been cancelled."""
         end, changed = deadline_row(now + 1), self._deadlines
         scan = self._engine.scan(self._stored.floor, end)
         rows: list[bytes] = []
@@ -181,7 +181,7 @@ class TtlChanges:
 
 @final
 class TtlRecords:
-    """The rows `y` as a write group sees and changes them."""
+    """The history's TTL records (rows `y`), as a write group sees and changes them."""
 
     def __init__(self, engine: Engine, stored: Deadlines) -> None:
         self._engine = engine
@@ -206,7 +206,7 @@ class TtlRecords:
         self.added_bytes += len(row) + len(self.rows[row])
 
     def add_change(self, key: bytes, revision: int, change: TtlChange) -> None:
-        """Add to the record of a live key, whose mod revision is `revision`. A mere renewal adds nothing."""
+        """Record a change of the TTL of a live key, whose mod revision is `revision`. A renewal is not recorded."""
         row = schema.ttl_record_row(revision, key)
         record = self._get(row)
         if change.ttl_ms and _last_set(record) == (change.ttl_ms, change.user):

@@ -1,18 +1,19 @@
 """Applier: the replicated state machine. It applies committed entries, and reports events and results.
 
 The outcome depends only on the state and the entry, never on a clock, a setting, a cache or the progress of background
-work. Nor does it matter how entries are grouped into WriteBatches: a group ends when it is large enough or when there
-are no more entries.
+work. Nor does it depend on how entries are combined into write groups, each of which is committed as one WriteBatch. A
+write group ends when it is large enough or when there are no more entries.
 
-An error that is the same on every member is a result like any other. Everything else (an unknown type of request, a
-missing row) is raised and must stop the member, because skipping the entry would make its state differ.
+An error that is the same on every member is a result like any other. Any other error (an unknown type of request, a
+missing row) is raised and must stop the member, because skipping the entry would make its state diverge.
 
 Results are built only for requests that this member has received since its start, because no other caller waits on this
-member. The exception is a request with an idempotency key, whose result is replicated state.
+member. The exception is a request with an idempotency key: its result is replicated state, stored as a receipt.
 
 There are three paths, from the fastest to the most general: `_apply_plain_puts_fast` for an entry that has only plain
-or guarded puts, `try_fast_path` for a single common request, and `_apply_request` for any request. A request with an
-idempotency key passes through `_apply_once`, which looks for its receipt first and stores one afterwards.
+or guarded puts (plain_puts.py), `try_fast_path` for a single common request, and `_apply_request` for any request. A
+request with an idempotency key passes through `_apply_once`, which looks for its receipt first and stores one
+afterwards.
 """
 
 from collections.abc import Callable
@@ -54,9 +55,10 @@ __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
 
 COMMAND: Final = 0  # the kind of entry that carries a RequestBatch
 CONFIGURATION: Final = 2  # the kind of entry that carries a Raft configuration, with a MemberChange as its context
-GROUP_BYTES: Final = 256 << 10  # a group ends after the entry that brings it to this size; writing it takes 2 to 3 ms
+# A write group is committed after the entry that brings it to this size. Writing that much takes 2 to 3 ms.
+GROUP_BYTES: Final = 256 << 10
 
-_WARMED_KEYS_MAX: Final = 4096  # checking this many keys takes about 10 ms
+_WARMED_KEYS_MAX: Final = 4096  # the most keys prefetched at once; checking whether they are cached takes about 10 ms
 _NO_MEMBER: Final = -1  # no member has this id
 
 _PAUSE_MASK: Final = 15  # on the fast path, check the time slice only every 16 requests
@@ -73,7 +75,7 @@ class LogEntry(Protocol):
     def kind(self) -> int: ...
 
 
-# Returns whether a configuration entry is joint, and its context. It is passed in, as this layer does not know Raft.
+# Decodes a configuration entry to (whether it is joint, its context). Injected, since this layer does not import Raft.
 ReadConfiguration = Callable[[bytes], tuple[bool, bytes]]
 
 
@@ -82,7 +84,7 @@ def _no_configurations(data: bytes) -> tuple[bool, bytes]:
 
 
 class ApplySinks(Protocol):
-    """Callbacks after each batch has become visible, in this order except for `results`. They must not raise."""
+    """Callbacks that run after each commit, in the order below (but see `results`). They must not raise."""
 
     @property
     def watched(self) -> bool:
@@ -95,9 +97,9 @@ class ApplySinks(Protocol):
         """There are new revisions. `batch` lacks those that were applied while `watched` was false."""
 
     def results(self, results: list[tuple[int, Result]]) -> None:
-        """The results of requests that this member has received since its start, by sequence.
+        """Receives the results of the requests that this member has received since its start, by sequence number.
 
-        It may be called just before changes of keys and tasks become visible, and must not read their rows.
+        This may be called just before the changes of keys and tasks are committed, so it must not read them.
         """
 
     def applied(self, index: int, term: int) -> None: ...
@@ -140,7 +142,7 @@ class Applier:
         return self._store.applied_index
 
     async def apply(self, entries: list[LogEntry]) -> None:
-        """Apply entries in order, each of them once: none may be at or below `applied_index`."""
+        """Apply entries in order. Every entry must come after `applied_index`."""
         group, results = WriteGroup(self._store, emit_events=self._sinks.watched), []
         for entry in entries:
             assert entry.index > self._store.applied_index, f"entry {entry.index} is applied already"
@@ -166,11 +168,11 @@ class Applier:
         group.has_subscriptions = bool(self.tasks.ledger.sources)
         await fail_async("applyBeforeCommit")
         await group.settle()
-        # Messages and the permissions for them are read from the store, so such assignments have to wait for the write.
+        # Delivering a message reads the message and the permissions from the store, so it must wait for the commit.
         must_wait = self.tasks.ledger.assigned and (has_changes or group.auth.table.enabled)
         if group.has_data_only and not must_wait:
-            # The entry is durable on a quorum, and no read can run on this member before the commit below. So
-            # assignments and responses are sent first, since the write takes as long as all the work before it.
+            # Send assignments and responses before the commit, which takes as long as all the work before it. That is
+            # safe: the entry is durable on a quorum, and no read can run on this member until the commit below.
             self.tasks.announce()
             if results:
                 self._sinks.results(results)
@@ -215,7 +217,8 @@ class Applier:
     ) -> list[tuple[int, Result]]:
         """Apply an entry of plain or guarded puts that no quota refuses, with the same outcome as `_apply_batch`.
 
-        revisions: receives the revision of each put. A put over an expired key follows a revision that deletes it.
+        The revision of each put is appended to `revisions`. These may have gaps, because a put over an expired key
+        first deletes the key in a revision of its own.
         """
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
@@ -274,7 +277,7 @@ class Applier:
                 source, seen, author = member, group.seen(member), encode_author(member)
             ours = member == self._member_id and identity[0] == self._boot
             if identity <= seen:
-                # The request was forwarded twice, or a later one overtook it. Its caller cannot know the outcome.
+                # The request was forwarded twice, or a later one overtook it. Skip it, and report an unknown outcome.
                 if ours:
                     results.append((sequence, errors.TIMEOUT))
                 continue
@@ -324,7 +327,7 @@ class Applier:
     async def _apply_once(
         self, group: WriteGroup, request: Request, term: int, position: int, ours: bool, origins: list[bytes]
     ) -> Result:
-        """Apply a request with an idempotency key, or answer it from its receipt."""
+        """Apply a request with an idempotency key, or return the outcome stored in its receipt if it is a repeat."""
         receipts, tag, user = self.receipts, request.idempotency_tag, request.user
         earlier = receipts.recall(tag, user)
         if earlier is not None:
@@ -354,7 +357,7 @@ class Applier:
     async def _apply_request(
         self, group: WriteGroup, request: Request, term: int, position: int, answer: bool, origins: list[bytes]
     ) -> Result:
-        """The general path: apply any request with all checks, and close its revision."""
+        """The general path: apply any request with all checks, and make its changes one revision."""
         txn, revision = txn_in(request), group.current_revision
         if group.auth.table.enabled:
             denied = await auth.refuse(group, request, txn, self.tasks.ledger)
@@ -402,7 +405,7 @@ class Applier:
 
 
 def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
-    """Prefetch the keys of puts, or the first key that each txn compares. Requests tend to be like the first one."""
+    """Prefetch the keys of puts, or the first key that each txn compares. The first request's type decides which."""
     if requests[0].HasField("put"):
         group.read_ahead([one.put.key for one in requests])
     elif requests[0].HasField("txn"):
@@ -423,9 +426,7 @@ def _named_keys(requests: list[Request]) -> list[bytes]:
 
 
 def _password_hash(request: Request) -> bytes:
-    """Return a request's password hash for its receipt. A repeat's password is checked against it
-    (services/auth.py).
-    """
+    """Return the password hash to store in a receipt. services/auth.py checks a repeat's password against it."""
     return (request.auth_user_add.hashedPassword or request.auth_user_change_password.hashedPassword).encode()
 
 

@@ -40,15 +40,16 @@ def _members(_: AuthTable, __: Identity, ___: Request) -> None:
 
 def _history(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     is_operators = request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase")
-    return table.refuse_root(who) if is_operators else None  # the leader prunes by itself
+    return table.refuse_root(who) if is_operators else None  # the leader's own pruning needs no user
 
 
 def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    return table.refuse_root(who) if request.time.HasField("correct_to") else None  # the leader moves schedules
+    # The leader reschedules without a user
+    return table.refuse_root(who) if request.time.HasField("correct_to") else None
 
 
 def _quota(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    return None if request.quota.HasField("count") else table.refuse_root(who)  # the leader proposes counts by itself
+    return None if request.quota.HasField("count") else table.refuse_root(who)  # the leader counts usage without a user
 
 
 def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError | None:
@@ -56,10 +57,10 @@ def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError 
 
 
 def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
-    """Allow the request here. `refuse` checks its txn, and state/tasks/permissions.py checks its queues."""
+    """Allow the request for now: `refuse` checks its txn, and state/tasks/permissions.py checks its queues."""
 
 
-# The requests that change users and roles. Each function takes the request's field of that name.
+# The requests that change users and roles. Each function receives the Request field that its key names.
 _MANAGE: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {
     "auth_enable": lambda changes, _: manage.enable(changes),
     "auth_disable": lambda changes, _: manage.disable(changes),
@@ -113,7 +114,7 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
     if op == "lease_revoke" and not request.lease_revoke.term:
         leases += request.lease_revoke.ids
     if is_guarded and request.task.HasField("work"):
-        leases.append(request.task.work.worker)  # the user will own the lease, so it must not hold others' keys
+        leases.append(request.task.work.worker)  # a worker's lease must not hold other users' keys
     for lease in leases:
         refused = refuse_worker(table, who, lease, ledger) if is_guarded else None
         if refused is None and not table.may_write_everything(who.user):
@@ -126,7 +127,8 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:
     """Check that the user may write all keys of a lease.
 
-    One key per permitted range is read. Outside those ranges, only deleted keys that await the sweep are passed over.
+    The cost is bounded: the check reads one key in each range that the user may write, and skips the rest of that
+    range. Any other key ends the check with a refusal, unless the key is deleted and its binding only awaits cleanup.
     """
     budget = group.budget()
     keys = group.leases.keys(lease) if group.has_lease(lease) else iter(())
@@ -162,7 +164,7 @@ def _authenticate(group: WriteGroup, request: Request) -> KvError | None:
     if user is None or user.options.no_password:
         return errors.AUTH_FAILED
     if request.auth_revision != table.revision:
-        # The password may have changed since it was checked, so the member checks it again.
+        # The password may have changed since it was checked. This error makes the member check it again.
         return errors.AUTH_OLD_REVISION
     if wanted.token:
         group.auth.tokens.append(TokenChange(wanted.user, wanted.token, group.entry_time))

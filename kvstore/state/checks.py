@@ -23,7 +23,8 @@ from kvstore.pb.rpc_pb2 import (
 )
 
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds, as in etcd
-ALL_OPS_MAX: Final = 20_000  # in one request, unless --max-txn-ops allows more in a txn without nesting
+# The most operations in one request, counting nested ones. A large --max-txn-ops raises this limit.
+ALL_OPS_MAX: Final = 20_000
 PEER_URLS_MAX: Final = 64  # per member
 URL_LENGTH_MAX: Final = 1024
 
@@ -88,7 +89,8 @@ def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
 def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
     """Check the number of compares and operations in all txns of one request, at all levels and in all branches.
 
-    max_ops limits only each path, so nesting would allow a request that takes seconds just to be checked.
+    `max_ops` limits only each path through the nesting. Without this total limit, a deeply nested request could take
+    seconds just to be checked.
     """
     left = max(ALL_OPS_MAX, 3 * max_ops)
     unseen = list(txns)
@@ -103,7 +105,7 @@ def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
 def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_ops: int | None) -> int:
     """Check each operation by itself, at all levels, and count the reads as `check_op` does.
 
-    The caller passes the branches, since reading them again would be slow.
+    The caller passes `success` and `failure`, since fetching them from the message again would be slow.
     """
     compares = request.compare
     reads, left = len(compares), None
@@ -159,7 +161,7 @@ def check_ttl(ttl_ms: int) -> None:
 
 
 def single_key(op: AnyOp) -> bytes:
-    """Return the key of an operation that etcd does not have, or b"" for any other."""
+    """Return the key of an increment, expire or time-to-live operation, or b"" for any other."""
     if not isinstance(op, KeysOp):
         return b""
     return op.request_increment.key or op.request_expire.key or op.request_time_to_live.key

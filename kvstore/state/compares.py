@@ -1,4 +1,4 @@
-"""Evaluates the compares of a txn, which choose its path. A key that has expired compares like a missing one."""
+"""Evaluates the compares of a txn, which choose its branches. An expired key compares like a missing one."""
 
 from typing import Final
 
@@ -46,20 +46,20 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
         if kv is None:
             return holds_for_none(compare)
         if allowance is not None:
-            allowance.charge(0, len(kv))  # the size of the entry bounds the number of such keys
+            allowance.charge(0, len(kv))  # charge only bytes: the entry's size limits the number of keys
         return compares(compare, KeyValue.FromString(kv))
     scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
     found, count, until = False, 1, reader.expired_until()
     while not scan.done:
         for row, kv in scan.rows(count):
             if allowance is not None:
-                allowance.charge(1, len(kv))  # key by key, since members may cut a scan into different chunks
+                allowance.charge(1, len(kv))  # charge key by key, since chunk sizes may differ between members
             if until and reader.deadline_of(row[1:], kv) <= until:
                 continue
             found = True
             if not compares(compare, KeyValue.FromString(kv)):
                 return False
-        count = min(2 * count, _CHUNK)  # so that little is read beyond the key that decides
+        count = min(2 * count, _CHUNK)  # start small, since the first key that fails ends the scan
         await budget.pause_if_spent()
     return found or holds_for_none(compare)
 

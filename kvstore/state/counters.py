@@ -21,7 +21,7 @@ _SHOWN_BYTES: Final = 100  # how much of a key an error shows
 
 
 def _refusal(kind: str, key: bytes, problem: str) -> KvError:
-    """Return an error that omits the key's value, since a receipt may keep the text after the value is erased."""
+    """Return an error without the key's value, since the error may be stored for repeats and outlive an erasure."""
     return KvError(Code.FAILED_PRECONDITION, f"{kind}the value of {repr(key[:_SHOWN_BYTES])[1:]} {problem}")
 
 
@@ -59,7 +59,7 @@ def new_values(reader: Reader, ops: Iterable[AnyOp]) -> dict[bytes, bytes]:
 
 
 def increment(group: WriteGroup, request: IncrementRequest) -> bytes:
-    """Increment a key that has not expired, and return the response body. Raises KvError, and changes nothing then."""
+    """Increment a key that has not expired, and return the response body. If it raises KvError, nothing is changed."""
     key = request.key
     prev = group.get_latest(key)
     number = _next_number(request, prev)

@@ -1,7 +1,7 @@
-"""Recognises the writes that an ordered subscriber needs to drain its backlog, which no quota refuses.
+"""Recognises the writes that an ordered subscriber needs to drain its backlog. No quota refuses these writes.
 
-They are its offset, its lock and its attempt counter (common/offsets.py). Each must belong to an existing subscription
-and be small. A subscription has one offset and one counter, but a lock key for every lease that contends for it.
+They are the puts of its offset, its lock and its attempt counter (common/offsets.py). Each must belong to an existing
+subscription and be small. A subscription has one offset and one counter, but a lock key for every contender's lease.
 """
 
 from typing import Final
@@ -18,8 +18,8 @@ from kvstore.state.quota import op_cost
 from kvstore.state.topics.selection import may_read
 
 OFFSET_BYTES_MAX: Final = 32
-LOCK_BYTES_MAX: Final = 300  # a host name and a process id
-ATTEMPTS_BYTES_MAX: Final = 50_000  # the longest error text, escaped for JSON
+LOCK_BYTES_MAX: Final = 300  # room for a host name and a process id
+ATTEMPTS_BYTES_MAX: Final = 50_000  # room for the longest error text, escaped for JSON
 
 
 def is_progress(table: QuotaTable, level: int, put: AnyPut) -> bool:
@@ -49,18 +49,21 @@ def advanced_queue(group: WriteGroup, ops: list[AnyOp]) -> str:
 
 
 def drains(group: WriteGroup, prefix: bytes, ops: list[AnyOp], queue: str) -> bool:
-    """Whether a txn acknowledges for a subscription that reads the prefix: in a group's `queue`, or with an offset."""
+    """Whether a txn acknowledges a message for a subscription that reads the prefix.
+
+    A consumer group acknowledges by completing a task of `queue`, and an ordered subscriber by advancing its offset.
+    """
     source = group.store.quotas.subscriptions().get(queue or advanced_queue(group, ops))
     return source is not None and may_read(source, prefix)
 
 
 def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:
-    """Whether all operations of a transaction that need space record the progress of an ordered subscriber."""
+    """Whether the txn needs space only for recording the progress of an ordered subscriber."""
     return txn is not None and all(is_progress(table, level, op.request_put) for op in all_ops(txn) if op_cost(op))
 
 
 def is_draining(group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
-    """Whether to apply a request despite NOSPACE. The proposer refuses it at twice the quota."""
+    """Whether to apply a request despite NOSPACE. The member that proposes it refuses it at twice the quota."""
     if request.HasField("task"):
         return request.task.HasField("add_dead_letter") and group.feature_level >= schema.LEVEL_TRANSACTIONS
     return only_progress(group.store.quotas, group.feature_level, txn)

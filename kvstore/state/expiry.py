@@ -20,7 +20,7 @@ _EXISTS: Final = b"\x10\x01"
 
 
 def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
-    """Set or remove a TTL, and return the response body. It makes no revision, so renewals fill no history."""
+    """Set or remove a TTL, and return the response body. No revision is created, so renewals add no history."""
     key = request.key
     kv = group.get_unexpired(key)
     if kv is None:

@@ -1,8 +1,9 @@
 """Applies the grants, revocations and checkpoints of leases.
 
-Apply does not know the time: a lease exists from its grant to its revocation. What the leader's lessor proposes carries
-the term in which it read its clock, and takes effect only in an entry of that term. Otherwise a leader that was stalled
-and deposed could revoke, through its successor, leases that the successor has kept alive (etcd#15247).
+Apply does not know the time: a lease exists from its grant to its revocation. The leader's lessor proposes expiries and
+checkpoints. Each proposal carries the term in which the lessor read its clock, and takes effect only in an entry of
+that term. Without this rule, a stalled and deposed leader could forward revocations to the new leader, and so revoke
+leases that the new leader has kept alive (etcd#15247).
 """
 
 from hashlib import blake2b
@@ -26,7 +27,7 @@ def apply_grant(group: WriteGroup, request: Request) -> AppliedResult | errors.K
     lease = wanted.ID or _draw(group, request)
     if group.has_lease(lease):
         return errors.LEASE_EXISTS
-    ttl = max(wanted.TTL, 1)  # the member that received the request has already raised it to its shortest TTL
+    ttl = max(wanted.TTL, 1)  # the member that received the request has already enforced its minimum TTL
     group.leases.grant(lease, ttl)
     return AppliedResult(group.current_revision, LeaseGrantResponse(ID=lease, TTL=ttl).SerializeToString())
 

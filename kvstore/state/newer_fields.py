@@ -1,7 +1,8 @@
-"""Removes the fields of feature level 4 from the entries below that level, before they are parsed.
+"""Strips the fields of feature level 4 from entries before they are parsed, while the cluster is below that level.
 
-An older member proposes such a field without reading it, and applies the request without it. Ignoring the field after
-parsing would not do: if it is malformed, or another arm of a oneof, it changes how the whole request is read.
+An older member forwards such a field without reading it, and applies the request without it. Newer members must do the
+same. Ignoring the field after parsing is not enough: if it is malformed, or another arm of a oneof, it changes how the
+whole request is parsed.
 """
 
 from contextlib import suppress
@@ -13,8 +14,8 @@ from kvstore.pb.command_pb2 import EncodedFields
 from kvstore.state.command import Op
 from raft.varint import varint
 
-# The paths from a Request to the new strings, lists and messages, by field number. A new number or flag cannot be
-# malformed, so apply only has to ignore it.
+# The paths from a Request to the strings, lists and messages of level 4, by field number. Numbers and flags are not
+# listed: they cannot be malformed, so apply only has to ignore them.
 _PATHS: Final[dict[int, Any]] = {
     Op.TASK: {
         1: {15: None},  # submit.keys_txn

@@ -52,7 +52,7 @@ async def apply_operation(
 def try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> Result | None:
     """The fast path for common requests: a plain put, a compare-and-set, a counter, a TTL or a plain task command.
 
-    It also closes the request's revision. Returns None, and changes nothing, for any other request.
+    The request's changes become one revision. For any other request, this returns None and changes nothing.
     """
     if request.HasField("put"):
         plain = request.put
@@ -85,7 +85,7 @@ def _apply_compaction(group: WriteGroup, revision: int) -> Result:
     return AppliedResult(group.current_revision, b"")
 
 
-# Requests that take one short step. The last argument is the entry's term.
+# Handlers of the requests that never need to pause. Their last argument is the entry's term.
 _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "compaction": lambda group, request, _: _apply_compaction(group, request.compaction.revision),
     "keys_expiry": _apply_expiry,

@@ -57,7 +57,7 @@ class Run:
         self.values: list[bytes] = []
         self.tags: list[bytes] = []  # the idempotency tags of the puts that have one
         self.tagged: list[int] = []  # the positions of these puts
-        self.guards: dict[int, Guard] = {}  # by position. A guarded put with an idempotency tag is not recognised
+        self.guards: dict[int, Guard] = {}  # by position; guarded puts with an idempotency tag take the slow path
 
 
 def is_plain_put(raw: bytes) -> bool:

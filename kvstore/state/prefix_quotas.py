@@ -65,7 +65,7 @@ def check_tasks(group: WriteGroup, tasks: Iterable[Task]) -> None:
 
 
 def check_new_offset(group: WriteGroup, name: str) -> None:
-    """Check that a new subscription's offset key fits, since no quota refuses that key later. Raises KvError."""
+    """Check that a new subscription's offset key fits the quotas, since its puts are never refused. Raises KvError."""
     quotas, key = group.quotas, offset_key(name)
     if quotas is not None:
         for prefix in quotas.covering(key):
@@ -87,10 +87,10 @@ def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
 async def check_txn(
     group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes], allowance: Allowance, queue: str
 ) -> None:
-    """Check the operations that a txn will run. Deleted keys that have to be read are charged. Raises KvError.
+    """Check the operations that a txn will run against the prefix quotas. Raises KvError.
 
-    counters: the values that its increments will write, by key.
-    queue: that of the task or message which the txn completes, if any.
+    `counters` has the values that the txn's increments will write, by key. `allowance` is charged for the deleted keys
+    that have to be read. `queue` is the queue of the task or message that the txn completes, if any.
     """
     quotas = group.quotas
     if quotas is None:
@@ -114,14 +114,14 @@ async def check_txn(
 def _net_writes(
     group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes]
 ) -> tuple[dict[bytes, int], list[bytes]]:
-    """Return the sizes of the values that no later delete removes, and the deleted intervals (mvcc/overlay.py)."""
+    """Return the value size of each put that the txn does not delete again, and the key intervals that it deletes."""
     written = {op.request_put.key for op in ops} | counters.keys()
     puts: dict[bytes, int] = {}
     deleted: list[bytes] = []
     for op in reversed(ops):
         if op.HasField("request_delete_range"):
             key, range_end = op.request_delete_range.key, op.request_delete_range.range_end
-            # The delete of a single key that has expired does nothing, so that key still counts.
+            # Deleting a single expired key does nothing, so it frees none of the quota.
             if range_end or not group.expired_until() or key in written or group.get_unexpired(key) is not None:
                 add_interval(deleted, *schema.latest_rows(*range_bounds(key, range_end)))
         elif op.HasField("request_put"):
@@ -163,13 +163,13 @@ async def _subtract_deleted(
     puts: dict[bytes, int],
     allowance: Allowance,
 ) -> None:
-    """Subtract the keys that the request deletes, but read no more of them than it takes to pass."""
+    """Subtract the keys that the request deletes from `growth`. Stops reading as soon as the request fits."""
     budget = group.budget()
     for low, high in intervals:
         scan = group.scan_latest(low, high)
         while not scan.done:
             for row, kv in scan.rows(_CHUNK):
-                allowance.charge(1, len(kv))  # key by key, since members may cut a scan into different chunks
+                allowance.charge(1, len(kv))  # charge key by key, since chunk sizes may differ between members
                 if row[1:] not in puts:
                     growth.keys -= 1
                     growth.size -= stored_bytes(kv)

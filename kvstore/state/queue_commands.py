@@ -47,9 +47,10 @@ from kvstore.state.topics.subscriptions import (
 )
 from kvstore.state.txn import AppliedResult
 
-# From LEVEL_GUARDED on. Tasks beyond these limits wait until the leader proposes again (server/tasks/timers.py).
-STARTS_MAX: Final = 10_000  # attempts that one entry starts
-RUNNING_MAX: Final = 100_000  # attempts at a time; every member has them in memory
+# These limits apply from LEVEL_GUARDED on. Tasks beyond them wait for the leader's next proposal
+# (server/tasks/timers.py).
+STARTS_MAX: Final = 10_000  # the most attempts that one entry starts
+RUNNING_MAX: Final = 100_000  # the most attempts that run at a time; every member keeps them in memory
 
 
 class TaskEvents(NamedTuple):
@@ -63,7 +64,7 @@ class TaskEvents(NamedTuple):
 
 @final
 class Tasks:
-    """Only apply changes the tasks. Other code may subscribe to the events and read the ledger."""
+    """The state of all task queues. Only apply changes it; other code may listen to events and read the ledger."""
 
     def __init__(self, store: MvccStore) -> None:
         self._rows = TaskRows(store)
@@ -73,9 +74,9 @@ class Tasks:
         self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
         self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # called by `announce`; must not raise
         self._is_announced = False
-        self.mark = 0  # the current entry's mark, which ends the write group; 0 if it has none
-        self.on_mark: list[Callable[[int], None]] = []  # called right after a marked entry's commit; must not raise
-        # No stored timer lies before this row. The leader advances it, so that its scans skip deleted timers.
+        self.mark = 0  # the id of the current entry's `mark` command, which forces a commit; 0 if it has none
+        self.on_mark: list[Callable[[int], None]] = []  # called with that id right after the commit; must not raise
+        # A lower bound for the rows of stored timers. The leader advances it, so that its scans skip deleted timers.
         self.timers_from = TIMERS
         self._store = store
         self._count()
@@ -114,10 +115,10 @@ class Tasks:
         return {schema.TASK + row: value for row, value in self._rows.changes.items()}
 
     def announce(self) -> None:
-        """Pass on the write group's assignments, once. `committed` does so if it has not been done before the write."""
+        """Report the write group's assignments to `on_assigned`, at most once. `committed` also calls this."""
         if self.ledger.assigned and not self._is_announced:
             self._is_announced = True
-            # A task that finished in the same write group may have been deleted already.
+            # Leave out tasks that finished within this write group, since they may be deleted already.
             self.ledger.assigned = [one for one in self.ledger.assigned if one.number in self.ledger.held]
             for notify in self.on_assigned:
                 notify(self.ledger.assigned)
@@ -143,7 +144,7 @@ class Tasks:
             notify(events)
 
     async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:
-        """Apply a request. `answer` says whether its caller waits on this member. A KvError changes nothing."""
+        """Apply a request. `answer` says whether its caller waits on this member. A raised KvError changes nothing."""
         tasks, command, now = self.lifecycle, request.task, group.entry_time
         who = Identity(request.user, request.auth_revision)
         if request.HasField("ack"):
@@ -214,7 +215,7 @@ def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: 
     tasks.schedules.delete(wanted.name, tasks.ledger.totals)
 
 
-# Commands that take one synchronous step. The last argument is the entry's time.
+# Handlers of the commands that never need to pause. Their last argument is the entry's time.
 _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "fail": attempts.fail,
     "due": timers.fire,

@@ -23,7 +23,7 @@ def task_cost(request: TaskCommand) -> int:
 def txn_cost(request: AnyTxn | None) -> int:
     """Return the cost of the more expensive branch, so that the cost depends only on the request.
 
-    Nested txns count too. etcd ignores them, so there they can go on filling a full store.
+    Nested txns count too. etcd ignores them, so in etcd a nested txn can still write to a full store.
     """
     return 0 if request is None else max(sum(map(op_cost, request.success)), sum(map(op_cost, request.failure)))
 

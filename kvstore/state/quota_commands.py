@@ -28,11 +28,11 @@ from kvstore.pb.quota_pb2 import (
 from kvstore.state.prefix_quotas import prefix_bounds
 from kvstore.state.txn import AppliedResult
 
-EVERYONE: Final = "*"  # the name of the default quota
-QUOTAS_MAX: Final = 1000  # for prefixes, and separately for users
+EVERYONE: Final = "*"  # the user name under which the default quota is set
+QUOTAS_MAX: Final = 1000  # the most prefixes with a quota, and also the most users
 PREFIX_BYTES_MAX: Final = 256
-TOPICS_MAX: Final = 256  # topics with limits; pruning walks the dropped changes of each
-# One step of a count ends at either limit. It takes a few milliseconds.
+TOPICS_MAX: Final = 256  # the most topics with limits, since pruning scans each of them separately
+# Existing keys are counted in steps of a few milliseconds. A step ends at whichever limit it reaches first.
 STEP_KEYS: Final = 1000
 STEP_BYTES: Final = 2 << 20
 
@@ -55,7 +55,7 @@ _CHUNK: Final = 16  # keys per read; few, since values may be large
 
 
 async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult:
-    """Apply a quota command. The result's body is the response without its header. A KvError changes nothing."""
+    """Apply a quota command. The result's body is the response without its header. A refusal changes nothing."""
     if group.feature_level < schema.LEVEL_WRITES:
         raise NO_LEVEL.fresh()
     quotas, body = group.open_quotas(), b""
@@ -146,7 +146,7 @@ def _remove(quotas: QuotaChanges, wanted: RemoveQuotaRequest) -> bool:
 
 
 async def _count_more(group: WriteGroup, quota: PrefixQuota) -> None:
-    """Add the next uncounted keys to the usage. Where the step ends depends only on the live keys."""
+    """Add the next step of uncounted keys to the usage. Only the live keys decide where the step ends."""
     if not quota.HasField("uncounted"):
         return
     budget, scan = group.budget(), group.scan_latest(quota.uncounted, prefix_bounds(quota.prefix)[1])

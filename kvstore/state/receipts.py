@@ -24,15 +24,15 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.state.txn import AppliedResult
 
 DIGEST_BYTES: Final = 8
-OPAQUE: Final = b"\xff" * GENERATION_BYTES  # the generation in the idempotency tag of a key without a time
+OPAQUE: Final = b"\xff" * GENERATION_BYTES  # stands for the generation in the tag of an idempotency key without a time
 INLINE_BYTES_MAX: Final = 512  # a response up to this size is always kept
-RESPONSES_BYTES_MAX: Final = 128 << 20  # the total size of the larger responses in one generation
+RESPONSES_BYTES_MAX: Final = 128 << 20  # the most bytes that the larger responses of one generation may take
 # One response may take 1/RESPONSE_PARTS of the remaining space, so that large responses leave room for small ones.
 RESPONSE_PARTS: Final = 64
 
 _KEY_AT: Final = DIGEST_BYTES + GENERATION_BYTES
 _GENERATION_NS: Final = RETENTION_MS * 1_000_000
-_RECEIPT: Final = Struct(f">{DIGEST_BYTES}sBQ")  # a receipt without its REST
+_RECEIPT: Final = Struct(f">{DIGEST_BYTES}sBQ")  # the fixed-size head of a receipt
 _INLINE: Final = 0
 _APART: Final = 255
 _NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
@@ -51,15 +51,15 @@ def generation_of(time_ms: int) -> bytes:
 class Receipts:
     def __init__(self, store: MvccStore) -> None:
         self.rows = ReceiptRows(store)
-        self._number = -1  # the number of the current generation
+        self._number = -1  # the number of the current generation, which is a period of RETENTION_MS
         self._kept: list[bytes] = []  # the previous, the current and the next generation
-        # Since this process started, for /metrics.
+        # Counts since this process started, for /metrics.
         self.repeats = 0
         self.reused = 0
         self.out_of_time = 0
 
     def begin_entry(self, time_ns: int) -> None:
-        """Forget what is too old at this log time."""
+        """Delete the receipts of generations that are too old at this log time."""
         number = time_ns // _GENERATION_NS
         if number != self._number:
             self._number = number
@@ -67,17 +67,20 @@ class Receipts:
             self.rows.keep_only(self._kept)
 
     def _names(self, tag: bytes, user: str) -> list[bytes]:
-        """Return the names to look up for a receipt. A new receipt gets the first name, and [] refuses the key."""
+        """Return the names under which the tag's receipt may be stored; a new receipt is stored under the first.
+
+        The list is empty if the time in the idempotency key is outside the generations that are kept.
+        """
         generation = tag[DIGEST_BYTES:_KEY_AT]
         if user:
-            tag += b"\0" + user.encode()  # a key has no zero bytes
+            tag += b"\0" + user.encode()  # unambiguous, since an idempotency key has no zero bytes
         if generation != OPAQUE:
             return [tag[DIGEST_BYTES:]] if generation in self._kept else []
         previous, key = self._kept[0], tag[_KEY_AT:]
         return [self._kept[1] + key, previous + key] if self.rows.has_generation(previous) else [self._kept[1] + key]
 
     def recall(self, tag: bytes, user: str) -> AppliedResult | KvError | None:
-        """Return the result for a request that must not be applied, or None if its key is new."""
+        """Return the stored result or an error if the request must not be applied, or None if its key is new."""
         names = self._names(tag, user)
         if not names:
             self.out_of_time += 1
@@ -110,9 +113,7 @@ class Receipts:
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
     def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
-        """Store a refusal, so that an earlier attempt that is still in flight cannot succeed after the caller
-        saw it.
-        """
+        """Store a refusal, so that another attempt still in flight cannot succeed after the caller has been refused."""
         if error.code not in _PASSING and error != errors.AUTH_OLD_REVISION:
             self._put(self._names(tag, user)[0], tag, int(error.code), 0, error.message.encode())
 
@@ -149,5 +150,5 @@ class Receipts:
         return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else names
 
     def remember_puts(self, names: list[bytes], tags: list[bytes], revisions: list[int]) -> None:
-        pack = _RECEIPT.pack  # this truncates an idempotency tag to its digest
+        pack = _RECEIPT.pack  # `pack` keeps only the digest at the start of an idempotency tag
         self.rows.put_receipts(names, [pack(tag, _INLINE, revisions[at]) for at, tag in enumerate(tags)])

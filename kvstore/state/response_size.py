@@ -1,8 +1,8 @@
-"""Decides before a write is applied whether its response is small enough for every member to build and keep it.
+"""Decides before a write is applied whether its response is small enough for every member to build and store it.
 
-The meters of an ordinary response depend on the member's memory and on its other callers, so they cannot decide about
-replicated state. This check depends only on the request and the live keys, and its work is bounded. It takes both
-branches of a txn into account, and so errs on the side of not keeping a response.
+The memory limits on ordinary responses depend on the member and on its other callers, so they must not decide what
+becomes replicated state. This check depends only on the request and the live keys, and its work is bounded. It counts
+both branches of a txn, so it may reject a response that would have fitted.
 """
 
 from bisect import bisect_left, insort
@@ -23,8 +23,8 @@ class Read(NamedTuple):
 
     key: bytes
     range_end: bytes
-    is_past: bool  # whether it reads an older revision, which only some members may have erased yet
-    written: list[int]  # the sizes of the keys among them that the request itself may write before they are read
+    is_past: bool  # whether it reads an older revision, whose values may differ between members during an erasure
+    written: list[int]  # the sizes of what the request itself may write in this range before the read
 
 
 def reads_of(txn: AnyTxn | None) -> list[Read]:

@@ -189,11 +189,11 @@ class TxnOutcome(NamedTuple):
     """A txn that has been carried out."""
 
     succeeded: bool  # whether its compares held; the same on every member
-    result: AppliedResult | KvError  # an error if this member cannot send the response; must not affect the state
+    result: AppliedResult | KvError  # an error if this member cannot send the response; the state must not depend on it
 
 
 async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
-    """Choose the path, and charge for what every member has to read on it. Raises KvError."""
+    """Choose the txn's branches, and charge for what every member has to read in them. Raises KvError."""
     budget = reader.budget()
     path = await choose_path(reader, request, None if cost is None else cost.compares, budget)
     if cost is not None:
@@ -238,10 +238,10 @@ async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | 
 async def txn(
     group: WriteGroup, request: AnyTxn, answer: bool, queue: str = "", new: Sequence[Task] = ()
 ) -> TxnOutcome:
-    """Carry out a txn. Raises KvError, and then nothing is changed.
+    """Carry out a txn. If it raises KvError, nothing is changed.
 
-    queue: that of the task which the txn completes, if any.
-    new: the tasks that the caller creates if the compares hold. Their queues' quotas must have room.
+    `queue` is the queue of the task that the txn completes, if any. `new` has the tasks that the caller will create if
+    the compares hold; the quotas of their queues must have room.
     """
     check_txn(request, None)
     cost = group.begin_metered_request()
@@ -264,7 +264,7 @@ async def txn(
 async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: Meter) -> None:
     """Read what applying the txn to this state would read, and change nothing. Raises KvError if it is too costly."""
     budget = reader.budget()
-    deleted: list[bytes] = []  # intervals: a key that several deletes name is returned only once
+    deleted: list[bytes] = []  # merged intervals, so that a key in several deletes is counted once
     for op in _on_path(request, iter(await _plan(reader, request, cost))):
         if op.HasField("request_range") and _refuse_revision(reader, op.request_range.revision) is None:
             await range_(reader, op.request_range, meter)
@@ -302,7 +302,7 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
         if succeeded:
             succeeded = holds_for_none(compare) if parsed is None else compares(compare, parsed)
     taken, other = (success, failure) if succeeded else (failure, success)
-    wants = taken[0].request_put if taken else None  # an empty PutRequest if it is another operation
+    wants = taken[0].request_put if taken else None  # an empty PutRequest if the operation is not a put
     if wants is not None and (not is_plain(wants) or (group.quotas is not None and group.quotas.covering(wants.key))):
         return None
     if other:
@@ -369,7 +369,7 @@ async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResu
 
 @final
 class _Run:
-    """Carries out the operations of one request. If the meter refuses the response, the writes continue without it."""
+    """Carries out one request's operations. If the response becomes too costly, it is dropped and the writes go on."""
 
     def __init__(self, reader: Reader, meter: Meter | None) -> None:
         """`meter` is None if no caller on this member waits for the response."""
@@ -413,7 +413,7 @@ class _Run:
         return _repeated(PREV_KVS_TAG, prevs, b"\x10" + varint(deleted) if deleted else b"")
 
     async def _delete_range(self, group: WriteGroup, low: bytes, high: bytes | None, prevs: list[bytes] | None) -> int:
-        """Keys that have expired are deleted with the others, but the response neither counts nor returns them."""
+        """Delete a range. Expired keys are deleted too, but the response neither counts nor returns them."""
         until = group.expired_until()
         if not until:
             return await delete_keys(group, low, high, None if prevs is None else partial(self._keep, prevs))
@@ -432,7 +432,7 @@ class _Run:
         if self._meter is None:
             return b""
         if group is not None and request.revision > 0:
-            await group.spill(group.budget())  # older versions are read from the engine, so this group's must be there
+            await group.spill(group.budget())  # past revisions are read from the engine, so write this group's rows
         try:
             # A plain get, as after a failed compare-and-swap, needs no scan
             if request == RangeRequest(key=request.key):

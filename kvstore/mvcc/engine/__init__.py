@@ -61,15 +61,17 @@ BUFFER_BYTES: Final = 32 << 20  # the size of a memtable
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
 _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
-_LEVEL0_HELD_MAX: Final = 20  # compactions are not held with more files; writes slow down at twice as many
-_CACHED_READS: Final = 8  # one read in this many fills the cache, so mostly hot blocks get there
+# With this many files in level 0, compactions are not postponed; writes slow down at twice as many
+_LEVEL0_HELD_MAX: Final = 20
+_CACHED_READS: Final = 8  # one read in this many fills the block cache, so it holds mostly hot blocks
 _READ_AHEAD_BYTES: Final = 64 << 10
 _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
-_WRITE_RATE_MAX: Final = 3200 << 20  # bytes a second. RocksDB begins at a twentieth, and doubles it in 7 s if it must
-_BLOBS_CHECKED: Final = 0.25  # the oldest share of the blob files, whose live values compactions move
-_GARBAGE_MAX: Final = 0.5  # if those files have a larger share of garbage, a compaction begins
-# Compactions move no values while the blob files have a smaller share of garbage. While much of the history is being
-# pruned, many files are partly garbage, and moving their other values would be wasted work.
+# Bytes per second. RocksDB's rate limiter starts at a twentieth of this, and doubles the rate in 7 s when needed.
+_WRITE_RATE_MAX: Final = 3200 << 20
+_BLOBS_CHECKED: Final = 0.25  # compactions move the live values out of this fraction of the blob files, the oldest
+_GARBAGE_MAX: Final = 0.5  # a compaction begins if more than this fraction of those oldest files is garbage
+# Compactions move no values until more than this fraction of all blob files is garbage. While much of the history is
+# being pruned, many files are partly garbage, and moving their remaining values would be wasted work.
 _GARBAGE_KEPT: Final = 1 / 3
 _MERGE_EAGERLY: Final = {"level0_file_num_compaction_trigger": "1", "blob_garbage_collection_age_cutoff": "1.0"}
 _MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
@@ -126,8 +128,8 @@ def _unreadable(path: Path, what: object) -> StoreError:
 
 def _table_options() -> BlockBasedOptions:
     table = BlockBasedOptions()
-    # The filter covers whole keys, so that most gets of missing keys stop there. A false positive reads a block,
-    # perhaps from the disk, and blocks the event loop. With 10 bits per key, that would be 1 % for each file.
+    # The Bloom filter covers whole keys, so most gets of missing keys read no block. A false positive reads one,
+    # perhaps from the disk, and blocks the event loop. 10 bits per key would give 1 % false positives per file.
     table.set_bloom_filter(20, False)
     return table
 
@@ -141,12 +143,12 @@ def _options(cache_bytes: int) -> Options:
     options.set_write_buffer_size(BUFFER_BYTES)
     options.set_max_write_buffer_number(_BUFFERS_MAX)
     options.set_max_background_jobs(2)
-    # 20 bits per row of 256 B, so that the filter fits into a CPU's cache
+    # The memtable's Bloom filter gets 20 bits per row of 256 B, so that it fits into a CPU's cache.
     options.set_memtable_prefix_bloom_ratio(0.01)
     options.set_memtable_whole_key_filtering(True)  # a get of a key that does not exist does not search the memtables
-    # Compactions share the cores with the event loops. With zstd and the default files they take a third of a put's CPU
-    # time, with lz4 and twice as many files of twice the size a tenth. The first two levels are rewritten so soon that
-    # compressing them does not pay: it takes 2.1 us for each put on each member, and 1.3 without.
+    # Compactions share the cores with the event loops. With zstd and the default files, they take a third of a put's
+    # CPU time. With lz4 and twice as many files of twice the size, they take a tenth. The first two levels are
+    # rewritten too soon for compression to pay: a put costs each member 2.1 us with it, and 1.3 us without.
     options.set_compression_per_level([DBCompressionType.none()] * 2 + [DBCompressionType.lz4()] * 5)
     options.set_level_zero_file_num_compaction_trigger(_FILES_MERGED)
     # Large values are in blob files, which compactions do not rewrite. They belong to events, which are pruned oldest
@@ -158,10 +160,11 @@ def _options(cache_bytes: int) -> Options:
     options.set_blob_compression_type(DBCompressionType.lz4())
     options.set_blob_gc_age_cutoff(_BLOBS_CHECKED)
     options.set_blob_gc_force_threshold(_GARBAGE_MAX)
-    # High, because RocksDB would hold the GIL while it slows down a write; `settle` slows writers down instead.
+    # These triggers are high, because RocksDB holds the GIL while it delays a write. `settle` delays writers instead.
     options.set_level_zero_slowdown_writes_trigger(40)
     options.set_level_zero_stop_writes_trigger(80)
-    # A flush at full speed would fill the disk's queue, in which the Raft log's fsyncs then wait (disk_threads.py).
+    # Limit the write rate: an unthrottled flush would fill the disk's queue and delay the Raft log's fsyncs
+    # (disk_threads.py).
     options.set_auto_tuned_ratelimiter(_WRITE_RATE_MAX, 5000, 10)
     options.set_keep_log_file_num(4)
     options.set_max_open_files(store_files_max())
@@ -230,10 +233,10 @@ class Engine:
         self._close = partial(_close, self.cold, self._past_cache, self._db)
         self._property = self._db.property_int_value
         self._cleans_blobs = False
-        self._must_clean_blobs = False  # during a defragmentation or an erasure, however little garbage there is
+        self._must_clean_blobs = False  # forces blob garbage collection, during a defragmentation or an erasure
         self._setting_blobs = asyncio.Lock()
-        self._holds = False  # whether new compactions are held
-        self._hold_until = 0.0  # the event loop's time at which the hold ends
+        self._holds = False  # whether new compactions are postponed (`hold_compactions`)
+        self._hold_until = 0.0  # the event loop's time at which compactions resume
 
     def get(self, row: bytes) -> bytes | None:
         began = _now()
@@ -264,9 +267,7 @@ class Engine:
         return rows
 
     def rows(self, rows: list[bytes]) -> list[bytes | None]:
-        """Read rows together, bypassing the cache. Use this for rows that are needed once, or that mostly do
-        not exist.
-        """
+        """Read rows in one batch, bypassing the cache. Use this for rows that are read once or are mostly missing."""
         try:
             return cast("Callable[[list[bytes]], Rows]", self._past_cache.get)(rows)
         except Exception as error:
@@ -274,7 +275,7 @@ class Engine:
 
     def unreadable(self, what: object, row: bytes = b"") -> StoreError:
         """Return the error for data that is unreadable or invalid. `row` is the affected row or its predecessor."""
-        if isinstance(what, DbClosedError):  # a late reader while the member stops
+        if isinstance(what, DbClosedError):  # a read that arrives while the member shuts down
             return StoreError(f"the store in {self.path} is closed")
         if "blob" in str(what).lower():  # RocksDB does not say which file it is
             with suppress(OSError, StructError):
@@ -295,7 +296,7 @@ class Engine:
         return Scan(self, self._db.iter(options), low, high)
 
     def unchecked_rows(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over current rows twice as fast as `scan`, bypassing the cache. A failed read ends this silently."""
+        """Iterate twice as fast as `scan`, bypassing the cache. A failed read ends the iteration without an error."""
         options = ReadOptions()
         options.set_iterate_upper_bound(high)
         options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
@@ -345,11 +346,11 @@ class Engine:
                 remove_table_file(self.path)
 
     def ingest(self, file: TableFile) -> None:
-        """Add all rows of a finished file, durably. Flush before, or RocksDB does so with the GIL held."""
+        """Add all rows of a finished file, durably. Call `flush` first, or RocksDB flushes while it holds the GIL."""
         file.move_into(self._db)
 
     def has_few_files(self) -> bool:
-        """Whether further files in level 0 are far from making RocksDB delay writes."""
+        """Whether level 0 can take more files without coming close to the number at which RocksDB delays writes."""
         return (self._property("rocksdb.num-files-at-level0") or 0) < _LEVEL0_HELD_MAX
 
     def crowded(self) -> bool:
@@ -357,17 +358,17 @@ class Engine:
         return (self._property("rocksdb.num-immutable-mem-table") or 0) >= _BUFFERS_MAX - 1
 
     async def settle(self, budget: Budget) -> None:
-        """Return when RocksDB will not delay a write. Raises StoreError if it always would."""
+        """Wait until RocksDB will not delay a write. Raises StoreError if a background error prevents that."""
         while self.crowded():
             if self._property("rocksdb.background-errors"):
                 raise self._failed("RocksDB could not write a file")
             await budget.stall()
 
     async def hold_compactions(self) -> None:
-        """Start no compaction for the next few seconds. Long writes call this repeatedly.
+        """Postpone new compactions for the next few seconds. Long writes call this repeatedly.
 
         A compaction takes a whole core for seconds. All members would start one at the same moment, while their event
-        loops are busy with the write, and the following rows would make them repeat half of the work.
+        loops are busy with the write. The rest of the write would then make them repeat half of that compaction.
         """
         if not self.has_few_files():
             return
@@ -380,8 +381,9 @@ class Engine:
         loop.call_at(self._hold_until, self._release, self._hold_until)
 
     def _release(self, now: float) -> None:
-        """End the hold unless it was extended. `now` is the timer's due time, since the clock may show a
-        little less.
+        """Resume compactions unless the hold was extended.
+
+        `now` is the timer's due time, because the loop's clock may be slightly behind it when the timer fires.
         """
         loop = asyncio.get_running_loop()
         if now < self._hold_until:
@@ -390,7 +392,7 @@ class Engine:
             loop.run_in_executor(None, self._set_holding, False).add_done_callback(self._released)
 
     def _released(self, done: "asyncio.Future[None]") -> None:
-        """Retry if compactions could not be resumed. Otherwise files would pile up until RocksDB delays writes."""
+        """Retry if resuming compactions has failed, so that files do not pile up until RocksDB delays writes."""
         if done.exception() is None:
             self._holds = False
         else:
@@ -407,7 +409,7 @@ class Engine:
         try:
             await self._clean_blobs()
             await in_thread(lambda: self._set(_MERGE_EAGERLY))
-            # RocksDB looks for something to merge only when there is a new file.
+            # Write and flush one row, since RocksDB looks for something to merge only when there is a new file.
             batch = self.batch()
             batch.put(schema.META_FORMAT, self.get(schema.META_FORMAT) or schema.pack_u64(schema.FORMAT_INITIAL))
             self.write(batch)
@@ -418,9 +420,9 @@ class Engine:
             await in_thread(lambda: self._set({name: _MERGE_NORMALLY[name] for name in _MERGE_EAGERLY}))
 
     async def merge_all(self, *, blobs: bool) -> None:
-        """Have RocksDB's threads move every file that is a second old to the last level, until `merge_normally`.
+        """Make RocksDB move every file older than a second to the last level, until `merge_normally` is called.
 
-        With `blobs`, they also rewrite blob files until none has garbage. RocksDB looks for such work only when its
+        With `blobs`, RocksDB also rewrites blob files until none has garbage. It looks for such work only when its
         files or options change, so call this again whenever it is idle.
         """
         if blobs:
@@ -458,8 +460,8 @@ class Engine:
     async def _clean_blobs(self) -> None:
         """Turn blob garbage collection on or off, as needed.
 
-        While it is on, each compaction copies a quarter of all large values, whether or not their files have garbage.
-        A file that holds only garbage is deleted without it.
+        While it is on, each compaction copies a quarter of all large values, whether or not their files have garbage. A
+        file that holds only garbage is deleted even while it is off.
         """
         async with self._setting_blobs:
             garbage = self._property("rocksdb.live-blob-file-garbage-size") or 0
@@ -474,9 +476,9 @@ class Engine:
             self._db.set_options(options)
 
     def checkpoint(self, path: Path) -> None:
-        """Make a database of everything written so far in the new folder `path`, which must be on the same disk.
+        """Create a copy of the database in the new folder `path`, which must be on the same disk.
 
-        It consists of hard links, so it takes no space. Flush just before. Raises StoreError.
+        The copy consists of hard links, so it takes no space. Call `flush` just before. Raises StoreError.
         """
         try:
             Checkpoint(self._db).create_checkpoint(str(path))
@@ -501,10 +503,10 @@ class Engine:
         self._close()
 
     def on_unused(self, call: Callable[[Callable[[], None]], None]) -> None:
-        """Run `call(close)` when nothing uses this object any more, neither a view nor a scan. It may be in any thread.
+        """Run `call(close)`, in any thread, once this engine is no longer referenced, even by a view or a scan.
 
-        `close` blocks, so `call` decides where to run it. Without this, Python would close the database at once, with
-        the GIL held.
+        `close` blocks, so `call` decides where to run it. Without this hook, Python would close the database as soon as
+        the last reference is gone, while holding the GIL.
         """
         weakref.finalize(self, call, self._close).atexit = False
 

@@ -20,15 +20,19 @@ from rocksdict import Rdict
 from kvstore.mvcc import schema
 from kvstore.mvcc.scans import LARGE
 
-WAITING_MAX: Final = 4096  # rows that wait for threads; beyond this the loop reads itself, which slows clients down
-APPLY_BYTES_MAX: Final = 64 << 20  # large values read per wait, since a txn may name gigabytes that it never reads
+# Rows queued for the threads; beyond this the event loop reads rows itself, which slows clients down
+WAITING_MAX: Final = 4096
+# The most bytes of large values that apply prefetches at once, since a txn may name gigabytes that it never reads.
+APPLY_BYTES_MAX: Final = 64 << 20
 SLOW_READ_SECONDS: Final = 0.0001
-_WAITED_SECONDS_MIN: Final = 0.02  # waiting less per second does not justify threads, which slow all reads down
-# A fast disk's waits are too short to delay other calls, and cost less than the threads unless they are very frequent.
+# The threads are used once the event loop waits this long per second for the disk. They slow all reads down.
+_WAITED_SECONDS_MIN: Final = 0.02
+# Waits shorter than _FAST_DISK_SECONDS count only with _FAST_DISK_WEIGHT. They are too short to delay other calls, and
+# cost less than the threads unless they are very frequent.
 _FAST_DISK_SECONDS: Final = 0.001
 _FAST_DISK_WEIGHT: Final = 0.1
 _BLOCKS_MIN: Final = 128  # the threads stay in use while they fetch this many blocks of 512 bytes per second (ten rows)
-_BLOCKS_A_ROW: Final = 2  # plus this many blocks per row that they read, which is one page for every fourth row
+_BLOCKS_A_ROW: Final = 2  # the first blocks of each row do not count towards _BLOCKS_MIN: one page per four rows
 _ACTIVE_SECONDS: Final = 2.0
 _THREADS: Final = 8
 _JOB_ROWS_MAX: Final = 32
@@ -42,13 +46,13 @@ def _usage() -> tuple[int, int]:
 
 
 def _fetched(before: tuple[int, int], after: tuple[int, int]) -> int:
-    """Return the blocks between two results of `_usage`. A page fault fetches program code, not rows."""
+    """Return the blocks fetched between two results of `_usage`, or 0 after a page fault, which fetches code."""
     return max(after[0] - before[0], 0) if after[1] == before[1] else 0
 
 
 @final
 class _Allowance:
-    """How many bytes of large values the threads of one wait may still read. A count lost in a race does no harm."""
+    """How many bytes of large values one prefetch may still read. Its threads may lose updates, which is harmless."""
 
     def __init__(self, bytes_max: float) -> None:
         self.bytes_left = bytes_max
@@ -61,9 +65,10 @@ class ColdReads:
         # Every write and every linearizable read waits for apply, so apply does not queue behind readers.
         self._for_apply = ThreadPoolExecutor(_THREADS, "cold-apply")
         self._for_readers = ThreadPoolExecutor(_THREADS, "cold-read")
-        self._waiting = 0  # how many rows of readers wait for the threads
+        self._waiting = 0  # how many rows are queued for the readers' threads
         self._usage = _usage()  # the event loop thread's usage after its last slow read
-        # In the second that ends at `_count_until`: how long the loop has waited, and what the threads have fetched.
+        # The counts of the second that ends at `_count_until`: the loop's time waiting, and the blocks that threads
+        # fetched.
         self._waited = 0.0
         self._blocks = 0
         self._count_until = 0.0
@@ -81,9 +86,7 @@ class ColdReads:
             self._count(seconds * (_FAST_DISK_WEIGHT if seconds < _FAST_DISK_SECONDS else 1), 0)
 
     def _count(self, waited: float, blocks: int) -> None:
-        """Add to this second's counts, and activate the threads if they are high. A count lost in a race is
-        harmless.
-        """
+        """Add to this second's counts, and activate the threads if they are high. Lost updates are harmless."""
         now = monotonic()
         if now >= self._count_until:
             self._waited, self._blocks, self._count_until = 0.0, 0, now + 1
@@ -93,7 +96,7 @@ class ColdReads:
             self._active_until = now + _ACTIVE_SECONDS
 
     def is_in_memory(self, row: bytes) -> bool:
-        """Whether RocksDB can read a row, and the large value that it may name, without any file."""
+        """Whether RocksDB can read a row, and the large value that it may point to, without reading a file."""
         may_exist, value = self._db.key_may_exist(row, fetch=True)
         if value is None:
             return not may_exist
@@ -105,7 +108,7 @@ class ColdReads:
         await self._warm(self._for_apply, [row for row in rows if not self.is_in_memory(row)], APPLY_BYTES_MAX)
 
     async def warm(self, rows: list[bytes]) -> None:
-        """Bring rows into the caches, with the large values that they name, unless too many are waiting."""
+        """Bring rows and the large values that they point to into the caches. Does nothing if the queue is full."""
         if self._waiting < WAITING_MAX:
             self._waiting += len(rows)
             try:

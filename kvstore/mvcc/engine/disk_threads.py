@@ -13,8 +13,8 @@ Rows = list[bytes | None]
 
 _THREADS: Final = 8
 _ROWS_A_THREAD: Final = 16
-_FROM_DISK_SECONDS: Final = 40e-6  # a slower row probably came from the disk; from memory it takes 3 to 10 us
-_GROWING: Final = 4  # files that may be growing: a table file and a blob file, for a flush and for a compaction
+_FROM_DISK_SECONDS: Final = 40e-6  # a row that takes longer probably came from the disk; memory takes 3 to 10 us
+_GROWING: Final = 4  # how many files can grow at once: a flush and a compaction each write a table and a blob file
 _BEGIN_WRITING: Final = 2  # SYNC_FILE_RANGE_WRITE
 _ALL: Final = ctypes.c_int64(0)
 _sync_file_range: Final = getattr(ctypes.CDLL(None), "sync_file_range", None)  # only Linux has it
@@ -49,7 +49,7 @@ class DiskThreads:
         """
         if _sync_file_range is None or (self._under_way is not None and not self._under_way.done()):
             return
-        with suppress(OSError):  # a file may be gone, and RocksDB reports a disk that fails
+        with suppress(OSError):  # a file may have been deleted; RocksDB itself reports a failing disk
             before, self._sizes = self._sizes, {name: (self._path / name).stat().st_size for name in self._newest()}
             grown = [self._path / name for name, size in self._sizes.items() if size > before.get(name, 0)]
             if grown:
@@ -59,7 +59,7 @@ class DiskThreads:
         """Return the names of the newest files. A large store has thousands, so they are listed only after a change."""
         changed = self._path.stat().st_mtime_ns
         if changed != self._listed:
-            # List here, because a thread would wait for the GIL after each name.
+            # List the folder on the event loop, because another thread would wait for the GIL after each name.
             names = sorted([name for name in os.listdir(self._path) if name.endswith((".sst", ".blob"))])
             self._listed, self._names = changed, sorted(names, key=lambda name: name.index("."))[-_GROWING:]
         return self._names

@@ -9,11 +9,11 @@ from rocksdict import BlockBasedOptions, DBCompressionType, IngestExternalFileOp
 
 from kvstore.mvcc.slices import in_thread
 
-NAME: Final = "incoming"  # in the store's directory, where RocksDB ignores it
+NAME: Final = "incoming"  # the file's name in the store's directory; RocksDB ignores this file
 
 
 def remove_table_file(directory: Path) -> None:
-    """Unlink the file. It must never be overwritten, since after a crash it may be a second link to a file in use."""
+    """Unlink the file. Never overwrite it: after a crash it may be a hard link to a file that RocksDB uses."""
     (directory / NAME).unlink(missing_ok=True)
 
 
@@ -45,7 +45,7 @@ class TableFile:
 
     async def finish(self) -> None:
         try:
-            await in_thread(self._sync)  # RocksDB would hold the GIL while it waits for the disk
+            await in_thread(self._sync)  # sync first, or RocksDB would hold the GIL during a long fsync
             self._writer.finish()
         except Exception as error:
             raise self._failed(error) from error

@@ -21,17 +21,17 @@ _STEP: Final = 64  # changes that are built between two checks of the time slice
 async def read_history(reader: EngineReader, request: ReadHistoryRequest) -> AsyncGenerator[list[Change], None]:
     """Yield changes in order, in non-empty lists that each fit into a message. The request's times are ignored.
 
-    The last revision is the reader's current one, even if the request names later ones.
+    Reading ends at the reader's current revision, even if the request names a later one.
     """
     last = min(request.to_revision if request.to_revision > 0 else reader.current_revision, reader.current_revision)
-    # Revision 1 is the empty store, so it means the same as 0: everything that is known.
+    # Revision 1 is the empty store, so starting there means the same as starting at 0: all retained history.
     first = schema.event_from(request.from_revision if request.from_revision > 1 else 0)
     end = schema.event_from(last + 1)
     if request.HasField("after"):
         first, end = _behind(request.after, first, end, backwards=request.backwards)
     records = Records(reader)
     left = request.limit
-    # A client that follows the writes reads a few revisions at a time, and must not be throttled like a long search.
+    # A client that tails the history reads a few revisions at a time, and must not be throttled like a long search.
     budget = reader.budget() if last - request.from_revision < _FEW else reader.background_budget()
     range_ = range_bounds(request.key, request.range_end)
     found = events_of(reader, *range_, first, end, backwards=request.backwards)
@@ -67,7 +67,7 @@ def change_of(records: Records, stored: StoredEvent) -> Change:
     change.event.ParseFromString(stored[1] + event_fields(ttl))
     if ttl is not None:
         change.ttl_changes.extend(dated_changes(records.reader, ttl))
-        if ttl.expired:  # the request that happened to remove the key did not cause its deletion
+        if ttl.expired:  # attribute an expiry to the user who set the TTL, not to the request that removed the key
             change.user, change.request_id = ttl.user, ""
     return change
 

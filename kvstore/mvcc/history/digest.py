@@ -23,8 +23,9 @@ async def digest(store: MvccStore, first: int, last: int) -> bytes:
     with await comparable_view(store) as view:
         check_known(store, first)
         budget = view.background_budget()
-        whole = schema.event_from(view.pruned.highest())  # retained events and all records sort after this row
-        # Pruning by prefix also deletes the records of entries whose changes are all pruned.
+        whole = schema.event_from(view.pruned.highest())  # rows from here on are never skipped as pruned
+        # With retention by prefix, an entry's record (author and time) is deleted once all its changes are pruned. So
+        # records are hashed only from the revision on at which no key is pruned.
         recorded = max(first, view.pruned.highest()) if store.feature_level >= schema.LEVEL_TRANSACTIONS else first
         for row_from, begin in ((schema.event_from, first), (schema.record_row, min(recorded, last + 1))):
             scan = view.scan(row_from(begin), row_from(last + 1))

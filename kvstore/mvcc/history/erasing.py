@@ -1,14 +1,14 @@
 """Removes erased values from the rows of the store. scrubbing.py then removes the old rows from its files.
 
 An erasure names a range of keys and a revision R. It covers every value of these keys that was overwritten or deleted
-at or before R, so it never changes a live key. The event of such a put stays, with an empty value and the flag
+at or before R, so it never changes a live key. The event that put such a value stays, with an empty value and the flag
 `erased`. So no revision is missing, and watches, subscriptions and `history verify` need not know about erasures.
 
-Applying an erasure only records it. Each member then rewrites the events by itself, in time slices. A row records the
-progress and is written with the events, so the work resumes after a crash, and in a snapshot on another member.
+Applying an erasure only records it. Each member then rewrites the events by itself, in time slices. The progress is
+stored in the same batch as the events, so the work resumes after a crash, or on a member that receives a snapshot.
 
-The pruner (pruning.py) may run at the same time. If it has deleted a key's newer versions, an older one may look like
-the key's value at R and is skipped here, but then the pruner deletes that one too.
+Pruning (pruning.py) may run at the same time. If it has deleted a key's newer versions, an older version may look like
+the key's value at R and is skipped here. That is harmless, because pruning deletes the older version too.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ def read_erasure(store: MvccStore, number: int) -> Erasure:
 
 
 async def comparable_view(store: MvccStore) -> ReadView:
-    """Return a view in which no erasure is half done, so that members with the same `erasures` have equal views."""
+    """Wait until no erasure is half done, and return a view. Members with equal `erasures` then have equal views."""
     while store.erased < store.erasures:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
     return store.view()

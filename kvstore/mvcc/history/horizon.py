@@ -4,12 +4,12 @@
                10 |---------+       +--------
                   ""      logs/   logs0          key
 
-Prefixes with their own maximum age cause the steps. What is pruned is stored as such steps and not by prefix, so it
-stays correct when the retention policy changes.
+A step is a range of keys with the same revision. Steps arise where a prefix has its own maximum age. How far the
+history is pruned is stored as steps and not by prefix, so that it stays correct when the retention policy changes.
 
-A topic with limits may begin later than its step, and even after the compact revision. That concerns only the readers
-of that one topic: a reader of more keys would lose the changes of all the others too. So the dropped messages
-never become a step of `MvccStore.horizon`. They are deleted up to `MvccStore.pruned`, and wider readers skip them.
+A topic with limits may begin later than its step, and even after the compact revision. That start applies only to
+reads of that one topic. If it were a step of `MvccStore.horizon`, a read of a wider range would lose the changes of all
+its other keys too. Instead, the topic's old messages are deleted up to `MvccStore.pruned`, and wider reads skip them.
 """
 
 from bisect import bisect_left, bisect_right
@@ -25,9 +25,10 @@ from kvstore.pb.command_pb2 import HistoryHorizon, TopicStart
 @final
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    keys: tuple[bytes, ...] = (b"",)  # where each step begins, in order
+    keys: tuple[bytes, ...] = (b"",)  # the first key of each step, in order; a step is a key range with one revision
     revisions: tuple[int, ...] = (0,)
-    topics: dict[bytes, int] = field(default_factory=dict, compare=False)  # where topics begin, by their prefix
+    # A topic's prefix -> its first retained revision
+    topics: dict[bytes, int] = field(default_factory=dict, compare=False)
 
     @staticmethod
     def of(steps: Iterable[tuple[bytes, int]]) -> "Horizon":
@@ -42,7 +43,7 @@ class Horizon:
 
     @staticmethod
     def of_prefixes(revisions: Mapping[bytes, int]) -> "Horizon":
-        """Each key has the revision of its longest prefix. One of the prefixes must be the empty one."""
+        """Build a horizon in which each key has the revision of its longest prefix. The empty prefix is required."""
         edges = {*revisions, *(schema.after(prefix) for prefix in revisions if prefix.strip(b"\xff"))}
         return Horizon.of((edge, revisions[max(filter(edge.startswith, revisions), key=len)]) for edge in edges)
 
@@ -76,11 +77,15 @@ class Horizon:
 
     def raised(self, other: "Horizon") -> "Horizon":
         steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
-        starts = sorted([*self.topics.items(), *other.topics.items()])  # the later start of a topic comes last
+        # sorted, so that a topic's later start wins in the dict
+        starts = sorted([*self.topics.items(), *other.topics.items()])
         return Horizon(steps.keys, steps.revisions, {topic: at for topic, at in starts if at > steps.at(topic)})
 
     def held(self, holds: Sequence[tuple[int, bytes, bytes | None]]) -> "Horizon":
-        """Lower each step to the lowest hold that overlaps it. A hold is (revision, low key, high key or None)."""
+        """Lower each step to the lowest revision that is held for any of its keys.
+
+        Each hold is (revision to retain, low key, high key or None).
+        """
         revisions = list(self.revisions)
         for revision, low, high in holds:
             for step in self._steps(low, high):

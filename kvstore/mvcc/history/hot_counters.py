@@ -17,19 +17,19 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 SPARED_PARTS: Final = 16  # the other keys' older history may exceed the size limit by 1/SPARED_PARTS of it
 SAMPLES: Final = 256
-HOT_SAMPLES: Final = 6  # a key or prefix with this many samples is hot
-STEPS_MAX: Final = 1024  # steps of the horizon, which is written at every pruning
+HOT_SAMPLES: Final = 6  # a key or prefix that occurs in this many samples is hot
+STEPS_MAX: Final = 1024  # the most steps that the horizon (horizon.py) may have, since every pruning rewrites it
 PREFIX_BYTES_MAX: Final = 256
 _PART: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # a segment of a key, with the separators that follow it
 
 
 def counter_horizon(store: MvccStore, limit: int) -> Horizon:
-    """If most revisions write numbers, return a horizon that prunes only their keys, as far as the limit would."""
+    """If most revisions write counters, return a horizon that prunes only the counters, as far as `limit` requires."""
     if not limit or store.feature_level < schema.LEVEL_TRANSACTIONS or len(store.horizon.keys) > STEPS_MAX:
         return Horizon()
     first = due_revision(store, HistoryBudget(bytes=limit), 0)
-    # A small limit leaves too few revisions after `first`. Samples are scattered, since regular intervals would miss
-    # counters that alternate.
+    # Start sampling a little before `first`, since a small limit leaves too few revisions after it. Samples are
+    # pseudo-random, since regular intervals would miss counters that are written in turn.
     low = first_with(store, written_at(store, first) - MARK_BYTES, first)
     keys: Counter[bytes] = Counter()
     for sample in range(SAMPLES if first else 0):
@@ -45,7 +45,7 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
 
 
 def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
-    """Return the longest prefixes with enough samples. Trailing digits are cut, so that ids and times add no steps."""
+    """Return the longest prefixes with enough samples. Trailing digits are cut, so that ids share one prefix."""
     hot: list[bytes] = []
     while prefix := max(samples, key=len, default=b""):
         count, stem = samples.pop(prefix), prefix.rstrip(b"0123456789")
@@ -54,5 +54,6 @@ def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
         elif count >= HOT_SAMPLES:
             hot.append(prefix)
         else:
-            samples[b"".join(_PART.findall(prefix)[:-2])] += count  # the last match is empty
+            # Drop the last segment and findall's final empty match
+            samples[b"".join(_PART.findall(prefix)[:-2])] += count
     return hot

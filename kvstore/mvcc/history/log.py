@@ -1,11 +1,11 @@
-"""The events of a range of keys between two revisions, in either direction.
+"""Reads the events of a range of keys between two revisions, in either direction.
 
-The log has them in order of revisions, so finding those of a few keys there means reading those of all others. Rows of
-`versions` lead from a key to its events. So events are found by these rows if they are few, and otherwise, or where an
-earlier version has removed such rows, they are read from the log.
+The event log (the rows of `events`) is ordered by revision, so finding the events of a few keys there means reading
+those of all other keys too. The rows of `versions` are an index from a key to its events. That index is used if the
+keys have few versions. The log is scanned if they have many, or where an earlier release has deleted the index rows.
 
-Reading much of the log takes half a core at most, as compaction does: it can last for minutes, and others want to read
-and write meanwhile. Nothing is held between two lists: no view, and no iterator that would keep old files in use.
+A long scan of the log is throttled to half a core, like compaction, because it can last for minutes while other clients
+read and write. No view or iterator stays open between two yielded lists, since it would keep old files in use.
 """
 
 from collections.abc import AsyncGenerator
@@ -23,7 +23,8 @@ StoredEvent = tuple[bytes, bytes]  # the row key (the event's offset) and the en
 INDEXED_MAX: Final = 10_000  # the most rows of `versions` that a lookup examines, which takes 5 ms
 LIST_EVENTS: Final = 1024
 LIST_BYTES: Final = 512 << 10
-_FEW: Final = 100  # up to this many revisions are always read from the log, since the index would cost more
+# Up to this many revisions are always read from the log, since a lookup in `versions` would cost more
+_FEW: Final = 100
 _CHUNK: Final = 256
 _SHORT: Final = 40  # chunks of the log that are read before throttling begins, which takes 15 ms
 
@@ -39,8 +40,8 @@ async def events_of(
 ) -> AsyncGenerator[list[StoredEvent], None]:
     """Yield the events on the keys [low, high) whose rows are in [first, end), in non-empty lists of limited size.
 
-    If `first` is `event_from(0)`, reading starts where all these keys have a history. Raises KvError if some of the
-    events are pruned. Messages that a topic's limits have pruned are skipped.
+    If `first` is `event_from(0)`, reading starts at the oldest revision that is retained for all these keys. Raises
+    KvError if some of the events are pruned, except that messages pruned by a topic's limits are skipped.
     """
     first = _known(reader, low, high, first)
     middle = min(max(first, schema.event_from(reader.indexed_revision)), end)
@@ -89,7 +90,7 @@ async def indexed_rows(
         chunks.append(rows)
         await budget.pause_if_spent()
     found: list[bytes] = []
-    for rows in chunks:  # decode only after the scan, which is usually abandoned for a busy range
+    for rows in chunks:  # decode only after the scan, since a scan of a busy range usually gives up above
         found += [schema.event_row(*schema.split_version(row)[1:]) for row in rows]
         await budget.pause_if_spent()
     return sorted(row for row in found if first <= row < end)

@@ -1,19 +1,20 @@
 """Deletes pruned history in the background. This is the store's physical compaction.
 
-Compact(C) only changes a number, and so does pruning the history before a revision F, which is at most C (retention.py
-decides on F). This module deletes the rows, in time slices. It keeps all that a query at or after F needs: every change
-since F, and each key's newest change before F if that is a put. Only keys that have changed since the last run can have
-rows to delete, and the events since then name these keys. So the work depends on the number of changes, not of keys. If
-prefixes have their own maximum ages, F differs by key (horizon.py), and keys with the same revisions to cover are
-handled together. If the changes are many for the size of the store, it is cheaper to sweep all rows of `versions`: that
-needs no seek for each key, and reads no values.
+Compact(C) only changes a number. So does pruning the history before a revision F, which is at most C (retention.py
+chooses F). This module then deletes the rows, in time slices. It keeps all that a query at or after F needs: every
+change since F, and each key's newest change before F if that is a put.
 
-A row records the progress. It is written together with the deletions, so a crash costs one slice at most, or the reads
-of one sweep. Nothing that clients or other members can see depends on it.
+Only keys that have changed since the last run can have rows to delete, and the events since then name these keys. So
+the work depends on the number of changes, not of keys. If there are many changes relative to the size of the store, it
+is cheaper to sweep all rows of `versions`: a sweep needs no seek for each key, and reads no values. If prefixes have
+their own maximum ages, F differs by key (horizon.py). Keys that need the same revisions pruned are handled together.
 
-Earlier versions deleted the rows of `versions` up to C and kept all events. In a store that such a version has used,
-these rows are first rebuilt from the events, newest first (`_index`). The progress of that is kept in the row that the
-earlier versions know, so if one of them opens the store in between, it deletes the rows again from there on.
+The progress is stored in the same batch as the deletions, so a crash loses at most one slice, or the reads of one
+sweep. Nothing that clients or other members can see depends on the progress.
+
+Earlier releases deleted the rows of `versions` up to C and kept all events. In a store that such a release has used,
+these rows are first rebuilt from the events, newest first (`_index`). The rebuild keeps its progress in the row that
+those releases read. So if one of them opens the store in between, it deletes the rebuilt rows again.
 
 After MvccStore.swap, the run restarts from the progress of the new state.
 """
@@ -41,12 +42,12 @@ from kvstore.pb.kv_pb2 import KeyValue
 _EVENTS: Final = 128  # events that are read in one step
 _VERSIONS: Final = 256
 _BATCH_BYTES: Final = 32 << 10
-_HANDLED_MAX: Final = 50_000  # keys that are remembered as handled, which take a few MB
-_SWEPT_ROWS_MAX: Final = 32  # with more stored rows per pruned revision, following the events is cheaper than a sweep
+_HANDLED_MAX: Final = 50_000  # the most keys that are remembered as already pruned; they take a few MB
+_SWEPT_ROWS_MAX: Final = 32  # with more stored rows per pruned revision, reading the events is cheaper than a sweep
 
 
 class _Swapped(Exception):
-    """The store has been swapped, so the run is removing rows from a database that is no longer in use."""
+    """A snapshot has replaced the state, so the run is deleting rows from a database that is no longer in use."""
 
 
 @final
@@ -57,7 +58,7 @@ class Compactor:
         self._store = store
         self.running = False
         self.removed = 0  # changes deleted since the process started
-        self._kept = b""  # the key and revision of the last put that stays
+        self._kept = b""  # the key and revision of the last put that was found and must not be deleted
         self.reload()
         store.on_swap.append(self.reload)
 
@@ -98,7 +99,7 @@ class Compactor:
             self.running = False
 
     async def _index(self) -> None:
-        """Write again the rows of `versions` that an earlier version has removed, and the marks of live.py."""
+        """Rebuild the rows of `versions` that an earlier release has deleted, and the size marks of live.py."""
         store, engine, budget = self._store, self._store.engine, self._store.background_budget()
         end, written = schema.event_from(store.compacted_revision + 1), store.live.base_written
         while rows := store.scan_back(schema.event_from(0), end).rows(_EVENTS):
@@ -124,13 +125,13 @@ class Compactor:
         for begin, target in sorted({(done, due) for _, done, due in steps if done < due}):
             if store.feature_level >= schema.LEVEL_TRANSACTIONS:
                 await self._remove_records(engine, max(begin, checked), target, budget)
-                checked = max(checked, target)  # the intervals overlap, and records belong to all keys
+                checked = max(checked, target)  # a record covers all keys, so overlapping intervals need one check
             goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
             await self._reach(engine, goal, begin, target, budget)
 
     async def _reach(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
-        """Prune the keys of `goal` from `begin` up to `target`. Only keys with events in [begin, target] have work."""
-        # Each topic with limits has its own interval, so following the events would read them once for each topic.
+        """Prune the keys of `goal` from revision `begin` up to `target`, if they changed in these revisions."""
+        # Topics are swept: each has its own interval of revisions, so the events would be read once for each topic.
         only_topics = all(topic_prefix(key) for key in goal.keys if goal.at(key))
         if only_topics or engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX:
             await self._sweep(engine, goal, target, budget)
@@ -144,19 +145,23 @@ class Compactor:
         await self._save_progress(engine, batch, reached, budget)
 
     async def _remove_records(self, engine: Engine, first: int, end: int, budget: Budget) -> None:
-        """Delete the records in [first, end) whose changes are all pruned, or a busy prefix would leave them behind."""
+        """Delete the records (author and time) of the entries in [first, end) whose changes are all pruned.
+
+        Without this, a busy prefix with a short retention would leave its records behind.
+        """
         store, horizon = self._store, self._store.pruned
         while first < end and (rows := engine.scan(schema.record_row(first), schema.record_row(end)).rows(_EVENTS)):
             lasts = [schema.unpack_u64(row[1:]) for row, _ in rows]
             origins = EntryRecord.FromString(rows[0][1]).origins
             first = origins[0].revision if origins else lasts[0]
-            # Keep the records of the horizon's own revisions, whose times say where each history begins.
+            # Keep the record of each revision in the horizon, since it has the time at which those keys' history
+            # begins.
             kept = {bisect_left(lasts, revision) for revision in horizon.revisions if revision >= first}
             async for revision, _ in retained(store, horizon, first, lasts[-1] + 1, budget):
                 kept.add(bisect_left(lasts, revision))
             batch = engine.batch()
             for at, (row, record) in enumerate(rows):
-                # A record without origins marks a restore
+                # A record without origins marks a restore from a snapshot file, and is kept.
                 if at not in kept and EntryRecord.FromString(record).origins:
                     batch.delete(row)
             await self._save_progress(engine, batch, self._done, budget)
@@ -180,7 +185,7 @@ class Compactor:
             for _, event in rows:
                 if (key := event_key(event)) in handled or not goal.at(key) or _creates(event):
                     continue
-                # The scan ends with the key: after it there may be many deleted rows, which RocksDB would search.
+                # Bound the scan to this key's versions, or RocksDB might step over many deleted rows after them.
                 versions = store.scan(schema.version_from(key, target), schema.version_end(schema.version_prefix(key)))
                 batch = await self._remove(engine, versions, target, batch, budget)
                 handled.add(key)
@@ -193,12 +198,12 @@ class Compactor:
     ) -> WriteBatch:
         """Add the removals for the keys of a scan of `versions` to the batch. Returns the batch to use next."""
         at_target = schema.pack_u64(schema.REVISION_MAX - target)
-        # A key's newest deletion is removed last. Otherwise a remaining older version would become the newest, or after
-        # a crash no event would lead to it (`_creates`).
+        # A key's newest deletion is removed last. If it went first, an older version would become the key's newest, or
+        # a crash would leave that version with no event that leads to it (`_creates`).
         prefix = deletion = b""
         while rows := versions.rows(_VERSIONS):
             for row, mark in rows:
-                if row[-12:-4] < at_target:  # a later revision
+                if row[-12:-4] < at_target:  # this version is newer than `target`
                     continue
                 if row[:-12] != prefix:  # the key's newest change up to `target`
                     if deletion:
@@ -223,7 +228,8 @@ class Compactor:
         if revision < target:
             batch.delete(version)
             batch.delete(schema.event_row(revision, sub))
-            if self._store.has_ttl_records() and version[:-4] != self._kept:  # one txn may delete and put a key
+            # Keep the TTL record if a kept put shares it: one txn may delete and put a key.
+            if self._store.has_ttl_records() and version[:-4] != self._kept:
                 batch.delete(schema.ttl_record_row(revision, schema.version_user_key(prefix)))
             self.removed += 1
 
@@ -233,7 +239,7 @@ class Compactor:
             batch.put(schema.META_HORIZON, done.encode().SerializeToString())
         await self._write(engine, batch, schema.META_PRUNED, min(done.revisions), budget)
         if engine is not self._store.engine:
-            raise _Swapped  # the store was swapped during the pause after the write
+            raise _Swapped  # a snapshot replaced the state during the pause after the write
         self._done = done
         await fail_async("compactAfterBatch")
         await budget.pause_if_spent()
@@ -248,5 +254,5 @@ class Compactor:
 
 
 def _creates(event: bytes) -> bool:
-    """Whether the event created the key. Then the only older version can be a deletion, whose own event handles it."""
+    """Whether the event created the key. If so, the previous version is a deletion, whose own event gets it pruned."""
     return not is_delete(event) and KeyValue.FromString(event_kv(event)).version == 1

@@ -1,7 +1,8 @@
 """Who made a revision and when, and which revision was the newest at a given time.
 
-A record covers all revisions of its log entry and is stored under the last of them. So the record of a revision is the
-first one at or after it, and a scan in either direction reads each record once.
+Each log entry that changes keys has a record: the entry's time, and an origin (member, user and request) for each of
+its revisions. The record is stored under the entry's last revision. So the record of a revision is the first one at or
+after it, and a scan in either direction reads each record once.
 
 If the cluster was restored from a snapshot file, one record without origins covers everything in that file. The authors
 and times of these revisions are unknown, and only the changes that the file had kept are available.
@@ -28,7 +29,7 @@ class Records:
     def __init__(self, reader: EngineReader) -> None:
         self.reader = reader
         self._corrections = read_corrections(reader)
-        self._first = 0  # the revisions that `_record` covers
+        self._first = 0  # `_record` covers the revisions from `_first` to `_last`
         self._last = -1
         self._record = EntryRecord()
         self._origins: Sequence[Origin] = ()
@@ -129,7 +130,7 @@ def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:
     """Return the error for pruned history. `first` is where these keys' history begins, if later than the rest."""
     first = max(first, reader.first_revision)
     whose = "the history" if first == reader.first_revision else "the history of some of these keys"
-    made = _moment(time_of(reader, first) + 999_999_999)  # rounded up, so that the time shown is retained
+    made = _moment(time_of(reader, first) + 999_999_999)  # round up, so that a query for the time shown succeeds
     return KvError(Code.OUT_OF_RANGE, f"{whose} begins at revision {first}, made {made}: {what} has been pruned")
 
 

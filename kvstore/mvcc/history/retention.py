@@ -1,8 +1,9 @@
 """The retention policy: how large the history is, and how much of it must be pruned. pruning.py deletes the rows.
 
-The history's size is what was written between its first revision and the compact revision; the quota counts everything
-later. The marks of live.py say how much had been written at a revision. So space that RocksDB has not yet reclaimed
-never counts, and no events have to be read. If some keys are pruned further than others, size.py measures instead.
+The history's size is the bytes written between its first revision and the compact revision; the quota counts everything
+later. The size marks of live.py record how many bytes had been written by a revision. So space that RocksDB has not yet
+reclaimed never counts, and no events have to be read. If some keys are pruned further than others, these marks do not
+suffice, and size.py measures the history instead.
 """
 
 from bisect import bisect_left
@@ -48,13 +49,13 @@ def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
 
 
 def first_with(store: MvccStore, written: int, last: int) -> int:
-    """Return the first retained revision by which this much had been written, or `last` if that is earlier."""
+    """Return the first retained revision by which `written` bytes had been written, but at most `last`."""
     first = store.first_revision
     return first + bisect_left(range(first, last), written, key=partial(written_at, store))
 
 
 def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
-    """Return how far `due` may be lowered for subscriptions, if that may keep `extra_bytes` more history."""
+    """Return the lowest horizon that subscriptions may hold pruning back to: `extra_bytes` of history before `due`."""
     if not extra_bytes:
         return due
     floor = cache(lambda revision: first_with(store, written_at(store, revision) - extra_bytes, revision))
@@ -62,7 +63,7 @@ def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
 
 
 def held_bytes(store: MvccStore, due: Horizon) -> int:
-    """Return how much history is retained beyond `due`, for the keys where that is the most."""
+    """Return the bytes of history that are kept although `due` would prune them, for the range that keeps most."""
     steps = due.beside(store.horizon)
     return max([0, *[written_at(store, wanted) - written_at(store, first) for _, wanted, first in steps]])
 
@@ -80,7 +81,7 @@ def _aged(store: MvccStore, seconds: int, first: int, now: int) -> int:
     age = seconds * SECOND_NS
     if store.compact_revision > max(first, 1) and time_of(store, max(first, 2)) < now - age - age // SLACK:
         newest = newest_at(store, now - age)
-        # Changes from a snapshot file have no time. They are known to be old only once a later change is.
+        # Changes restored from a snapshot file have no time, so they are pruned only once a later change is too old.
         if time_of(store, newest):
             return max(first, min(newest, store.compact_revision))
     return first

@@ -1,7 +1,8 @@
 """The size of a history in which some keys are pruned further than others.
 
-The marks of live.py say what was written, not what is left of it. So the revisions up to the horizon's highest step
-are measured by reading them. The sizes stay in memory, and a part is read again only when a step has moved over it.
+The size marks of live.py record what was written, not what pruning has left of it. So the revisions in which some keys
+are pruned are measured by reading their events. The sizes are cached in parts of consecutive revisions, and a part is
+read again only after more of it has been pruned.
 """
 
 from collections.abc import AsyncGenerator
@@ -15,7 +16,7 @@ from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 
-CHANGE_BYTES: Final = 64  # added to a change's event and key, for its row keys and its share of a record
+CHANGE_BYTES: Final = 64  # added to the size of each change, for its row keys and its share of the entry's record
 _ROWS: Final = 128  # rows that are read in one step
 
 
@@ -44,12 +45,12 @@ class HistorySize:
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         self._horizon = Horizon()
-        self._parts: list[_Part] = []  # from the horizon's lowest revision to its highest
+        self._parts: list[_Part] = []  # sizes of the revisions from the horizon's lowest to its highest
 
     @property
     def bytes(self) -> int:
-        """The size of the compacted history, if it began at the horizon that was measured last."""
-        # Later revisions count from the next mark on, since the previous mark would include pruned changes.
+        """The size of the history before the compact revision, when pruned to the horizon that was measured last."""
+        # Revisions after the horizon count from the next size mark on; the previous mark would include pruned changes.
         store = self._store
         before = written_at(store, self._horizon.highest() - 1)
         marked = written_at(store, first_with(store, before + 1, store.compact_revision))
@@ -84,7 +85,7 @@ class HistorySize:
 
 
 def _append(parts: list[_Part], part: _Part) -> None:
-    """Merge small parts, and never split a revision."""
+    """Append a part, or merge it into the last one if both are small. A revision is never split between parts."""
     if parts and (part.first == part.end or parts[-1].size + part.size <= MARK_BYTES):
         parts[-1] = _Part(parts[-1].first, part.end, parts[-1].size + part.size)
     elif part.first < part.end:

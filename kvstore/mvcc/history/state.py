@@ -1,12 +1,11 @@
 """The keys of a range as they were at a revision, and how two revisions differ, also before the compact revision.
 
-A state is a walk over the rows of `versions`, like a Range at an old revision. For a difference, the events between the
-two revisions name the keys that changed, and `versions` has what they were before and after.
+The keys at a revision are read from `versions`, as for a Range at an old revision. For a difference, the events between
+the two revisions name the keys that changed, and `versions` gives their values before and after. To limit memory, one
+pass handles at most KEYS_MAX changed keys, the first ones in key order. The next pass reads the same events again.
 
-Memory is limited: at most KEYS_MAX changed keys are looked at together, the first ones in key order. Then the same
-events are read again for the next ones.
-
-The generators leave all reading to functions that return, so that a slow client keeps no files in use (see `ReadView`).
+The generators read only through plain functions, so they hold no scan while they yield. A slow client therefore keeps
+no files in use (see `ReadView`).
 """
 
 import asyncio
@@ -57,7 +56,7 @@ async def _some_kvs(store: MvccStore, low: bytes, high: bytes | None, revision: 
     size = 0
     with await _known_view(store, low, high, revision) as view:
         source, budget = source_of(view, low, high, revision), view.budget()
-        is_partial = revision < view.pruned.highest(low, high)  # a topic in the range has dropped its messages
+        is_partial = revision < view.pruned.highest(low, high)  # a topic's limits have pruned part of the range
         while not source.ended and size < LIST_BYTES and len(found) < LIST_EVENTS:
             kvs = source.kvs(_STEP)
             if is_partial:
@@ -111,9 +110,9 @@ async def _take_differences(view: ReadView, keys: list[bytes], old: int, new: in
 async def _changed(
     store: MvccStore, low: bytes, high: bytes | None, old: int, new: int
 ) -> tuple[list[bytes], bytes | None]:
-    """Return the sorted keys of [low, high) that changed in the revisions (old, new], and the bound that they reach.
+    """Return the sorted keys of [low, high) that changed in the revisions (old, new], and the end of the range covered.
 
-    The bound is `high`, unless there are more than KEYS_MAX such keys.
+    That end is `high`, unless more than KEYS_MAX keys changed.
     """
     keys: list[bytes] = []
     known: set[bytes] = set()

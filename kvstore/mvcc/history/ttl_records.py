@@ -9,16 +9,16 @@ from kvstore.pb.kv_pb2 import Event, KeyValue
 
 
 def record_of(reader: EngineReader, revision: int, event: bytes) -> TtlRecord | None:
-    """Return the record of a stored event, or None if no TTL concerns the event."""
+    """Return the TTL record of a stored event, or None if no TTL concerns the event."""
     row = reader.get(schema.ttl_record_row(revision, event_key(event))) if reader.has_ttl_records() else None
     if row is None:
         return None
     record = TtlRecord.FromString(row)
-    return record if record.expired == is_delete(event) else None  # one txn may put and delete a key
+    return record if record.expired == is_delete(event) else None  # a txn's put and delete of a key share the row
 
 
 def event_fields(record: TtlRecord | None) -> bytes:
-    """Encode the fields that kvstore adds to etcd's Event. Unlike the rest of a record, they never change."""
+    """Encode the fields that kvstore adds to etcd's Event. Unlike the rest of a TTL record, they never change."""
     if record is None:
         return b""
     return Event(expired=record.expired, ttl_ms=record.ttl_ms, ttl_user=record.user).SerializeToString()
@@ -34,13 +34,14 @@ def dated_changes(reader: EngineReader, record: TtlRecord) -> list[TtlChange]:
 def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | None:
     """Return the TTL that was last set for `kv`, in milliseconds: 0 if it had none, and None if that is unknown.
 
-    Changes count if they were made before the revision after `revision`, and not after `time` unless that is 0.
+    A change of the TTL counts if the store was at `revision` or earlier when it was made. If `time` is not 0, the
+    change must also be no later than `time`.
     """
     record = TtlRecord.FromString(store.get(schema.ttl_record_row(kv.mod_revision, kv.key)) or b"")
     for change in reversed(dated_changes(store, record)):
         if change.revision <= revision and (not time or change.time <= time):
             return change.ttl_ms
     unrecorded = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
-    if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= unrecorded:  # lower levels have no TTLs
+    if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= unrecorded:  # no TTLs exist before LEVEL_WRITES
         return None
     return record.ttl_ms

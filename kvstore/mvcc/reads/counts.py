@@ -4,11 +4,11 @@
                            + the numbers of the blocks in between
                            + the keys from the end of the last block to high, walked
 
-Every count of many keys notes how many it passed, block by block (`walked`); a page of a listing is such a count, since
-the response says how many keys there are. From then on every commit updates the numbers in the step in which it becomes
-visible, so they are always those of the current state, for the interval that was walked. Changes of `latest` that are
-not made key by key (a big delete, a large revoke, a swap of the state) discard the blocks that they touch, and the next
-long count there begins anew.
+A *walk* is a scan that counts keys. A page of a listing needs one too, since its response has the number of all keys.
+A long walk caches its result in *blocks*, which are runs of adjacent keys with one count each (`walked`). From then on,
+each commit updates these counts as it becomes visible, so they always match the current state. Changes of `latest` that
+are not made key by key (a big delete, a large revoke, an installed snapshot) discard the blocks that they touch. The
+next long count there walks again.
 
 This is only a cache: without it, counts take longer. All bounds are keys of rows.
 """
@@ -19,10 +19,11 @@ from typing import Final, final
 
 from kvstore.mvcc.engine import Engine
 
-WALKED_MIN: Final = 5_000  # counts of fewer keys are not cached, since walking them is fast enough
-COUNTS_MAX: Final = 8  # intervals whose counts are cached
-BLOCK_MAX: Final = 2048  # keys; a larger block is split
-WAITING_MAX: Final = 10_000  # a walk's counts are discarded if more keys change during it; adding these takes 5 ms
+WALKED_MIN: Final = 5_000  # fewer keys than this are quick to count, so their counts are not cached
+COUNTS_MAX: Final = 8  # the most intervals whose counts are cached
+BLOCK_MAX: Final = 2048  # the most keys in a block, which is a run of adjacent keys with one cached count
+# A walk's counts are discarded if more keys than this change during the walk. Applying this many changes takes 5 ms.
+WAITING_MAX: Final = 10_000
 _CHUNK: Final = 256
 
 
@@ -35,12 +36,12 @@ class KeyCounts:
         self.high = high
         self._lows: list[bytes] = [low]  # where each block begins
         self._counts: list[int] = [0]
-        self._waiting: list[tuple[bytes, int]] | None = []  # during the walk: the changes committed since it began
+        self._waiting: list[tuple[bytes, int]] | None = []  # changes committed during the walk; None after it
         self._large: set[bytes] = set()  # the first rows of the blocks that must be split
         self.dropped = False
 
     def walked(self, rows: list[bytes]) -> None:
-        """Count rows that the walk has passed. They must come in order and without a gap."""
+        """Count rows that the walk (the scan that fills this cache) has read. They must be consecutive and in order."""
         if self._counts[-1]:
             self._lows.append(rows[0])
             self._counts.append(0)
@@ -51,7 +52,7 @@ class KeyCounts:
         self._ended(self, passed)
 
     def use(self) -> None:
-        """Bring the numbers of a finished walk up to date. From now on they are those of the current state."""
+        """Apply the changes that were committed during the walk, so that the counts match the current state."""
         waiting, self._waiting = self._waiting or [], None
         for row, change in waiting:
             self._add(row, change)

@@ -1,7 +1,7 @@
-"""Has threads fetch the values that a long range will read next, while rows come from the disk (cold_reads.py).
+"""Prefetches in threads the values that a long range will read next, if rows are coming from the disk.
 
 An iterator reads neighbouring rows, but large values and those of past revisions are scattered over the events, and
-each of them may take a read of the disk.
+each of them may take a read of the disk. The threads are those of cold_reads.py.
 """
 
 from typing import Final, final

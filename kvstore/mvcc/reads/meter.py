@@ -8,14 +8,15 @@ from kvstore.common.memory_budget import Reservation, ResponseBudget
 from kvstore.errors import REQUEST_CANCELED, KvError
 
 _KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
-_STREAMED_COPIES: Final = 5  # copies of a part: read, parsed, in the response, encoded, and the next part
+# A streamed part is in memory as read, parsed, in the response and encoded, along with the next part
+_STREAMED_COPIES: Final = 5
 
 T = TypeVar("T")
 
 
 @final
 class Allowance:
-    """How many keys and bytes a series of requests may still examine. Each one uses up a share of its own first."""
+    """How many keys and bytes a series of requests may still examine. Each request first uses its own share."""
 
     __slots__ = ("_common", "_error", "_share", "keys", "size")
 

@@ -1,15 +1,15 @@
 """PageCounts: how many keys are left after the pages that were read last.
 
-Every page of a listing says how many keys there are from its first one on. At a past revision, counting them means
-scanning them all, so a listing would take a time that grows with the square of its length. But a past revision never
-changes, and the page before has the answer. This is only a cache.
+Every page of a listing reports the number of keys from its first key to the end of the range. At a past revision,
+counting means scanning these keys, so a listing would take quadratic time. But a past revision never changes, so the
+count follows from that of the previous page. This is only a cache.
 """
 
 from collections import deque
 from typing import Final, NamedTuple, final
 
 PAGES_MAX: Final = 64
-_KEYS_BYTES_MAX: Final = 4096  # the total size of the three keys in a PageEnd
+_KEYS_BYTES_MAX: Final = 4096  # a PageEnd is not cached if its three keys together are larger
 
 
 class PageEnd(NamedTuple):
@@ -30,7 +30,7 @@ class PageCounts:
             self._ends.appendleft(end)
 
     def count(self, revision: int, low: bytes, high: bytes | None) -> int | None:
-        """Return the number of keys in [low, high) at the revision, if that interval continues a page."""
+        """Return the number of keys in [low, high) at the revision, or None unless a cached page ends just before."""
         for end in self._ends:
             if end.revision == revision and end.high == high and end.last_key < low <= end.next_key:
                 return end.left

@@ -30,11 +30,12 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
 
 _CHUNK: Final = 256
-_CHUNK_BYTES: Final = 256 << 10  # values that are read in one step
-_PART_BYTES: Final = 64 << 10  # one part of a response; small, so that the allocator reuses the KeyValues' memory
+_CHUNK_BYTES: Final = 256 << 10  # the bytes of values that are read in one step
+# The size of one part of a response; small, so that the allocator reuses the KeyValues' memory
+_PART_BYTES: Final = 64 << 10
 _SORT_RUN: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
-_PRUNE_BYTES: Final = 4 << 20  # a range with a limit discards keys beyond that limit after reading this much
-_SEEK_ROWS: Final = 32  # the least cost of a step over old versions, in rows
+_PRUNE_BYTES: Final = 4 << 20  # each time a range has read this much, it discards the keys beyond its limit
+_SEEK_ROWS: Final = 32  # each step over old versions is charged this many extra rows
 SMALL_ROWS: Final = 128
 
 
@@ -116,7 +117,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     # A target without an order means ascending. Ascending by key needs no sorting.
     sorts = bool(descending or request.sort_target)
     limit = max(request.limit, 0)
-    # As at etcd (rangeLimit), without an order the limit takes the first keys, and then only these are sorted.
+    # As in etcd (rangeLimit), a sort target without an order sorts only the first keys up to the limit.
     everything = filtered or not limit or (sorts and request.sort_order != RangeRequest.NONE)
     fetch_max = 0 if everything else limit + 1
     source, known = await _open(reader, request, request.count_only or fetch_max > 0, budget)
@@ -148,7 +149,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     if known is None:
         known = count + await count_rest(source, meter, budget)
     else:
-        meter.examine(max(0, known - count), 0)  # charge as apply does, which has no cached counts and walks these keys
+        meter.examine(max(0, known - count), 0)  # charge for the unread keys too, as apply does, which must scan them
     if sorts:
         kvs = await _sorted(kvs, request.sort_target, descending, limit + 1 if limit else None, budget)
     elif len(kvs) == fetch_max > 0 and not isinstance(source, Unexpired):
@@ -174,13 +175,13 @@ def _note_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: i
 async def count_keys(store: MvccStore) -> int:
     """Count all keys. The store counts in time slices, so that other requests can run, and caches the result."""
     with store.view() as view:
-        # With a revision, keys are not examined for their TTLs.
+        # Naming a revision skips the check of each key's TTL.
         request = RangeRequest(key=b"\0", range_end=b"\0", count_only=True, revision=view.current_revision)
         return (await range_(view, request)).count
 
 
 async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> list[bytes]:
-    """Encode a RangeResponse in slices, as parts that follow each other. This empties `result.kvs`."""
+    """Encode a RangeResponse in time slices, as parts to be concatenated. This empties `result.kvs`."""
     parts: list[bytes] = []
     kvs: list[bytes] = []
     size = 0
@@ -307,10 +308,10 @@ def _drain(run: list[tuple[Any, bytes]]) -> Iterator[tuple[Any, bytes]]:
 
 
 class Source(ABC):
-    """Gives the KeyValues of a range in key order, in short steps. A step may give nothing before the end."""
+    """Returns the KeyValues of a range in key order, in short steps. An empty step does not mean `ended`."""
 
     ended = False
-    passed_over = 0  # rows that the last step read besides those of its keys
+    passed_over = 0  # how many rows the last step read and skipped
     counted_bytes = 0  # the size of the values that the last `count` had to read
 
     @abstractmethod
@@ -319,7 +320,7 @@ class Source(ABC):
 
     @abstractmethod
     def count(self, count: int) -> int:
-        """Skip the keys of about `count` rows. Returns how many they were."""
+        """Skip about `count` rows, and return how many keys they held."""
 
 
 @final

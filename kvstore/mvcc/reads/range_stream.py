@@ -1,8 +1,8 @@
 """A range in chunks, for results that are larger than a message (RangeStream of etcd 3.7).
 
-All chunks are of the revision that was the newest at the first one. Each has a view of its own, so that a slow client
-keeps no files in use. If the revision is compacted in between, the client gets the error for that. Chunks begin with
-ten keys and double until they reach the largest size of a message. Together they are what `range_` returns.
+All chunks are read at one revision: by default, the newest when the first chunk is read. Each chunk opens its own view,
+so that a slow client keeps no files in use. If the revision is compacted in between, the client gets COMPACTED. Chunks
+begin with ten keys and double up to the largest size of a message. Together they are what `range_` returns.
 """
 
 from collections.abc import AsyncGenerator
@@ -52,7 +52,7 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
 
     bytes_max: the size of a chunk. A single KeyValue that is larger is a chunk by itself.
     """
-    # Only the whole range can be sorted. (etcd 3.7 sorts each chunk by itself, and sends some keys twice.)
+    # Sorting needs the whole range at once. (etcd 3.7 sorts each chunk by itself, and sends some keys twice.)
     if request.count_only or not request.range_end or request.sort_target != RangeRequest.KEY:
         async with aclosing(_stream_whole(store, request, bytes_max)) as chunks:
             async for chunk in chunks:
@@ -91,7 +91,7 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
 
 
 async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
-    """Read the whole range at once. What the client has not taken yet is a backlog, which the budget may drop."""
+    """Read the whole range at once, then yield it in chunks. Unsent chunks may be dropped if memory runs short."""
     with store.view() as view, Meter(store.responses) as meter:
         whole, newest = await range_(view, request, meter), view.current_revision
         size = meter.size

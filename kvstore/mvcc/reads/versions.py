@@ -40,7 +40,7 @@ class Versions:
         return self._scan.done
 
     def next(self) -> list[Version]:
-        """Some versions in one short step. There may be none before the end."""
+        """Return the next versions, in one short step. An empty result does not mean `done`."""
         rows = self._scan.rows(self._count)
         found: list[Version] = []
         settled, oldest, newest = self._settled, self._oldest, self._newest

@@ -15,7 +15,7 @@ from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.pb.kv_pb2 import KeyValue
 
 CHUNK: Final = 256  # events encoded at once
-SLICES_MAX: Final = 16  # slices that are cached for other watchers that lack the same events; 16 MB at most
+SLICES_MAX: Final = 16  # how many slices of events are cached for other watchers; 16 MB at most
 
 _revision = attrgetter("revision")
 
@@ -76,7 +76,7 @@ class RecentEvents:
         for at in range(bisect_left(self._recent, watcher.next_revision, key=_revision), len(self._recent)):
             item = self._recent[at]
             mine = [e for e in item.events if contains(low, high, e.key)]
-            if item.revision <= self._store.compact_revision:  # then the previous values are compacted
+            if item.revision <= self._store.compact_revision:  # prev_kv is compacted, so leave it out
                 mine = [AppliedEvent(e.key, e.event, e.is_delete, None) for e in mine]
             events = wire.encode_events(self._store, item.revision, mine, watcher.variant)
             if events:
@@ -107,7 +107,7 @@ class StoredEvents:
         if found is None:
             found = await self._read_stored(watcher, revision, meter)
             size = sum([sum(map(len, events)) for _, events in found[0]])
-            if size <= 2 * self._limits.catch_up_bytes:  # a big delete is one revision, but too large to keep
+            if size <= 2 * self._limits.catch_up_bytes:  # a slice with a big delete is too large to cache
                 if len(self._slices) >= SLICES_MAX:
                     del self._slices[next(iter(self._slices))]
                 self._slices[same] = found
@@ -127,7 +127,8 @@ class StoredEvents:
         )
         budget = self._store.budget()
         encoded: list[wire.Encoded] = []
-        step, prev_bytes = 1 if watcher.variant & PREV_KV else CHUNK, 0  # each previous value may be large
+        # With prev_kv, one event per step: values may be large
+        step, prev_bytes = 1 if watcher.variant & PREV_KV else CHUNK, 0
         for item in found:
             events: list[bytes] = []
             encoded.append((item.revision, events))

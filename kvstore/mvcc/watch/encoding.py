@@ -16,7 +16,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import WatchCreateRequest
 from raft.varint import varint
 
-# Bits of a variant: options by which the responses to two watchers of the same range differ.
+# The bits of a watcher's variant: the options that make responses differ between watchers of the same range.
 NO_PUT: Final = 1
 NO_DELETE: Final = 2
 PREV_KV: Final = 4
@@ -86,10 +86,10 @@ def encode_revisions(store: MvccStore, revisions: list[RevisionEvents], variant:
 
 
 def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, header: Header) -> list[bytes]:
-    """Responses without a watch id, each with as many complete revisions as fit into `bytes_max`.
+    """Encode responses without a watch id, each with as many complete revisions as fit into `bytes_max`.
 
-    The header has the last of these revisions, so a client that resumes after it misses nothing. A revision that is too
-    large is split only for watchers that asked for fragments.
+    A response's header has its last revision, so a client that resumes after that revision misses nothing. A revision
+    that is too large is split only for watchers that requested fragments.
     """
     bytes_max -= _ENVELOPE_BYTES
     out: list[bytes] = []
@@ -97,7 +97,7 @@ def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, head
     size = last = 0
     for revision, events in revisions:
         if not events:
-            continue  # the filters exclude all of them
+            continue  # the watcher's filters exclude all events of this revision
         events_size = sum(map(len, events))
         if parts and size + events_size > bytes_max:
             out.append(b"".join([header(last), *parts]))

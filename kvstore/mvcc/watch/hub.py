@@ -19,7 +19,7 @@ Apply encodes each event once. A response is put together from these bytes once 
 adds its id. header.revision never promises more than was delivered: in a response with events it is the last revision
 that is complete, in a progress report the one up to which the watcher is synced, and in `created` the store's.
 
-Events are held back in the same way while the member's memory budget for responses is exhausted.
+While the member's memory budget for responses is exhausted, watchers become unsynced and their events wait.
 
 Responses go to a sink, and the caller passes the time in: this file knows neither connections nor a clock.
 """
@@ -82,14 +82,14 @@ class Watcher:
     def __init__(self, stream: "WatchStream", watch_id: int, request: WatchCreateRequest) -> None:
         self.stream = stream
         self.watch_id = watch_id
-        self.id_field = wire.id_field(watch_id)  # the encoded id: all that differs between the responses to a group
+        self.id_field = wire.id_field(watch_id)  # the encoded id; the rest of a response is shared with others
         self.key = request.key or b"\0"
         self.range_end = request.range_end
-        # The watcher has all earlier events, or did not request them.
+        # The first revision that the watcher still needs. It has all earlier events, or did not request them.
         self.next_revision = request.start_revision or stream.hub.store.current_revision + 1
         self.variant = wire.variant_of(request)
         self.progress_notify = request.progress_notify
-        # Such a watcher also passes compactions that hide no event.
+        # If set, a compaction cancels the watcher only if the watcher would miss an event.
         self.compaction_progress = request.compaction_progress or request.resumed
         self.synced = False
         self.removed = False  # cancelled, or its stream is closed
@@ -113,17 +113,17 @@ class WatchHub:
         self.limits = limits
         self.store = store
         self.header = header
-        self.revision = store.current_revision  # synced watchers have everything up to here
+        self.revision = store.current_revision  # synced watchers have all events up to this revision
         self.wake: Callable[[], None] = lambda: None  # called when sync_unsynced has something to do
         self.streams: set[WatchStream] = set()
         self._index: WatchIndex[Watcher] = WatchIndex()
-        self._unsynced: dict[Watcher, None] = {}  # first come, first served
+        self._unsynced: dict[Watcher, None] = {}  # an ordered set, served first come, first served
         self._recent = RecentEvents(store, limits)
         self._stored = StoredEvents(store, limits)
         self.watcher_bytes = 0  # the approximate memory of all watchers
         self.sent_events = 0  # the total over all watchers
         self._deliveries = 0
-        self._unflushed_bytes = 0  # large responses that are not in a sink yet, so the budget does not count them
+        self._unflushed_bytes = 0  # large responses that no sink has yet, so the memory budget does not count them
         self.starved: dict[WatchStream, int] = {}  # streams that wait for memory, and how many bytes they need
         self._next_progress = 0.0  # the earliest `next_progress` of all streams
         self._reported_compaction = store.compact_revision
@@ -150,7 +150,7 @@ class WatchHub:
 
         batch: empty if nobody was watching when it was applied.
         """
-        if not batch or not self.streams:  # any watchers that were created since then read the events from the store
+        if not batch or not self.streams:  # watchers created since the batch was applied read from the store
             self.reload()
             return
         if not self._unsynced and not self._concerns_anybody(batch):
@@ -284,7 +284,7 @@ class WatchHub:
         self._make_unsynced(watcher)
 
     def _cut_all(self, first: int, last: int) -> None:
-        """Make the watchers unsynced that need the revisions `first` to `last`, whose events are only in the store."""
+        """Make unsynced every watcher that needs the revisions `first` to `last`, which are only in the store."""
         for group in self._index.groups():
             for watcher in list(group.watchers):
                 # A watcher that starts at a future revision does not lack the earlier revisions.
@@ -293,7 +293,7 @@ class WatchHub:
                     self._cut(watcher, missing)
 
     async def sync_unsynced(self) -> bool:
-        """Catch up by one slice for each unsynced watcher whose stream has room. True: call this again soon."""
+        """Send one slice of events to each unsynced watcher whose stream has room. Returns True if more can be sent."""
         budget = self.store.budget()
         for watcher in list(self._unsynced):
             if not watcher.removed and not watcher.synced and watcher.stream.takes_more:
@@ -302,8 +302,8 @@ class WatchHub:
         return any(watcher.stream.takes_more for watcher in self._unsynced)
 
     async def _catch_up(self, watcher: Watcher) -> None:
-        # Compacted events could be read, but as at etcd the client gets an error instead. Otherwise one that lists keys
-        # and then watches could see events that are older than its list.
+        # Compacted events could still be read, but as in etcd the client gets an error instead. If they were sent, a
+        # client that lists keys and then watches could see events that are older than its list.
         compacted = self.store.compact_revision
         if watcher.next_revision < compacted and not self._may_pass_compaction(watcher):
             watcher.stream.cancel_compacted(watcher)
@@ -311,11 +311,11 @@ class WatchHub:
         meter = Meter(self.store.responses)
         try:
             if watcher.next_revision >= self._recent.first_revision:
-                # There is no pause from here to the end, so no new events come before the watcher is synced.
+                # Nothing awaits from here on, so no new event can arrive before the watcher is synced.
                 found, high = self._recent.read(watcher, self.revision)
             else:
                 found, high = await self._stored.read(watcher, self.revision, meter)
-            if not meter.size:  # the events were in memory, and the response will copy them
+            if not meter.size:  # cached events are not metered yet, and the response will copy them
                 for _, events in found:
                     meter.keep(events)
         except KvError as error:
@@ -337,7 +337,7 @@ class WatchHub:
             self.sent_events += count
             watcher.stream.queue(watcher, responses)
             watcher.stream.flush()
-        # Report progress, since the searched history may be pruned before the client resumes
+        # No events were found. Report progress, since these revisions may be pruned before the client resumes.
         elif watcher.next_revision < compacted:
             watcher.stream.queue(watcher, [self.header(high)])
             watcher.stream.flush()
@@ -347,11 +347,11 @@ class WatchHub:
             self._make_synced(watcher)
 
     def _may_pass_compaction(self, watcher: Watcher) -> bool:
-        """Whether the history can show that the compacted revisions have no events for the watcher."""
+        """Whether the watcher may continue despite a compaction: it opted in, and its keys' history is complete."""
         return watcher.compaction_progress and is_complete_after(self.store, watcher.next_revision - 1, watcher.bounds)
 
     def _postpone(self, watcher: Watcher, error: KvError, reserved: int) -> None:
-        """Let the watcher wait for memory. If its next revision could never fit, cancel it."""
+        """Make the watcher wait for response memory, or cancel it if its next revision could never fit."""
         if error == RESPONSE_MEMORY_FULL:
             needed = reserved + 2 * self.limits.response_bytes_max
             self.starved[watcher.stream] = min(needed, self.store.responses.limit)
@@ -361,7 +361,7 @@ class WatchHub:
     # Progress
 
     def tick(self, now: float) -> None:
-        """Send the periodic progress reports that are due, and resume starved streams. now: monotonic, in seconds."""
+        """Send the progress reports that are due, and resume streams that wait for memory. `now` is in seconds."""
         needed = 0
         for stream, size in list(self.starved.items()):
             if self.store.responses.has_room(needed + size):
@@ -484,7 +484,8 @@ class WatchStream:
     def progress(self) -> None:
         """Respond to the client's request for progress, but only if every watcher of the stream is synced (etcd#15220).
 
-        No watcher may start at a future revision either, or the client would think it had got that far (etcd#20221).
+        There is no response either if a watcher starts at a future revision: the client would take the reported
+        revision as that watcher's position (etcd#20221).
         """
         if not self.unsynced_count and not any(watcher.is_ahead for watcher in self.watchers.values()):
             self._sink.send([self.hub.header(self.hub.revision) + wire.INVALID_ID])
@@ -501,7 +502,7 @@ class WatchStream:
             self._sink.send(messages)
 
     def notify_compaction(self) -> None:
-        """Report progress to the watchers that asked for it, so that they can resume after the history is pruned."""
+        """After a compaction, report progress to watchers that opted in, so they can resume once history is pruned."""
         header = self.hub.header(self.hub.revision)
         for watcher in self.watchers.values():
             if watcher.compaction_progress and watcher.synced and not watcher.is_ahead and not self.is_over_budget:

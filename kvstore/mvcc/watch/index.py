@@ -1,8 +1,8 @@
 """An index from a key to its watchers.
 
 Watchers of the same range form a group: they get the same events, which are encoded once for all of them. Finding a
-key's groups takes one look-up among the single keys, one for each length of prefix in use (there are few), and one
-comparison for each range that is neither (rare: clients make them only when a user asks for one).
+key's groups takes one lookup among the watched single keys, one lookup for each prefix length in use (there are few),
+and one comparison for each other range. Such ranges are rare: clients create them only when a user specifies one.
 """
 
 from typing import Generic, TypeVar, final
@@ -11,7 +11,7 @@ from kvstore.common.key_ranges import contains
 from kvstore.mvcc.schema import after
 
 K = TypeVar("K")
-W = TypeVar("W")  # a watcher; the index only keeps it
+W = TypeVar("W")  # the type of a watcher, which is opaque to the index
 
 
 @final
@@ -29,7 +29,8 @@ class Group(Generic[W]):
 def prefix_of(low: bytes, high: bytes | None) -> bytes | None:
     """The prefix whose keys are exactly [low, high); None if there is none."""
     if high is None:
-        # No key is empty, so "\0" is before all of them. And after ff ff come only keys that begin with ff ff.
+        # No key is empty, so a range from "\0" covers all keys. If `low` is all ff bytes, every later key begins with
+        # it.
         return b"" if low in (b"", b"\0") else low if low.count(b"\xff") == len(low) else None
     return low if low.rstrip(b"\xff") and high == after(low) else None
 
@@ -38,7 +39,7 @@ def prefix_of(low: bytes, high: bytes | None) -> bytes | None:
 class WatchIndex(Generic[W]):
     def __init__(self) -> None:
         self._exact: dict[bytes, Group[W]] = {}
-        self._prefixes: dict[int, dict[bytes, Group[W]]] = {}  # by length
+        self._prefixes: dict[int, dict[bytes, Group[W]]] = {}  # by the length of the prefix, then by the prefix
         self._others: dict[tuple[bytes, bytes | None], Group[W]] = {}
 
     def add(self, low: bytes, high: bytes | None, watcher: W) -> None:

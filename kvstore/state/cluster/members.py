@@ -44,7 +44,8 @@ _VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 by
 _INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
 _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
 _TIMELINE: Final = schema.CLUSTER + b"timeline"  # the timeline's name; missing until a member ships the log
-_LINEAGE: Final = schema.CLUSTER + b"lineage"  # kvstore/backup/complete/lineage.py; no log entry reads or changes it
+# The origin of a restored or forced cluster (backup/complete/lineage.py); apply ignores it
+_LINEAGE: Final = schema.CLUSTER + b"lineage"
 
 OTHER_INSTANCE: Final = KvError(
     Code.FAILED_PRECONDITION, "etcdserver: the member has started from another data directory before"
@@ -93,7 +94,7 @@ def token_hash(token: str) -> bytes:
 
 
 def invited_id(token: str) -> int:
-    """The id of the member that joins with this token. An id is used only once, and so is the token."""
+    """Return the id of the member that joins with this token. Ids are never reused, so a token works only once."""
     return schema.unpack_u64(token_hash(token)[:8])
 
 
@@ -262,9 +263,10 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
 def replace_members(
     group: WriteGroup, cluster: int, members: list[Member], lineage: str, *, is_same_cluster: bool
 ) -> None:
-    """Make these the only members, outside of the log. Every member must begin with the resulting store.
+    """Make these the only members, without a log entry. Every member must then start from the resulting store.
 
-    is_same_cluster: the members that are left out count as removed. Otherwise nothing about them is kept.
+    With `is_same_cluster`, the former members that are left out are recorded as removed. Without it, they are
+    forgotten.
     """
     before = _members(group)
     ranges = [(_MEMBERS, _MEMBERS_END), (_INVITATIONS, _INVITATIONS_END)]

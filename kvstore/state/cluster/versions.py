@@ -21,14 +21,14 @@ from kvstore.state.txn import AppliedResult
 _VERSION_ROW: Final = schema.CLUSTER + b"version"
 _TARGET_ROW: Final = schema.CLUSTER + b"downgrade"
 
-# What Go's semver accepts. etcd appends a missing third number, but not after a suffix.
+# The versions that Go's semver accepts. As in etcd, the patch number may be omitted if there is no suffix.
 _SEMVER: Final = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})(?:\.[0-9]{1,18}(?:-[0-9A-Za-z.-]*)?(?:\+[0-9A-Za-z.-]*)?)?")
 
 Minor = tuple[int, int]
 
 
 class Versions(NamedTuple):
-    """Major and minor of both versions. None if there is no decision yet, or no downgrade."""
+    """The cluster version and the downgrade target, as (major, minor). Each is None while there is none."""
 
     cluster: Minor | None = None
     target: Minor | None = None
@@ -89,9 +89,9 @@ def apply_downgrade(group: WriteGroup, request: DowngradeRequest) -> AppliedResu
 
 
 def may_become(versions: Versions, wanted: Minor) -> bool:
-    """Whether the cluster version may change to this one: only upwards, or to the target of a downgrade.
+    """Whether the cluster version may change to `wanted`: only upwards, or to the target of a downgrade.
 
-    Apply checks it again, since the leader may have decided on an old state.
+    Apply repeats this check, since the leader may have proposed the change from an outdated state.
     """
     if versions.target is not None:
         return wanted == versions.target != versions.cluster

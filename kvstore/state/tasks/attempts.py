@@ -55,12 +55,12 @@ async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who
         return
     known = tasks.ledger.workers.get(wanted.worker)
     if wanted.is_closed:
-        # The worker may have reconnected to another member, whose registration is newer.
+        # Ignore the close if the worker has since registered on another stream, perhaps at another member.
         if known is None or known.row.stream != wanted.stream:
             return
         if wanted.is_gone:
             await worker_gone(tasks, group, wanted.worker)
-            if known.row.user:  # the lease keeps its owner until it expires
+            if known.row.user:  # re-register without queues, so that the lease keeps its owner until it expires
                 tasks.ledger.join(wanted.worker, (), 0, wanted.stream, known.row.user)
         else:
             tasks.ledger.join(wanted.worker, known.queues, 0, wanted.stream)
@@ -81,7 +81,7 @@ def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
 
 
 def _stop_run_timeouts(tasks: Lifecycle, tokens: Sequence[int]) -> None:
-    """Cancel the run timeouts of attempts that wait for the cluster. The worker still times the function itself."""
+    """Cancel the run timeouts of attempts that are waiting for the cluster. The worker still enforces its own."""
     for token in tokens:
         delivery = tasks.ledger.held.get(token)
         if delivery is not None:
@@ -126,7 +126,7 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
 
 
 def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
-    """End a held attempt with its result."""
+    """Complete a running attempt and store its result."""
     delivery = tasks.ledger.settle(wanted.token)
     tasks.ledger.queues[delivery.queue].completed += 1
     tasks.end(delivery, DONE, now, result=wanted.result)
@@ -177,7 +177,7 @@ def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
 
 
 def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | None, now: int) -> "TaskState.ValueType":
-    """Return a settled task to its queue without counting the attempt."""
+    """Return a task that was taken from its worker to its queue, without counting the attempt."""
     delivery.attempt -= 1
     delivery.at = 0
     if delay_ms is not None:
@@ -189,6 +189,6 @@ def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | N
 
 
 def held_attempt(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:
-    """Return the delivery of a task if this is the fencing token of its current attempt."""
+    """Return the task's Delivery if `token` is the fencing token of its current attempt, or else None."""
     delivery = tasks.ledger.held.get(token)
     return delivery if delivery is not None and delivery.item == id_ else None

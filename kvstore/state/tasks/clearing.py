@@ -1,7 +1,7 @@
 """Removes the unfinished messages from a subscription's queue after a seek or a deletion. Dead letters stay.
 
-The queue may hold more messages than one entry may remove, so a timer continues the work under whichever member leads.
-Until it is complete, `LedgerQueue.clearing` is set, and the queue neither assigns nor accepts messages.
+The queue may hold more messages than one entry may remove, so a timer continues the work, even if the leader changes.
+Until the work is complete, `LedgerQueue.clearing` is set, and the queue neither assigns nor accepts messages.
 """
 
 from typing import Final
@@ -16,7 +16,7 @@ from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.timer_rows import CLEAR, STEP_BYTES
 
 STEP_MAX: Final = 1000  # messages that one step removes or examines
-_BEGINNING: Final = "\0"  # before every id
+_BEGINNING: Final = "\0"  # sorts before every task id
 
 
 def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
@@ -25,9 +25,9 @@ def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
 
 
 def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
-    """Take one step. Running messages go first, so that their consumers can no longer complete them."""
+    """Remove the next messages, running ones first, so that their consumers can no longer complete them."""
     ledger = tasks.ledger
-    tasks.match(now)  # earlier timers of this entry may have ended messages whose successors are not offered yet
+    tasks.match(now)  # first enqueue the successors of messages that earlier timers of this entry have finished
     queue = ledger.queues.get(name)
     if queue is None or not queue.row.clearing:
         return
@@ -53,12 +53,15 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
     row.clearing = ""
     source = ledger.sources.get(name)
     if source is not None and not source.is_ordered:
-        source.id = ledger.next_number()  # this restarts the dispatcher, whose feeds were refused meanwhile
+        source.id = ledger.next_number()  # a new id restarts the dispatcher, which was refused during clearing
         ledger.changed_sources.add(name)
 
 
 def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int:
-    """Search the next ids for delayed messages, which only their timers index. Returns how many were examined."""
+    """Scan the next task ids for delayed messages and remove them. Returns how many ids were examined.
+
+    A scan is needed because delayed messages are indexed only by their timers.
+    """
     for prefix in sorted([one.encode() for one in message_prefixes(queue.name.removeprefix(SUBSCRIPTION_QUEUE))]):
         low, high = max(queue.row.clearing.encode(), prefix), prefix + b"\xff"
         rows = tasks.rows.scan(DELIVERIES + low, DELIVERIES + high, count) if low < high else []
@@ -74,7 +77,7 @@ def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int
 
 
 def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
-    """Delete a message that has left the ledger. The next message of its key then waits, and is removed in turn."""
+    """Delete a message that has left the ledger, and enqueue the next one of its key, so that it is removed too."""
     ledger = tasks.ledger
     ledger.totals.bytes -= tasks.rows.delete_large(TASKS + delivery.item.encode()) + TASK_BYTES + delivery.error_bytes
     tasks.ended.append(delivery.item)

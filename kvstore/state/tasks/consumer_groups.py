@@ -21,7 +21,7 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.tasks.ledger.assignment import Ledger
 
-OPTIONS: Final = ("retries", "backoff_ms", "backoff_max_ms", "run_timeout_ms")  # they stay unless a request has them
+OPTIONS: Final = ("retries", "backoff_ms", "backoff_max_ms", "run_timeout_ms")  # kept unless a request sets them
 _OFFSET: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
 KEEP_MESSAGE_MS: Final = 60_000  # how long a completed message is kept, so that repeating the completion is idempotent
 
@@ -47,7 +47,7 @@ def start_of(request: TaskSetSubscriptionRequest, revision: int) -> Place:
 
 
 def options_of(source: Subscription) -> Subscription:
-    """Return a subscription that has only the options that are set."""
+    """Return a Subscription that holds only those OPTIONS that are set in `source`."""
     found = Subscription()
     for option in OPTIONS:
         if source.HasField(option):
@@ -73,7 +73,10 @@ def updated(known: Subscription | None, wanted: Subscription) -> Subscription:
 
 
 def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, revision: int) -> None:
-    """Set a consumer group by the rules below LEVEL_DELIVERY. `revision` is the current revision. Raises KvError."""
+    """Create or replace a consumer group while the feature level is below LEVEL_DELIVERY. Raises KvError.
+
+    `revision` is the current revision.
+    """
     wanted, known = request.subscription, ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
     if known is not None and request.keep:
         if keys_of(wanted) != keys_of(known):
@@ -94,7 +97,7 @@ def next_revision(offset: Place) -> int:
 
 
 def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:
-    """Advance the offset. Returns a template for the new tasks, whose id is the prefix of theirs. Raises KvError."""
+    """Advance the offset. Returns the `message_template` for the new tasks. Raises KvError."""
     source = ledger.sources.get(found.queue)
     if source is None or source.id != found.id or source.place != found.after:
         raise OFFSET_ADVANCED.fresh()
@@ -105,7 +108,7 @@ def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:
 
 
 def message_template(source: Subscription) -> Task:
-    """Return what the tasks of a subscription's messages have in common. Its id is the prefix of theirs."""
+    """Return a template for the tasks of a subscription's messages. The template's id is the prefix of their ids."""
     return Task(
         id=f"{source.name}/{source.id}/",
         queue=SUBSCRIPTION_QUEUE + source.name,

@@ -14,7 +14,7 @@ COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 
 
 def try_task(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> AppliedResult | None:
-    """Submit or complete one task without a transaction. The caller must know that there is no auth and no alarm.
+    """Submit or complete one task without a transaction. Call this only if auth is off and no alarm is active.
 
     Returns None, and changes nothing, for any other command.
     """
@@ -36,7 +36,7 @@ def _try_submit(tasks: Lifecycle, wanted: TaskSubmitRequest, now: int) -> bytes 
     if len(listed) != 1 or wanted.HasField("txn") or wanted.HasField("keys_txn") or wanted.HasField("part"):
         return None
     task = listed[0]
-    # A new queue has to be checked against the limit on queues.
+    # A new queue needs the general path too, which checks the limit on queues.
     if (
         task.then
         or task.waits_for

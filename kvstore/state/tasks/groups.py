@@ -66,11 +66,11 @@ class Groups:
         return left == 1
 
     def one_retried(self, id_: str) -> None:
-        """Wait again for a task that was counted when it failed."""
+        """Make the last task wait again for a retried task, which had been counted as finished when it failed."""
         self._set_left(id_, (self.left(id_) or 0) + 1)
 
     def bind(self, id_: str, identity: str) -> None:
-        """Let the task count only for this group, even if another task reuses the id of the group's last task."""
+        """Tie a task to its group, so that it does not count for a later group that reuses the last task's id."""
         self._rows.put(_BOUND + id_.encode(), identity.encode())
 
     def bound_group(self, id_: str) -> str | None:

@@ -1,6 +1,7 @@
-"""Task ids are one namespace, but permissions are by queue. So an id must not give one queue power over another.
+"""Keeps the task ids of different queues apart.
 
-A task whose id is taken by a task of another queue is created under a qualified id, which no client may choose.
+All task ids share one namespace, but permissions are by queue, so taking an id must not affect another queue's tasks.
+If a task's id is taken by a task of another queue, it is created under a qualified id, which no client may choose.
 """
 
 from collections.abc import Sequence
@@ -14,13 +15,13 @@ from kvstore.state.tasks.rows import TaskRows
 def id_in_queue(rows: TaskRows, queue: str, id_: str) -> str:
     """Return the id under which this queue has the task, or will create it."""
     other = qualified(queue, id_)
-    if queue_of(rows, other) == queue:  # the task that had taken the id may be gone by now
+    if queue_of(rows, other) == queue:  # the task keeps its qualified id even if the plain id is free again
         return other
     return id_ if queue_of(rows, id_) in (None, queue) else other
 
 
 def isolate(rows: TaskRows, tasks: Sequence[Task]) -> None:
-    """Give the tasks of one request the ids that they have in their queues, also in `then`."""
+    """Replace the ids of a request's tasks by `id_in_queue`, including the references in `then`."""
     last_tasks = {task.id: task for task in tasks if task.waits_for}
     for task in tasks:
         task.id = id_in_queue(rows, task.queue, task.id)

@@ -56,14 +56,14 @@ class Lifecycle:
         self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
         self.has_delivery = False  # whether the rules of LEVEL_DELIVERY apply
         self.has_transactions = False  # whether the rules of LEVEL_TRANSACTIONS apply
-        self.counts_errors = False  # from LEVEL_WRITES on, error texts count for the quota
+        self.counts_errors = False  # whether error texts count towards the quota (from LEVEL_WRITES on)
         self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
         # The events of the current write group (TaskEvents).
         self.cancelled: list[tuple[int, int]] = []
         self.ended: list[str] = []
 
     def isolates(self, group: WriteGroup) -> bool:
-        """Whether queues may belong to different users, which ids and workers must respect."""
+        """Whether queues may belong to different users, so that their task ids and workers must be kept apart."""
         return self.is_guarded and group.auth.table.enabled
 
     def match(self, now: int) -> None:
@@ -85,11 +85,11 @@ class Lifecycle:
         return self.rows.get(TASKS + id_.encode()) is not None
 
     def is_duplicate(self, task: Task) -> bool:
-        """Whether submitting the task does nothing, because of its id."""
+        """Whether the task's id is already taken, so that submitting the task does nothing."""
         return self.is_known(task.id) and not self.replaces(task)
 
     def replaces(self, task: Task) -> bool:
-        """Whether the task would take over the id of a cancelled one. The tasks of a group keep theirs."""
+        """Whether the task would take over the id of a cancelled task. Tasks of groups are never replaced."""
         if not self.has_transactions or task.then or task.waits_for or not self.is_known(task.id):
             return False
         delivery = self.ledger.find(task.id)
@@ -172,7 +172,7 @@ class Lifecycle:
     def attempt_failed(
         self, delivery: Delivery, error: str, now: int, *, is_final: bool = False, delay_ms: int | None = None
     ) -> "TaskState.ValueType":
-        """Schedule a retry of a failed attempt, or finish the task. The delivery must already be settled."""
+        """Schedule a retry of a failed attempt, or finish the task. Call `Ledger.settle` for the attempt first."""
         task = read_options(self.rows, delivery.item)
         if delivery.task.is_cancelled:
             return self.end(delivery, CANCELLED, now, error=error)
@@ -227,32 +227,32 @@ class Lifecycle:
     def _submit_handler(self, task: Task, end: TaskEnd) -> None:
         if task.HasField("on_failure"):
             handler = task.on_failure
-            handler.id = f"{QUALIFIED_ID}failure/{end.timer}"  # no client can take this id beforehand
+            handler.id = f"{QUALIFIED_ID}failure/{end.timer}"  # clients cannot choose such an id, so it is free
             handler.failure.CopyFrom(
                 TaskFailure(id=task.id, queue=task.queue, name=task.name, error=end.error, attempts=end.attempt)
             )
             self._create_once(handler, end.time)
 
     def counts_failure(self, id_: str, then: str) -> bool:
-        """Whether the group `then` is waiting, and takes the task as finished even if it has not succeeded."""
+        """Whether the waiting last task `then` counts the task `id_` as finished even if it has not succeeded."""
         is_waiting = self.has_transactions and self.groups.left(then) is not None
         return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
 
     def group_identity(self, last: str) -> str | None:
-        """Return what tells the group of this last task from others that have had its id (groups.py)."""
+        """Return a string that distinguishes this last task's group from other groups that had its id (groups.py)."""
         queue = queue_of(self.rows, last)
         return None if queue is None else queue + self.groups.serial(last)
 
     def _is_same_group(self, id_: str, then: str) -> bool:
-        """Whether a task's group still has its own last task, and not another task that has reused that id."""
+        """Whether `then` is still the last task of this task's group, and not a newer task that reuses the id."""
         bound = self.groups.bound_group(id_)
         return bound is None or bound == self.group_identity(then)
 
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
         """Update a group after one of the tasks that its last task waits for has finished."""
         if state != DONE and not self.counts_failure(id_, then):
-            # Use a timer: the last task may belong to another group in turn, and that recursion has no bound.
-            # A last task that allows failures is in no other group.
+            # Fail the last task through a timer, not directly: it may belong to another group, and so on, without a
+            # bound on the recursion. The branch below is safe: a last task that allows failures is in no group.
             self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
         elif self.groups.one_done(then):
             task, end = read_options(self.rows, then), read_end(self.rows, then)
@@ -269,13 +269,13 @@ class Lifecycle:
             return
         failed, last = read_options(self.rows, id_), read_options(self.rows, then)
         if self.is_guarded and not (failed.then == then and self._is_same_group(id_, then)):
-            return  # one of the ids was taken by another task before this timer came
+            return  # another task has reused one of the two ids since the timer was set
         if not self._cancel_if_no_room(last, now):
             error = f"the task {id_} of its group is dead; retry that one, and this one follows"
             self.end(new_delivery(last), FAILED, now, error=error)
 
     def _cancel_if_no_room(self, last: Task, now: int) -> bool:
-        """Cancel a group's last task or a failure handler if its queue would exceed the limit. Returns True if so."""
+        """Cancel a group's last task or a failure handler if it would create one queue too many. Returns True if so."""
         if not self.is_guarded or has_room_later(self.ledger, last.queue):
             return False
         self.end(new_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")
@@ -301,7 +301,7 @@ class Lifecycle:
 
 def has_options(task: Task) -> bool:
     """Whether the task has more than an id, a queue, a name and a payload. This is cheaper than reading each option."""
-    fields = task.ListFields()  # in the order of their numbers
+    fields = task.ListFields()  # sorted by field number
     return bool(fields) and fields[-1][0].number > Task.PAYLOAD_FIELD_NUMBER
 
 

@@ -1,9 +1,10 @@
-"""What a lost worker costs the tasks that it held.
+"""Decides whether an attempt on a lost worker counts against the task's retries.
 
-A worker is usually lost for reasons that have nothing to do with its tasks, and if one task does kill it, the others
-are innocent. So a lost attempt is excused, until the task has been on so many lost workers that it is a *suspect*.
-A worker runs one suspect at a time, and reports its start first. Only the loss of a started suspect counts. A task that
-kills workers is therefore dead-lettered after a bounded number of attempts, and its neighbours are not.
+A worker is usually lost for reasons that have nothing to do with its tasks. If one task does kill it, the others are
+not to blame. So a lost attempt does not count, until the task has been on so many lost workers that it is a *suspect*.
+A worker runs one suspect at a time, and reports the start before it runs the task. Only the loss of a started suspect
+counts. A task that kills workers is therefore dead-lettered after a bounded number of attempts, and the tasks that ran
+beside it are not.
 """
 
 from typing import Final
@@ -17,7 +18,8 @@ from kvstore.state.tasks.reads import read_options
 WORKER_GONE: Final = "the worker is gone"
 COUNT_MAX: Final = 2**32 - 1
 MESSAGE_LOSSES: Final = 1  # losses that make a message a suspect; a consumer runs one message at a time anyway
-TASK_LOSSES: Final = 2  # higher, so that a single crash does not make a worker run its long tasks one after another
+# The same for a task. A worker runs suspects one at a time, so with 1, a single crash would serialise its long tasks.
+TASK_LOSSES: Final = 2
 
 
 def is_suspect(delivery: Delivery) -> bool:
@@ -26,7 +28,7 @@ def is_suspect(delivery: Delivery) -> bool:
 
 
 def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now: int) -> None:
-    """Offer a settled task again, or fail its attempt. Nothing is known about a worker that does not report starts."""
+    """Enqueue a lost worker's task again, or fail the attempt. It always fails if the worker reports no starts."""
     if not reports_starts or delivery.task.is_cancelled:
         tasks.attempt_failed(delivery, WORKER_GONE, now)
         return

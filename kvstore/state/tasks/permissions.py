@@ -43,7 +43,10 @@ def refuse_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
 
 
 def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader) -> KvError | None:
-    """Why the user may not see the task, or None. The message may predate a change of the subscription's keys."""
+    """Return why the user may not see the task, or None.
+
+    A message is checked against its own key, since the subscription's keys may have changed after it was created.
+    """
     refused = refuse_queue(table, who, task.queue)
     if refused is None and table.enabled and is_subscription(task.queue):
         return table.refuse_read(who, message_key(store, task))
@@ -86,7 +89,7 @@ def refuse_guarded(
     worker = ledger.workers.get(command.work.worker)
     is_registration = not (command.work.is_beat or command.work.is_closed)
     if worker is not None and is_registration and worker.row.user not in ("", who.user):
-        return refused or PERMISSION_DENIED  # also for root: a worker has the permissions of its one owner
+        return refused or PERMISSION_DENIED  # even root is refused: a worker has exactly one owner
     if refused is not None or table.is_root(who.user):
         return refused
     for queue in dict.fromkeys([*_written(command, rows), *_awaiting(command, rows)]):
@@ -94,10 +97,10 @@ def refuse_guarded(
     for task in with_handlers([*_made(command), command.set_schedule.schedule.task]):
         if task.HasField("on_failure") and (queue := task.on_failure.queue) != task.queue:
             refused = refused or table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
-            refused = refused or refuse_queue(table, who, task.queue)  # the handler takes the error to another queue
+            refused = refused or refuse_queue(table, who, task.queue)  # the handler gets to read the task's error
     if command.HasField("work"):
         refused = refused or refuse_worker(table, who, command.work.worker, ledger)
-    if command.fail.is_leaving and command.fail.token in ledger.held:  # leaving stops all queues of that worker
+    if command.fail.is_leaving and command.fail.token in ledger.held:  # leaving affects all the worker's queues
         refused = refused or refuse_worker(table, who, ledger.held[command.fail.token].holder, ledger)
     return refused or refuse_work_guarded(table, _worked(command, ledger), who, ledger)
 
@@ -114,7 +117,7 @@ def refuse_work_guarded(table: AuthTable, queues: Iterable[str], who: Identity, 
 
 
 def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -> KvError | None:
-    """Why the user may not use a lease that is a worker, or None."""
+    """Return why the user may not use this lease, if it belongs to a worker, or None."""
     worker = ledger.workers.get(lease)
     if worker is None or worker.row.user == who.user or table.is_root(who.user):
         return None

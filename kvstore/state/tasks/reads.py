@@ -19,7 +19,8 @@ PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends with the item t
 _ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
 _FIELD_HEAD_BYTES: Final = 6  # a tag and a length
 
-# For each state, the rows that cover all tasks in that state and few others. Other states need a scan of all tasks.
+# For each state, the kind of row to scan: it lists all tasks in that state and few others. States that are missing here
+# need a scan of all tasks.
 _LISTED: Final = {
     TaskState.WAITING: DELIVERIES,
     TaskState.DELAYED: DELIVERIES,
@@ -65,7 +66,7 @@ def read_end(rows: TaskRows, id_: str) -> TaskEnd | None:
 
 
 def is_needed(rows: TaskRows, then: str) -> bool:
-    """Whether the last task of a group may still read the results of the others."""
+    """Whether `then`, the last task of a group, may still read the results of the group's other tasks."""
     end = read_end(rows, then)
     return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != TaskState.DONE)
 

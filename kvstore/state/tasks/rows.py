@@ -8,7 +8,7 @@ from kvstore.mvcc.store import EngineReader
 
 # Larger values are split, because RocksDB would move them to blob files, which this store never garbage-collects.
 PIECE_BYTES: Final = schema.LARGE_BYTES - 96
-RECENT_BYTES: Final = 1 << 20  # the size of one generation of recently written rows, which stay in memory
+RECENT_BYTES: Final = 1 << 20  # the size at which the cache `_recent` becomes `_older`
 _PIECE: Final = b"p"
 _INDEX: Final = Struct(">H")
 
@@ -20,8 +20,9 @@ class TaskRows:
         self.changes: dict[bytes, bytes | None] = {}  # the changes of the current write group; None is a deletion
         self.size_bytes = 0  # the approximate size of `changes`
         self.large_bytes = 0  # the total size of the split values that were read or written
-        self.committed_rows: set[bytes] | None = None  # collected only while the leader measures backlogs
-        # Most rows are read soon after they were written, when a task is assigned or ends. There are two generations.
+        self.committed_rows: set[bytes] | None = None  # changed rows, collected while the leader measures backlogs
+        # Two generations of cached writes. Most rows are read soon after being written, when a task is assigned or
+        # ends.
         self._recent: dict[bytes, bytes | None] = {}
         self._older: dict[bytes, bytes | None] = {}
         self._recent_bytes = 0
@@ -38,7 +39,7 @@ class TaskRows:
         self.changes, self.size_bytes = {}, 0
 
     def reload(self) -> None:
-        """Forget the recent rows, because the store has another state now."""
+        """Drop the cached rows, because a snapshot has replaced the state."""
         self._recent, self._older, self._recent_bytes = {}, {}, 0
         self.committed_rows = None
 
@@ -92,7 +93,7 @@ class TaskRows:
         return value
 
     def peek_large(self, row: bytes) -> bytes:
-        """Return an existing value without counting it in `large_bytes`, which must be the same on all members."""
+        """Return an existing value without adding to `large_bytes`, since that count must agree on all members."""
         piece = self.get(row)
         return piece if piece is not None and len(piece) < PIECE_BYTES else self.get_part(row, 0)
 

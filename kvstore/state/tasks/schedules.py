@@ -20,7 +20,7 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row, timer_time
 NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")
 TIMER: Final = b"s"  # the timer kind of schedules
 SCHEDULES: Final = b"s"
-_COUNT_MAX: Final = 2**64 - 1  # earlier versions let a client choose where `skipped` begins
+_COUNT_MAX: Final = 2**64 - 1  # caps `skipped`, which earlier releases let a client set to any number
 
 
 def _row(name: str) -> bytes:

@@ -4,7 +4,7 @@
     c KEY OFFSET          -> TaskSubmitRequest    a part whose tasks have not been created yet
 
 The parts are stored where no worker or reader sees them, and the arrival of the last one commits the group. Its tasks
-are then created one part at a time, so that no entry takes long. The submitter asks for these steps, and a timer takes
+are then created one part at a time, so that no entry takes long. The submitter requests these steps, and a timer takes
 over if it does not. The same timer discards the parts of a submitter that stopped before the last one.
 """
 
@@ -24,7 +24,7 @@ from kvstore.state.tasks.limits import has_room_later
 from kvstore.state.tasks.reads import read_end, read_options
 from kvstore.state.tasks.timer_rows import SECOND, STAGED, STEP_BYTES, timer_row
 
-IDLE_SECONDS: Final = 60  # how long a group waits for its next part, and how long a retry of its last one is recognized
+IDLE_SECONDS: Final = 60  # how long a group waits for its next part, and how long a repeated last part is recognised
 
 PART_LOST: Final = KvError(
     Code.FAILED_PRECONDITION,
@@ -38,13 +38,16 @@ _OFFSET: Final = Struct(">I")
 
 
 def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, user: str) -> bytes | KvError | None:
-    """Store a part, or create the next one of a committed group. Returns None if the group was not begun in stages."""
+    """Store a part of a group, or create the tasks of a committed group's next part.
+
+    Returns None if the part is not the first and no earlier part is stored.
+    """
     # The key includes the user, so that no user can add to another user's group.
     key = blake2b(f"{user}\0{wanted.part.group}".encode(), digest_size=16).hexdigest()
     offset, staged = wanted.part.offset, _read(tasks, key)
     if staged is None:
         if not wanted.tasks:
-            return b""  # timers have created the rest
+            return b""  # timers have already created the remaining tasks
         if offset:
             return None
         staged = StagedGroup(size=wanted.tasks[0].waits_for + 1, queue=wanted.tasks[0].queue)
@@ -92,7 +95,7 @@ def timer_fired(tasks: Lifecycle, key: str, now: int) -> None:
 
 
 def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, now: int) -> bool:
-    """Create or discard the tasks of the next part. Returns False if there is none, or if it has to wait."""
+    """Create or discard the tasks of the next part. Returns False if no part is left, or there are too many queues."""
     row = _part_row(key, staged.taken)
     encoded = tasks.rows.get_large(row)
     if encoded is None:
@@ -100,7 +103,7 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
     part = TaskSubmitRequest.FromString(encoded).tasks
     tasks.rows.large_bytes += STEP_BYTES * len(part)
     if staged.id and tasks.group_identity(staged.id) != staged.queue:
-        staged.is_discarded = True  # the final task was cancelled and has been deleted
+        staged.is_discarded = True  # the group's last task was cancelled and has been deleted
     if not staged.is_discarded:
         if all(has_room_later(tasks.ledger, task.queue) for task in part):
             _create(tasks, staged, part, isolates, now)

@@ -43,8 +43,8 @@ IS_CLEARING: Final = KvError(
 NOT_DISMISSIBLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be dismissed"
 )
-REPLACED_MAX: Final = 16  # large cancelled tasks whose ids one request takes over
-RECEIPT_MS: Final = 600_000  # longer than clients retry a request
+REPLACED_MAX: Final = 16  # the most cancelled tasks with large payloads that one request may replace
+RECEIPT_MS: Final = 600_000  # how long a submission's receipt is kept; longer than clients retry a request
 
 _RECEIPTS: Final = b"r"
 
@@ -57,7 +57,7 @@ async def submit(
         staged = submit_part(tasks, group, wanted, user)
         if staged is not None:
             return staged
-        if not tasks.is_known(wanted.tasks[0].then):  # otherwise the group was begun at a lower feature level
+        if not tasks.is_known(wanted.tasks[0].then):  # known if a lower feature level began the group unstaged
             raise PART_LOST.fresh()
     if tasks.isolates(group):
         isolate(tasks.rows, wanted.tasks)
@@ -69,7 +69,8 @@ async def submit(
             response.MergeFrom(TaskSubmitResponse(ids=_repeated_ids(tasks, wanted.tasks), repeated=True))
             return response.SerializeToString()
         if txn_of(wanted) is not None and any(map(tasks.unique_key_owner, new)):
-            # The task would not be created, so a retry of this request would go unrecognised and write the keys again.
+            # Skip the txn, since a task's unique key is taken. That task would not be created, so a retry of this
+            # request would not be recognised, and would run the txn a second time.
             return with_txn(response, txn_field(wanted, b""))
     is_limited = group.quotas is not None and not _moves_offset(group, wanted)
     limited = [task for task in new if not tasks.unique_key_owner(task)] if is_limited else []
@@ -87,7 +88,7 @@ async def submit(
 
 
 def _moves_offset(group: WriteGroup, wanted: TaskSubmitRequest) -> bool:
-    """Whether this is the `done` of an ordered subscriber, which a full queue must not keep from draining."""
+    """Whether the submission advances an ordered subscriber's offset (`done`). A full queue must not refuse that."""
     txn = txn_of(wanted)
     return txn is not None and bool(advanced_queue(group, [*txn.success[:1]]))
 
@@ -111,15 +112,16 @@ def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
 
 
 def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[Task]:
-    """Leave out the tasks of groups whose final task exists, or they would count in place of its original tasks."""
+    """Drop the tasks of groups whose last task already exists. They would be counted in place of the original tasks."""
     known = {task.id for task in wanted if task.waits_for and tasks.is_known(task.id)}
     return [task for task in wanted if task.then not in known] if known and tasks.has_delivery else wanted
 
 
 def _create(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task], now: int) -> list[str]:
-    """Create the new tasks, and return an id for each one that is wanted.
+    """Create the new tasks, and return an id for each task of `wanted`.
 
-    Below LEVEL_TRANSACTIONS, a task is also created if the earlier task that has its unique key does not hold that key.
+    Below LEVEL_TRANSACTIONS, a task that shares its unique key with an earlier task of the request is still created, if
+    that earlier task does not own the key.
     """
     kept = new if tasks.has_transactions else _without_known_groups(tasks, wanted)
     ids = tasks.create_all(kept, now)
@@ -150,10 +152,10 @@ def _repeated_ids(tasks: Lifecycle, wanted: Sequence[Task]) -> list[str]:
 
 
 def _receipt(tasks: Lifecycle, wanted: TaskSubmitRequest) -> str:
-    """Return the name of the request's receipt, or "" if it needs none.
+    """Return the name of the receipt that records that the request's txn has run, or "" if none is needed.
 
-    If one of its tasks is deleted soon, a retry looks like a new request with some known ids. Only a receipt then keeps
-    the transaction from running twice.
+    If one of the request's tasks is deleted soon, a retry looks like a new request with some known ids. Only the
+    receipt then keeps the txn from running twice.
     """
     has_txn = txn_of(wanted) is not None and not (tasks.has_transactions and wanted.skip_duplicates)
     if len(wanted.tasks) > 1 and has_txn and any(0 < one.keep_ms < RECEIPT_MS for one in wanted.tasks):
@@ -166,7 +168,7 @@ def delete_receipt(tasks: Lifecycle, receipt: str, _now: int) -> None:
 
 
 def check_replaced(tasks: Lifecycle, wanted: Sequence[Task]) -> None:
-    """Raise KvError if a request, however small, would have to delete too many large payloads."""
+    """Raise KvError if the request would replace too many large cancelled tasks, whose deletion is costly."""
     if len(wanted) > REPLACED_MAX:
         rows = [tasks.rows.get(TASKS + task.id.encode()) or b"" for task in wanted if tasks.replaces(task)]
         if (count := sum([len(row) == PIECE_BYTES for row in rows])) > REPLACED_MAX:
@@ -206,7 +208,8 @@ def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:
         return TaskCancelResponse(state=state).SerializeToString()
     if delivery.holder or delivery.is_behind:
         delivery.task.is_cancelled = True
-        if delivery.task.unique_key and tasks.has_transactions:  # or a new task would be merged into it
+        # Free the unique key, or a new task with that key would be merged into this cancelled one.
+        if delivery.task.unique_key and tasks.has_transactions:
             tasks.rows.put(unique_row(delivery.queue, delivery.task.unique_key), None)
             delivery.task.unique_key = ""
         tasks.ledger.write(delivery)
@@ -229,7 +232,7 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int) -> None:
         raise NOT_RETRYABLE.fresh()
     task = read_options(tasks.rows, id_)
     queue = tasks.ledger.queues.get(task.queue)
-    if queue is not None and queue.row.clearing:  # the message would be removed with the old ones
+    if queue is not None and queue.row.clearing:  # clearing would remove the retried message too
         raise IS_CLEARING.fresh()
     tasks.delete_end(task, end)
     if task.then and tasks.counts_failure(id_, task.then):

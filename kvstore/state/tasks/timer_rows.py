@@ -18,13 +18,13 @@ STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
 GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the last task fails
 
-STEP_BYTES: Final = 2048  # what one task counts against the limit on the work of timers (timers.DUE_BYTES_MAX)
+STEP_BYTES: Final = 2048  # the bytes charged to timers.DUE_BYTES_MAX for handling one task
 
 SECOND: Final = 1_000_000_000
 MILLISECOND: Final = 1_000_000
 
 _TIMER: Final = Struct(">cQQ")
-_TIME_MAX: Final = 2**64 - 1  # logs of earlier versions may hold later times, which must not overflow
+_TIME_MAX: Final = 2**64 - 1  # a later time, which an old log may hold, would overflow the row key
 
 
 def timer_row(time: int, number: int) -> bytes:
@@ -42,5 +42,5 @@ def timer_number(row: bytes) -> int:
 
 
 def timers_until(time: int) -> bytes:
-    """Return the row before which all timers that are due at `time` lie."""
+    """Return the exclusive upper bound of the rows of timers that are due at `time`."""
     return timer_row(time + 1, 0)

@@ -39,8 +39,8 @@ from kvstore.state.tasks.timer_rows import (
 from kvstore.state.txn import AppliedResult
 
 KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
-# From LEVEL_GUARDED on. Timers beyond this limit wait until the leader proposes them again.
-DUE_BYTES_MAX: Final = 16 << 20  # payloads and results that the timers of one request may read and write
+# This limit applies from LEVEL_GUARDED on. Timers beyond it wait until the leader proposes them again.
+DUE_BYTES_MAX: Final = 16 << 20  # the most bytes of payloads and results that one request's timers read and write
 
 
 def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
@@ -101,7 +101,7 @@ def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
 
 
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
-    """Whether the timer deletes a task that has succeeded, has the default retention, and that no group needs."""
+    """Whether the timer deletes a task that has succeeded, has the default retention, and is needed by no group."""
     if not timer_value.startswith(DELETE):
         return False
     id_ = timer_value[1:].decode()
@@ -117,9 +117,10 @@ def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full:
         schedule, task = found
         if tasks.is_guarded:
             task.id = id_in_queue(tasks.rows, task.queue, task.id)
-        # A lagging member may reset a schedule to the run that just happened, whose task may be deleted by now.
+        # A lagging member may reset a schedule to the run that has just happened. That run's task may be deleted by
+        # now, so without this check it would run twice.
         is_repeated = tasks.is_guarded and task.id == schedule.last_id
-        if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # backups go on in a full store
+        if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # a full store still runs backups
             id_ = ""
         else:
             id_ = task.id if is_repeated else tasks.create_all([task], now)[0]
@@ -160,7 +161,7 @@ def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
         tasks.end(delivery, FAILED, now, error=error)
 
 
-# The kinds of timers that need only the timer's name and the entry's time.
+# Handlers of the timers that need only the name stored in the timer and the entry's time.
 _BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
     CLEAR: continue_clearing,
     DEADLINE: _deadline_passed,

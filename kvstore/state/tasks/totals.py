@@ -1,4 +1,4 @@
-"""Computes from the rows of tasks the totals that apply keeps up to date, so that a restore need not trust them."""
+"""Recomputes the ledger's totals from the rows of tasks, so that a restore need not trust the stored totals."""
 
 from collections.abc import Iterator
 
@@ -13,7 +13,10 @@ from kvstore.state.tasks.staging import PARTS
 
 
 def count_totals(rows: TaskRows, number: int) -> LedgerTotals:
-    """Read all tasks, so never call this in apply. `number` is the newest fencing token, which no other row keeps."""
+    """Compute the totals by reading all tasks, which is too slow for apply.
+
+    `number` is the newest fencing token. It is passed in because it cannot be derived from the other rows.
+    """
     schedules = [len(schedule) for schedule in _values(rows, SCHEDULES)]
     size = sum(schedules)
     size += sum(len(task) + TASK_BYTES for task in _values(rows, TASKS))

@@ -14,7 +14,7 @@ from kvstore.state.txn import txn
 async def run_txn(
     group: WriteGroup, wanted: TaskSubmitRequest | TaskCompleteRequest, answer: bool, queue: str, new: Sequence[Task]
 ) -> tuple[bool, bytes | KvError]:
-    """Run the txn of a request, if it has one. Returns whether its compares held, and its field of the response."""
+    """Run the request's txn, if any. Returns whether its compares held, and the encoded txn field of the response."""
     request = txn_of(wanted)
     if request is None:
         check_tasks(group, new)

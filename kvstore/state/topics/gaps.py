@@ -1,8 +1,9 @@
-"""Applies what retention has found out about subscriptions (server/topics/retention.py).
+"""Applies the checks that the leader makes on subscriptions before it prunes history (server/topics/retention.py).
 
-Before history is pruned, every subscription whose offset lies in it is checked. The check moves the subscription over
-the changes that it does not want, and records a gap if changes that it wants must go. An ordered subscriber learns of
-its gap when it asks (`SkipPruned`). A consumer group gets a task without a change, which one of its consumers reports.
+Every subscription whose offset lies in the history to be pruned is checked. The check advances the subscription past
+changes that it does not want. If changes that it wants are to be pruned, the check records a gap. An ordered subscriber
+learns of its gap by calling `SkipPruned`. A consumer group gets a special task, and the consumer that receives the task
+reports the gap.
 """
 
 from typing import Final
@@ -33,7 +34,7 @@ def row_after(offset: Place) -> bytes:
 
 
 def is_checked(source: Subscription, offset: Place) -> bool:
-    """Whether the last check holds for this offset. It does not if the offset was moved back."""
+    """Whether the last check before pruning is still valid for this offset. A seek backwards invalidates it."""
     return source.HasField("checked") and row_after(source.checked.after) <= row_after(offset)
 
 
@@ -49,7 +50,7 @@ def has_open_gap(source: Subscription, offset: Place) -> bool:
 
 
 def apply_checks(tasks: Lifecycle, found: TasksChecked, now: int) -> None:
-    """Skip the checks of subscriptions that have changed in the meantime. The leader then checks them again."""
+    """Apply the leader's checks. A subscription that has changed meanwhile is skipped, and is checked again later."""
     for check in found.checks:
         source = tasks.ledger.sources.get(check.queue)
         if source is None or (source.id, source.gaps) != (check.id, check.gaps):
@@ -91,7 +92,7 @@ def _move_past(offset: Place, revision: int) -> None:
 
 
 def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:
-    """Cancel the task of a gap if no consumer has it, so that an absent group finds one gap when it returns."""
+    """Cancel an unassigned gap task, so that a group without consumers finds a single, merged gap when they return."""
     delivery = tasks.ledger.find(id_)
     if delivery is None or delivery.holder or delivery.queue != queue:
         return False

@@ -11,8 +11,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
 
-SUBSCRIBERS_MAX: Final = 1000  # the keys of one lock that are read
-UNREGISTERED_MAX: Final = 30_000  # the keys that are searched for unregistered subscriptions
+SUBSCRIBERS_MAX: Final = 1000  # the most lock keys that are read for one subscription
+UNREGISTERED_MAX: Final = 30_000  # the most keys that `unregistered` searches
 _CHUNK: Final = 100
 
 
@@ -28,7 +28,7 @@ def _offset_in(kv: KeyValue) -> Place | None:
 
 
 def offset_of(reader: Reader, source: Subscription) -> Place:
-    """Return the offset up to which changes are processed or in a group's queue. Revision 0 is the beginning."""
+    """Return the offset up to which changes are processed or, for a group, enqueued. Revision 0 is the beginning."""
     if not source.is_ordered:
         return source.place
     found = stored_offset(reader, source.name)

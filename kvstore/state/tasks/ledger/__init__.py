@@ -1,1 +1,1 @@
-"""The ledger: which tasks wait in each queue, and which worker is assigned which."""
+"""The ledger: which tasks wait in each queue, and which tasks are assigned to which worker."""

@@ -39,7 +39,7 @@ from kvstore.state.tasks.timer_rows import DELIVERY, MILLISECOND, timer_row
 
 DELIVERIES: Final = b"d"  # row prefixes
 HELD: Final = b"h"
-SHARE: Final = 10  # how many items of a queue may be held even when the global limit is reached
+SHARE: Final = 10  # how many tasks of each queue may run even when the global limit is reached
 
 TOTALS: Final = b"n"
 _LAST: Final = b"l"
@@ -64,7 +64,7 @@ class Ledger:
         self.load()
 
     def limit(self, starts: int, held: int) -> None:
-        """From now on assign at most `starts` items. While `held` or more are held, each queue gets only SHARE."""
+        """Allow at most `starts` more assignments. While `held` or more tasks run, each queue may run only SHARE."""
         self._starts_left, self._held_max = starts, held
 
     def _has_share(self, queue: Queue) -> bool:
@@ -89,7 +89,7 @@ class Ledger:
         self.flushed_queues: set[str] = set()  # the queues whose rows were written since the caller last reset this
         self._touched: dict[str, Queue] = {}  # queues that the request has changed
         self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
-        self._dirty_queues: set[str] = set()  # rows to be written by `flush`
+        self._dirty_queues: set[str] = set()  # the queues whose rows `flush` must write
         self._dirty_workers: set[int] = set()
         self._is_behind = True  # whether `limit` may have prevented an assignment; used only by `opened`
         self.sources: dict[str, Subscription] = {}  # by queue
@@ -98,7 +98,7 @@ class Ledger:
             self.queues[name] = Queue(name, LedgerQueue.FromString(value))
             if self.queues[name].row.HasField("source"):
                 self.sources[name] = self.queues[name].row.source
-        # The queues whose source was added, removed or changed since the caller last reset this set.
+        # The queues whose subscription was added, removed or changed since the caller last reset this set.
         self.changed_sources = set(self.sources)
         self._limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
         for row, value in all_rows(self._rows, b"o"):
@@ -115,7 +115,7 @@ class Ledger:
             self._list(worker)
 
     def _queue(self, name: str) -> Queue:
-        """Return or create a queue. Private, since an untouched queue would exist on some members only."""
+        """Return or create a queue in memory only. Commands must use `touch`, or members would diverge."""
         found = self.queues.get(name)
         if found is None:
             found = self.queues[name] = Queue(name, LedgerQueue())
@@ -143,7 +143,7 @@ class Ledger:
     # -- waiting items -------------------------------------------------------------------------------
 
     def offer(self, delivery: Delivery, now: int) -> None:
-        """Assign the item as soon as a worker has capacity, but not before `delivery.at`."""
+        """Enqueue the item. It is assigned as soon as a worker has capacity, but not before `delivery.at`."""
         queue = self._touch(delivery.queue)
         if delivery.is_behind:
             queue.row.behind -= 1
@@ -193,7 +193,7 @@ class Ledger:
         return found
 
     def withdraw(self, delivery: Delivery) -> None:
-        """Remove a waiting or delayed item. An item that is behind another may be withdrawn only on its turn."""
+        """Remove a waiting or delayed item. An item with an ordering key must have no unfinished predecessor."""
         queue = self._touch(delivery.queue)
         if delivery.is_behind:
             queue.row.behind -= 1
@@ -261,7 +261,7 @@ class Ledger:
         return held
 
     def start(self, token: int, now: int) -> None:
-        """Note that the worker starts a held item, and start the clock of its run timeout."""
+        """Note that the worker has started an assigned item, and start the item's run timeout."""
         delivery = self.held.get(token)
         if delivery is not None and delivery.awaits_start:
             delivery.awaits_start, delivery.at = False, _deadline(delivery, now)
@@ -370,7 +370,7 @@ class Ledger:
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
-        """Return the least recently served of the worker's queues that can start an item."""
+        """Return the worker's queue that was served least recently, among those that can start an item."""
         found: Queue | None = None
         for name in worker.queues:
             queue = self.queues[name]
@@ -380,7 +380,7 @@ class Ledger:
         return found
 
     def _list(self, worker: Worker) -> None:
-        """List a worker with spare capacity in its queues. `_next_worker` removes stale entries lazily."""
+        """Add a worker with spare capacity to `free` of its queues. `_next_worker` removes stale entries lazily."""
         if worker.has_room:
             for name in worker.queues:
                 queue = self.queues[name]
@@ -389,7 +389,7 @@ class Ledger:
                     heappush(queue.free, (worker.row.last, worker.id))
 
     def _next_worker(self, queue: Queue) -> Worker | None:
-        """Return the least recently served of the queue's workers that have spare capacity."""
+        """Return the queue's worker that has gone longest without an assignment, among those with spare capacity."""
         free = queue.free
         while free:
             last, id_ = free[0]

@@ -1,4 +1,4 @@
-"""One queue with the order of its waiting items, and one worker. The ledger (assignment.py) loads and changes them."""
+"""The in-memory state of one queue and of one worker. The ledger (assignment.py) loads and changes both."""
 
 from bisect import bisect_left, insort
 from struct import Struct
@@ -12,7 +12,7 @@ WINDOW: Final = 256  # how many of a queue's waiting items are read into memory 
 
 _RANK: Final = Struct(">BQ")
 _PRIORITY_MAX: Final = 255
-_RATE_MIN: Final = 1e-9  # logs of earlier versions may hold lower rates, whose intervals must not overflow
+_RATE_MIN: Final = 1e-9  # a lower rate, which an old log may hold, would overflow `interval`
 
 
 def _waiting_rows(queue: str) -> bytes:
@@ -36,10 +36,10 @@ class Queue:
         self.listeners = 0  # the number of workers that are registered for this queue
         self.submitted = self.completed = self.failed = 0  # for this member's metrics; not replicated
         self.low = _waiting_rows(name)
-        self.window: list[tuple[bytes, bytes]] = []  # the first waiting rows with their items, in order
-        self.bound: bytes | None = self.low if row.waiting else None  # where the window ends; None if it has all rows
-        # A heap of (newest token, worker) with every worker that has spare capacity, and possibly others. Tokens only
-        # grow, so a stale entry surfaces too early and is recognised then.
+        self.window: list[tuple[bytes, bytes]] = []  # caches the first waiting items as (row, item), in order
+        self.bound: bytes | None = self.low if row.waiting else None  # where `window` ends; None if it has all rows
+        # A heap of (the worker's last fencing token, worker). It has every worker with spare capacity, and possibly
+        # others. Tokens only grow, so an outdated entry reaches the top too early, and is corrected there.
         self.free: list[tuple[int, int]] = []
         self.listed: set[int] = set()  # the workers in `free`
 
