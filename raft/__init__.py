@@ -104,8 +104,7 @@ if TYPE_CHECKING:
     from raft.storage.base import Loaded, LogStorage
     from raft.transport.base import Transport
 
-# These are imported when they are first used: a tool that only wants the types should not wait for asyncio and
-# protobuf.
+# These names are imported on first use, so that a tool that needs only the types does not load asyncio and protobuf.
 _LAZY = {
     "LogReader": "raft.core.ports",
     "Rng": "raft.core.ports",

@@ -22,7 +22,7 @@ GATHERED_BYTES_MAX: Final = 8 * 1024
 
 
 class CommittedQueue:
-    """The driver puts entries in, the apply task takes all of them out."""
+    """Committed entries that wait to be applied. The driver adds them, and the apply task takes all at once."""
 
     def __init__(self, gather_seconds: float) -> None:
         self._gather_seconds = gather_seconds

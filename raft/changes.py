@@ -69,8 +69,9 @@ class Changes:
         self._detect_removal(configurations, applied)
 
     def _detect_removal(self, configurations: Configurations, applied: Index) -> None:
-        """Detect this node's removal. The node must have been a member, since a joining node also sees older
-        configurations.
+        """Call the `on_removed` listeners if this node was removed.
+
+        Only a former member counts as removed, since a joining node also sees old configurations that lack it.
         """
         ours = [
             self._node_id in configuration.members() for index, configuration, _ in configurations if index <= applied
@@ -101,7 +102,8 @@ def _resolve(
 ) -> None:
     """Resolve the caller's future if its change is complete or was overwritten.
 
-    The change is recognized by its content, because a snapshot covers its index whether or not it was committed.
+    The change is recognized by its content, not by its index: a snapshot may cover that index even though another
+    leader has overwritten the change.
     """
     if future.done():
         return

@@ -40,7 +40,7 @@ MESSAGE_OVERHEAD: Final = 128  # the most bytes that a message takes besides its
 ENTRY_OVERHEAD: Final = 40
 
 KINDS: Final = tuple(EntryKind)
-ENDS: Final = Struct("<BQBQ")  # Message.to and .sender with their tags
+ENDS: Final = Struct("<BQBQ")  # encodes the fields `to` and `sender` of a Message, with their protobuf tags
 
 
 def size_of(message: Message) -> int:

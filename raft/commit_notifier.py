@@ -1,9 +1,10 @@
 """Delay heartbeats whose only purpose is to notify a follower of a new commit index.
 
-Under load the next append carries the same commit index, and the heartbeat would only cost the follower a loop
-iteration. Such a heartbeat therefore waits until the local state machine has applied the committed entries, and for
-DELAY_SECONDS, in which a client that got its response may send the next request. If no append has been sent by then,
-the heartbeat is. It never waits longer than a tick. This is safe, because any network may delay or lose a message.
+Under load the next append carries the same commit index, so the heartbeat would only cost the follower a loop
+iteration. Such a heartbeat waits until the local state machine has applied the committed entries. It also waits for
+DELAY_SECONDS, so that a client that got its response has time to send the next request. The heartbeat is then sent,
+unless an append has made it unnecessary. It never waits longer than a tick. The delay is safe, because Raft tolerates
+delayed and lost messages.
 
 A follower that has forwarded requests is notified immediately, because its clients are waiting.
 """
@@ -15,7 +16,7 @@ from typing import Final, final
 from raft.messages import AppendEntries, Heartbeat, Message
 from raft.types import NodeId
 
-DELAY_SECONDS: Final = 0.002  # the delay is up to twice as long while new commits keep coming
+DELAY_SECONDS: Final = 0.002  # how long a heartbeat is delayed; up to twice as long while new commits keep coming
 
 
 @final

@@ -38,7 +38,8 @@ class Compactions:
             await runtime.run(self._storage.seal)
         index, sealed = self._target(raw, applied, pinned), self._storage.sealed_index
         if sealed is not None and sealed <= min(max([asked for asked, _ in self._asked]), applied):
-            index = max(index, sealed, self._storage.first_index - 1)  # even if a lagging member needs these entries
+            # Remove the sealed segments even if a lagging member needs their entries
+            index = max(index, sealed, self._storage.first_index - 1)
             await runtime.run(self._storage.compact, index, *raw.configuration_at(index))
         elif index >= self._storage.first_index:
             await fail_async("raftBeforeCompact")
@@ -51,8 +52,8 @@ class Compactions:
     def _target(self, raw: RawNode, applied: Index, pinned: Index | None) -> Index:
         """Return the last index that can be removed, or an index below first_index if there is none.
 
-        Entries that every member has can be removed. Some others are kept for slightly lagging members: sending entries
-        is cheaper than a snapshot, and does not set them back while they catch up (scenario S-21).
+        Entries that every member has can be removed. Some entries are kept for members that lag slightly: sending
+        entries is cheaper than sending a snapshot, which would also delay a member that is catching up (scenario S-21).
         """
         storage = self._storage
         index = min(max([index for index, _ in self._asked]), applied, storage.last_index)

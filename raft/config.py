@@ -24,7 +24,7 @@ class Config:
     heartbeat_ticks: int = 1
     pre_vote: bool = True  # check that an election can be won before starting a new term (thesis 9.6)
     check_quorum: bool = True  # a leader without contact to a quorum for an election timeout steps down (6.2)
-    lease_reads: bool = False  # see the docstring above; raft/core/reads.py explains how it works (6.4.1)
+    lease_reads: bool = False  # serve reads without a quorum round; see raft/core/reads.py (6.4.1)
     lease_read_drift: float = 0.1  # d: no clock may run faster than 1 / (1 - d) times the leader's
     append_bytes_max: int = 1024 * 1024  # the limit on the entries in one AppendEntries; a larger entry is sent alone
     inflight_appends_max: int = 256  # unacknowledged appends per follower
@@ -60,18 +60,18 @@ class NodeConfig:
     core: Config
     tick_seconds: float = 0.1
     initial_election_tick_advance: bool = True  # a starting node waits for one heartbeat, not for a whole timeout
-    # Where to fsync: inline is faster as long as an fsync takes less than half a millisecond, a thread keeps the
-    # loop free.
+    # Where fsync runs. "inline" (on the event loop) is faster as long as an fsync takes less than half a millisecond.
+    # "thread" keeps the loop free.
     sync: Literal["inline", "thread"] = "inline"
-    inline_bytes_max: int | None = None  # a save with more bytes of entries always goes to the thread
+    inline_bytes_max: int | None = None  # a save with more bytes of entries than this always runs in the thread
     # Thrifty replication (raft/thrifty_replication.py): members outside the fastest majority get their entries in
     # batches, delayed by at most this long. Followers may also batch entries for this long before they apply them
     # (raft/apply.py). 0 disables both.
     thrift_seconds: float = 0.0
-    # The limit on the proposals of one iteration; a larger proposal is taken alone
+    # The most proposal bytes that the driver takes in one iteration. A larger proposal is taken alone.
     proposal_bytes_max: int = 512 * 1024
     inbox_bytes_max: int = 64 * MIB  # the limit on unhandled messages; more are dropped, and Raft sends them again
-    # A compaction keeps this much of the log (whichever is less) for slightly lagging members, because sending entries
+    # A compaction keeps this many bytes or entries, whichever is less, for members that lag slightly. Sending entries
     # is cheaper than sending a snapshot.
     catch_up_bytes: int = 64 * MIB
     catch_up_entries: int = 10_000

@@ -34,7 +34,7 @@ _NEAR: Final = 3
 
 _TERM: Final = re.compile(r"(?:(\d{1,9})\*)?(?:(\d{1,3}(?:\.\d{1,6})?)%)?(off|panic|error|sleep\((\d{1,7})\))")
 
-POINTS: Final[dict[str, str]] = {}  # every declared name, and what has just happened or is about to happen there
+POINTS: Final[dict[str, str]] = {}  # every declared failpoint, with a description of when it is reached
 
 
 class FailpointError(ValueError):
@@ -97,7 +97,7 @@ async def fail_async(name: str) -> None:
 
 
 def is_armed(name: str) -> bool:
-    """Whether the failpoint is armed. This is for shortcuts that would bypass the failpoint."""
+    """Whether the failpoint is armed. A fast path that would bypass the failpoint checks this first."""
     return _armed is not None and name in _armed
 
 
@@ -129,7 +129,7 @@ def _panic(name: str) -> NoReturn:
 
 
 def declare(points: dict[str, str]) -> None:
-    """Add failpoints: name -> what has just happened or is about to happen there."""
+    """Declare failpoints. `points` maps each name to a description of when the failpoint is reached."""
     POINTS.update(points)
 
 

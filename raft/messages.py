@@ -31,7 +31,7 @@ class RequestVote:
         self.last_index = last_index
         self.last_term = last_term
         self.pre_vote = pre_vote
-        self.transfer = transfer  # requested by the leader (3.10), so voters do not protect that leader
+        self.transfer = transfer  # part of a leadership transfer (3.10): vote even if a leader was heard
 
 
 @final
@@ -81,7 +81,7 @@ class AppendEntries:
         self.prev_term = prev_term
         self.entries = entries
         self.commit = commit  # the leader's commit index, which may lie beyond the entries
-        self.read_round = read_round  # echoing this number confirms the leader for this read round and older ones
+        self.read_round = read_round  # the newest read round; an echo confirms it and all older ones
         self.replicated_index = replicated_index  # every member has stored the log up to here, so it may be compacted
 
 
@@ -101,7 +101,8 @@ class AppendEntriesResponse:
         read_round: int = 0,
     ) -> None:
         self.to, self.sender, self.term = to, sender, term
-        self.match_index = match_index  # accepted: the logs agree up to here, on disk; rejected: probe here next
+        # If accepted, the follower has stored the leader's log up to here. If rejected, the leader probes here next.
+        self.match_index = match_index
         self.rejected = rejected
         self.rejected_index = rejected_index  # the rejected prev_index, to recognize a late response
         self.hint_term = hint_term  # the follower's term at match_index: lets the leader skip a whole term
@@ -148,7 +149,7 @@ class ReadIndex:
 
     def __init__(self, to: NodeId, sender: NodeId, term: Term, context: int) -> None:
         self.to, self.sender, self.term = to, sender, term
-        self.context = context  # never used twice by this member, not even after a restart
+        self.context = context  # identifies the request; never reused, not even after a restart
 
 
 @final

@@ -74,7 +74,7 @@ class Node(Copyable):
         tracer: Tracer | None = None,
         loaded: Loaded | None = None,
     ) -> None:
-        """Pass the result of `storage.load()` as `loaded` if you have already called it to bootstrap the cluster."""
+        """If you have already called `storage.load()`, as for bootstrapping a cluster, pass its result as `loaded`."""
         self.on_change: list[Callable[[Status], None]] = []  # called when role, term or leader have changed
         self._changes = Changes(config.core.node_id)
         # Called at start and after each change with the configurations in the log, oldest first; the last is in force.
@@ -158,7 +158,7 @@ class Node(Copyable):
         self._ticker.start()
 
     async def stop(self) -> None:
-        """Finish the current iteration and apply, then stop the transport and close the storage. Idempotent."""
+        """Let the current iteration and apply finish, then stop the transport and close the storage. Idempotent."""
         if self._raw is None:
             return
         self._end(None)
@@ -167,8 +167,9 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            # A log that has a vote for its own node and ends with a commit index is taken for that of a leader that
-            # committed nothing more (see `_notify`). A follower that lost this term's election cannot promise that.
+            # Save the commit index, unless this node voted for itself and lost. Recovery reads a log with a self-vote
+            # that ends with a commit index as a leader's log, in which nothing later was committed (see `_notify`). A
+            # follower cannot promise that.
             is_own_vote = self._unsaved.vote == self._config.core.node_id
             if self._raw.role is Role.LEADER or not is_own_vote:
                 self._storage.save(self._unsaved, [], False)
@@ -286,7 +287,7 @@ class Node(Copyable):
         await self._compactions.wait(index)
 
     async def seal_log(self) -> None:
-        """Prepare to delete everything that the log's files hold now, such as a secret that must not stay on the disk.
+        """Mark the log's current files for deletion, for example because they hold a secret.
 
         The first `compact` that reaches the storage's `sealed_index` deletes these files, and keeps none of their
         entries for lagging members. A restart undoes the seal. Raises Stopped.
@@ -322,7 +323,7 @@ class Node(Copyable):
         return self._receiving
 
     def depute(self, deputy: Deputy) -> None:
-        """Set a callback that the leader tries first, to have other members send a snapshot (see sending.py)."""
+        """Set a callback that has other members send a snapshot. The leader tries it first (see sending.py)."""
         self._sending.deputy = deputy
 
     # The loop
@@ -406,7 +407,9 @@ class Node(Copyable):
             raise LostEntries(f"the leader counts on entry {raw.raft.lost_index}, the log ends at {raw.last_index}")
 
     def _feed_snapshot(self, raw: RawNode) -> bool:
-        """Pass a received snapshot to the core once all committed entries are applied. Return whether it did."""
+        """Pass a received snapshot to the core once all committed entries are applied. Return True if one was
+        passed.
+        """
         whole = self._receiving.whole
         if whole is None or not self._applier.queue.idle:
             return False
@@ -462,8 +465,8 @@ class Node(Copyable):
         if seen != self._seen:
             status = raw.status()
             if self._seen == (Role.LEADER, raw.term, self._config.core.node_id):
-                # The leader has lost its quorum. With the commit index saved, a recovery from this log can tell which
-                # entries were never committed.
+                # This node has stepped down because it lost its quorum. Save the commit index, so that a recovery from
+                # this log can tell which entries were never committed.
                 self._storage.save(HardState(raw.term, self._config.core.node_id, status.commit), [], False)
             self._seen = seen
             for listener in list(self.on_change):
@@ -480,7 +483,7 @@ class Node(Copyable):
             self._end(error)
 
     def _on_applied(self, raw: RawNode) -> None:
-        """Wake the driver if it has work now that more is applied. Most entries need no iteration of the driver."""
+        """After an apply, wake the driver only if it has work to do. After most entries it has none."""
         if (
             raw.has_ready()
             or self._proposals.has_more
@@ -508,7 +511,7 @@ class Node(Copyable):
 def _successor(status: Status, connected: frozenset[NodeId]) -> NodeId:
     """Return the connected voter with the longest log, or NO_NODE.
 
-    The core cannot choose as well, because a voter that has just stopped still looks alive to it.
+    The core's own choice would be worse, because it does not know that a voter has just disconnected.
     """
     ranks = {
         node_id: (peer.match_index, peer.recent_active)

@@ -15,7 +15,7 @@ logger = logging.getLogger("raft.proposals")
 
 
 class ProposalSource(ABC):
-    """Supplies the proposals of one node, which calls it on its loop. Call `Node.wake()` after adding a proposal."""
+    """Supplies a node's proposals. It is called on the node's loop. Call `Node.wake()` after adding a proposal."""
 
     @abstractmethod
     def take(self, bytes_max: int, leading: bool) -> list[bytes]:
@@ -78,6 +78,6 @@ class ProposalQueue(ProposalSource):
                 return
 
     def returned(self, data: list[bytes], error: RaftError) -> None:
-        # None of it was appended, so it can be proposed again without being applied twice.
+        # None of these proposals was appended, so proposing them again cannot apply them twice.
         self._items.extendleft(reversed(data))
         self._bytes += sum(map(len, data))

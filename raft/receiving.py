@@ -114,11 +114,11 @@ class SnapshotInstaller(SnapshotReceiver):
                 await fail_async("snapshotBeforeFinish")
                 await self._runtime.run_aside(writer.finish)
             except asyncio.CancelledError:
-                # The thread may still be finishing the snapshot, so the discard is queued behind it
+                # The thread may still be running `writer.finish`. The discard runs after it in the same thread.
                 await self._discard_unclaimed(writer)
                 raise
             except (OSError, SnapshotFailed) as error:
-                # Corrupt data cannot be fixed by resuming, and after a failed fsync the disk's content is unknown.
+                # Resuming cannot fix corruption, and after a failed fsync the disk's content is unknown.
                 await self._runtime.run_aside(writer.discard)
                 raise SnapshotFailed(f"{self._node_id:x} has discarded the snapshot: {error}") from error
             if arrival is not self._arrival:
@@ -129,11 +129,11 @@ class SnapshotInstaller(SnapshotReceiver):
             received = ReceivedSnapshot(arrival.header.meta, writer)
             self.whole = PendingSnapshot(self._message(arrival.header), received, done)
         self._wake()
-        # If the caller goes away, the snapshot is installed all the same.
+        # The snapshot is installed even if the caller is cancelled.
         await asyncio.shield(done)
 
     async def _discard_unclaimed(self, writer: SnapshotWriter) -> None:
-        """Remove a complete snapshot whose transfer has ended. It would take space and block the next attempt."""
+        """Remove a complete snapshot whose transfer was aborted. It would take space and block the next attempt."""
         if not self._stopped:
             await asyncio.shield(self._runtime.run_aside(writer.discard))
 

@@ -39,7 +39,7 @@ class Runtime:
         self._aside: ThreadPoolExecutor | None = None
 
     async def run(self, function: Callable[..., Result], *args: object) -> Result:
-        """Run `function` in a thread. Calls of one Runtime never overlap, unless it was given a wider executor."""
+        """Run `function` in a thread. Calls run one at a time, unless a multi-threaded executor was passed in."""
         executor = self._executor
         if executor is None:
             if self._own_executor is None:

@@ -30,11 +30,12 @@ from raft.types import Index, NodeId, Role, SnapshotMeta, Term
 
 logger = logging.getLogger("raft.node")
 
-# Has other members send `peer` a snapshot of everything that is committed now, on behalf of this leader. Returns
-# whether `peer` has installed it; if not, the leader sends its own. Raises SnapshotFailed to retry later.
+# A callback that has other members send `peer` a snapshot of everything that is committed now, on behalf of the leader.
+# It returns whether `peer` has installed it; if not, the leader sends its own. It raises SnapshotFailed to retry later.
 Deputy: TypeAlias = Callable[[NodeId, Term], Awaitable[bool]]
 
-KEEP_SECONDS: Final = 60.0  # how long a snapshot is kept for resuming, and the log for an unreachable receiver
+# How long a snapshot is kept for resuming a transfer, and how long the log is kept for a receiver without progress
+KEEP_SECONDS: Final = 60.0
 RETRY_SECONDS: Final = 0.1  # the wait after a first failure; it doubles with each further failure
 RETRY_SECONDS_MAX: Final = 30.0  # the longest wait; causes such as a full disk do not go away quickly
 
@@ -64,8 +65,7 @@ class SnapshotSender:
         self._taking: asyncio.Task[_Kept] | None = None
         self._pin: Index | None = None  # while a snapshot is being taken, the log after this index is kept
         self._deputed: list[Index] = []  # lower bounds on the indexes of snapshots that other members send
-        # For each member that is catching up after a snapshot: its match index, and the time (ns) at which it reached
-        # that.
+        # For each member that is catching up after a snapshot: its match index, and when it last grew (in ns).
         self._catching_up: dict[NodeId, tuple[Index, int]] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -209,7 +209,7 @@ class SnapshotSender:
         return await asyncio.shield(self._taking)
 
     async def _open(self, raw: RawNode) -> "_Kept":
-        self._pin = raw.applied_index  # the snapshot will not be older
+        self._pin = raw.applied_index  # keep the log from here on: the snapshot will have at least this index
         try:
             reader = await self._state_machine.take_snapshot()
             configuration, context = raw.configuration_at(reader.index)
@@ -221,7 +221,7 @@ class SnapshotSender:
             self._taking = None
 
     async def _until_it_says_so(self, raw: RawNode, peer: NodeId) -> None:
-        """Wait for the peer's acknowledgement. It is an ordinary message; if it is lost, the core requests it again."""
+        """Wait until the peer acknowledges the snapshot. If that message is lost, the core probes the peer again."""
         for _ in range(self._config.core.election_ticks):
             progress = raw.status().progress.get(peer)
             if progress is None or progress.state is not ProgressState.SNAPSHOT:
@@ -237,7 +237,7 @@ class _Kept:
         self.reader = reader
         self.meta = meta
         self.used_ns = now_ns  # when a transfer last began or ended
-        self.wanted = True  # a transfer has failed, or has not ended yet
+        self.wanted = True  # a transfer has failed or is still running
 
     def is_useless(self, raw: RawNode, now_ns: int, busy: bool) -> bool:
         if self.meta.index < raw.raft.log.first_index - 1:

@@ -25,7 +25,7 @@ from raft.errors import RaftError
 from raft.storage.base import Loaded, LogStorage, state_after_reset
 from raft.types import Index, NodeId, SnapshotMeta, Term
 
-PIECE_BYTES: Final = 64 * 1024  # the unit of reading, sending and writing; it costs the event loop half a millisecond
+PIECE_BYTES: Final = 64 * 1024  # the unit of reading, sending and writing; a piece takes 0.5 ms of the event loop
 
 
 class SnapshotFailed(RaftError):

@@ -35,8 +35,8 @@ class StateMachine(ABC):
         This may yield to the event loop. After an exception the state is unknown, so the node stops.
         """
 
-    # Snapshots are needed when the log is compacted before every member has it, or when members join later.
-    # raft/snapshot.py says what they consist of. SmallStateMachine implements all of this for a small state.
+    # The following methods support snapshots (raft/snapshot.py), which are needed if the log is compacted before every
+    # member has it, or if members join later. SmallStateMachine implements them for a small state.
 
     @property
     def installed(self) -> SnapshotMeta | None:

@@ -1,11 +1,11 @@
 """Thrifty replication: a leader sends entries immediately only to the fastest majority, and to the rest a moment later.
 
-Each append costs a follower a loop iteration and an fsync, and the leader one message each way, however small it is.
-Members outside the fastest majority instead get the entries of a few milliseconds in one message, and are included in a
-read round only if it has not been confirmed by then.
+However small an append is, it costs a follower a loop iteration and an fsync, and the leader one message each way. So
+the members outside the fastest majority are "deferred": they get the entries of a few milliseconds in one message. They
+take part in a read round only if it is still unconfirmed after that delay.
 
-This is safe, because any network may delay a message. If a member of the majority is slow or down, commits are delayed
-only for that moment: then the others have the entries too, and the fastest of them takes its place.
+This is safe, because Raft tolerates delayed messages. If a member of the majority is slow or down, commits wait only
+for that delay. Then the deferred members have the entries too, and the fastest of them joins the majority.
 """
 
 from asyncio import TimerHandle, get_running_loop
@@ -17,7 +17,7 @@ from raft.core.raw_node import RawNode
 from raft.core.state import Raft
 from raft.types import NO_NODE, Index, NodeId, Role
 
-RACE_TICKS: Final = 50  # during one tick in this many, nothing is deferred, to find the fastest members
+RACE_TICKS: Final = 50  # once in this many ticks no member is deferred, to find out which are fastest
 
 
 @final
@@ -31,10 +31,10 @@ class ThriftyReplication:
         self._owed: Index = 0  # a member that has not been sent the log up to here must not be deferred
         self._round = 0  # the read round that began with the timer
         self._fastest: list[NodeId] = []
-        self._asked: dict[NodeId, int] = {}  # the tick of each member's last request for its own clients
+        self._asked: dict[NodeId, int] = {}  # the tick at which each member last forwarded a proposal or read
 
     def asked(self, node_id: NodeId, tick: int) -> None:
-        """Record that a member's clients are waiting for what the leader sends it."""
+        """Record that a member has forwarded a proposal or read. Its clients are waiting, so it is not deferred."""
         self._asked[node_id] = tick
 
     def turn(self, raw: RawNode, tick: int) -> None:

@@ -57,7 +57,7 @@ class Ticker:
             self._fast_forward = not self._advance_election(raw)
 
     def replay_stall(self, raw: RawNode) -> None:
-        """Tick a leader for two election timeouts, so that its second quorum check covers only the stall."""
+        """Tick a stalled leader for two election timeouts, so that its second quorum check sees no response at all."""
         for _ in range(2 * self._core.election_ticks):
             if raw.role is not Role.LEADER:
                 return
@@ -85,5 +85,6 @@ class Ticker:
         left = (self.due_ns - self._runtime.clock()) / 1_000_000_000
         if left <= 0:
             self._wake()
-            left = self._interval_seconds / 4  # the driver will have ticked by then
+            # Check again soon; the driver will have ticked and set a new `due_ns` by then
+            left = self._interval_seconds / 4
         self._timer = asyncio.get_running_loop().call_later(max(left, 0.001), self._on_timer)

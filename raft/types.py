@@ -40,7 +40,7 @@ class EntryKind(IntEnum):
 
 
 class Copyable:
-    """A base of public classes, so that both builds copy and pickle their instances alike."""
+    """A base of public classes, so that they are copied and pickled alike whether or not they are compiled."""
 
     __slots__ = ()
 
@@ -83,7 +83,7 @@ class HardState(Copyable):
     def __init__(self, term: Term, vote: NodeId, commit: Index) -> None:
         self.term = term
         self.vote = vote  # whom we voted for in this term, or NO_NODE
-        self.commit = commit  # may be too low, so it needs no fsync of its own
+        self.commit = commit  # needs no fsync of its own, because a value that is too low is harmless
 
     def __eq__(self, other: object) -> bool:
         return (
@@ -204,7 +204,7 @@ class SnapshotMeta(Copyable):
 
 
 class ReadState(Copyable):
-    """A quorum has confirmed a read round: the reads of `context` may run once `index` is applied."""
+    """A confirmed read round. The reads that were requested under `context` may run once `index` is applied."""
 
     __slots__ = ("context", "index")
 

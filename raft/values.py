@@ -33,9 +33,9 @@ def convert_fields(settings: Any) -> None:
 
 
 def state_of(instance: Any) -> object:
-    """Return the state for `copy` and `pickle`, which is the same in both builds.
+    """Return an object's state for `copy` and `pickle`, in the same form whether or not its class is compiled.
 
-    The compiler's own `__getstate__` would omit the attributes that a subclass adds.
+    mypyc's own `__getstate__` would omit the attributes that a subclass adds.
     """
     state: Any = object.__getstate__(instance)
     attributes, slots = state if isinstance(state, tuple) else (state, {})

@@ -5,7 +5,7 @@ from typing import Final
 # Precomputed varints for lengths, versions and small revisions. A list lookup is four times as fast as the loop.
 SHORT_VARINTS: Final = [bytes([n]) for n in range(128)] + [bytes([n & 127 | 128, n >> 7]) for n in range(128, 1 << 14)]
 _SHORT_END: Final = len(SHORT_VARINTS)
-# The low 14 bits of larger numbers, so that a revision or an index takes two look-ups.
+# Precomputed first two bytes (the low 14 bits) of longer varints, so that a revision or an index takes two lookups.
 _LOW: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(1 << 14)]
 
 

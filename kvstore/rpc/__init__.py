@@ -36,7 +36,7 @@ DEFAULT_FRONT: Final = "native"
 FRONT_VARIABLE: Final = "KVSTORE_RPC"
 _NATIVE_NAMES: Final = ("native", "nghttp2")
 
-_chosen: list[str] = []  # empty, or the default implementation of this process
+_chosen: list[str] = []  # holds the name of this process's default implementation, once it is chosen
 
 
 def choose_front(name: str) -> None:

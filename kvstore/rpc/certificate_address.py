@@ -17,7 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-# The pool's queue needs no limit, because the number of connections bounds it.
+# The threads for DNS lookups. Their queue needs no limit, because the number of connections is limited.
 _THREADS: Final = ThreadPoolExecutor(4, thread_name_prefix="lookup")
 
 

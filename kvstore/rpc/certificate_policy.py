@@ -4,8 +4,8 @@ TLS itself does not check these, so every listener and every peer channel does s
 certificate is revoked if its serial number is in the CRL, regardless of the CRL's dates. On the peer port the
 certificate must also match the client's address (certificate_address.py).
 
-Open connections are checked again when the files change. Python 3.11 does not tell which CA a connection's chain ends
-at, so the removal of any CA closes all connections that were verified before it. Trusted clients reconnect.
+Open connections are checked again when the files change. Python 3.11 does not tell which CA signed a connection's
+certificate, so removing any CA closes all connections that were verified before the removal. Trusted clients reconnect.
 """
 
 import ssl
@@ -74,7 +74,7 @@ class Admission:
         self.of_its_address = of_its_address
         self._revoked: frozenset[int] = frozenset()
         self._trusted: frozenset[bytes] = frozenset()
-        self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # the contexts created since a CA was last removed
+        self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # the SSL contexts created since the last removal of a CA
         self._watched: list[Any] = []  # the transports that `update` checks again
 
     def update(self, context: ssl.SSLContext, trusted: frozenset[bytes], revoked: frozenset[int]) -> None:
@@ -113,7 +113,7 @@ class Admission:
         certificate = _certificate(transport)
         if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
             return f"its certificate {certificate['serialNumber']} is revoked"
-        secure = transport.get_extra_info("ssl_object")  # a relay checks the CA of its connections itself
+        secure = transport.get_extra_info("ssl_object")  # not a real SSLObject if relayed: the relay checks the CA
         if certificate and isinstance(secure, ssl.SSLObject) and secure.context not in self._contexts:
             return "a CA has been removed since its certificate was verified"
         return self._allowed.refusal(certificate)

@@ -42,17 +42,18 @@ def _unlimited_budget() -> "ResponseBudget":
 class ServerOptions:
     max_request_bytes: int = 1536 * 1024  # per request in the log; a message may be REQUEST_OVERHEAD_BYTES larger
     max_concurrent_streams: int = 2**31 - 1  # concurrent calls per connection; etcd's default is unlimited
-    metadata_bytes_max: int = 64 * 1024  # tokens can be long; a larger call fails with RESOURCE_EXHAUSTED
-    ping_interval_min_ms: int = 5_000  # etcd's; clients such as aetcd ping every 6 s without calls
+    metadata_bytes_max: int = 64 * 1024  # high since tokens can be long; more fails with RESOURCE_EXHAUSTED
+    # The least time between a client's pings, as in etcd; an idle aetcd pings every 6 s
+    ping_interval_min_ms: int = 5_000
     keepalive_time_ms: int = 2 * 3600 * 1000  # a client that has been idle this long is pinged
     keepalive_timeout_ms: int = 20_000  # a client that does not respond to that ping in this time is disconnected
-    handshake_timeout_ms: int = 10_000  # from accept to the HTTP/2 preface; bounds idle half-open sockets
+    handshake_timeout_ms: int = 10_000  # from accept to the HTTP/2 preface; closes connections that stay silent
     pending_calls_max: int = 20_000  # calls in progress on the whole server; more fail with UNAVAILABLE
     connections_max: int = 20_000  # on the whole server; further connections are closed immediately
     addresses: int = 1  # the number of addresses that the server will listen on; grpcio limits connections per address
     stream_window_bytes: int = 1024 * 1024  # the flow-control window of one stream
     connection_window_bytes: int = 16 * 1024 * 1024  # the flow-control window of one connection
-    stream_unread_bytes_max: int = 64 * 1024 * 1024  # received but not yet read by a handler; more fails the call
+    stream_unread_bytes_max: int = 64 * 1024 * 1024  # a call fails if its handler leaves more than this unread
     # Limits on data that a service has sent but the client has not read. A stream that exceeds its limit is reset. A
     # connection that exceeds its limit refuses new calls, and is closed at twice the limit.
     stream_queue_bytes_max: int = 256 * 1024 * 1024
@@ -60,9 +61,9 @@ class ServerOptions:
     tls: ServerTls | None = None  # for https:// addresses
     relays: int = 0  # the number of processes that own the sockets and terminate TLS
     measure_calls: bool = False  # measure the duration of unary calls for /metrics
-    # The memory budget for unread responses. The peer port has no limit, since Raft bounds its own messages.
+    # The memory budget for unread responses. It is unlimited on the peer port, since Raft bounds its own messages.
     responses: "ResponseBudget" = field(default_factory=_unlimited_budget, compare=False)
-    # The memory budget for partly received requests. The peer port has no limit here either.
+    # The memory budget for partly received requests. It is unlimited on the peer port.
     uploads: "ResponseBudget" = field(default_factory=_unlimited_budget, compare=False)
 
     @property

@@ -48,8 +48,8 @@ def reload_all() -> str:
 def client_context(cafile: Path | None = None) -> ssl.SSLContext:
     """Return a context that verifies servers the same way on every Python version. The default is the system's CAs."""
     context = ssl.create_default_context(cafile=cafile)
-    # Python 3.13 sets both flags. The first refuses certificates that etcd accepts, such as those that `openssl req`
-    # makes by default. The second accepts chains that do not end at a root CA.
+    # Clear two flags that Python 3.13 sets. STRICT refuses certificates that etcd accepts, such as those that `openssl
+    # req` makes by default. PARTIAL_CHAIN accepts chains that do not end at a root CA.
     context.verify_flags &= ~(ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN)
     return context
 
@@ -225,7 +225,9 @@ class _ReplaceableContext(ssl.SSLContext):
 
 @final
 class LiveTls:
-    """A server's or channel's TLS, kept up to date with its files. `context` and `admission` stay the same objects."""
+    """The TLS state of a server or channel, kept up to date with its files. A reload changes `context` and `admission`
+    in place.
+    """
 
     def __init__(self, tls: ServerTls | ChannelTls, protocols: tuple[str, ...] = ALPN) -> None:
         """`protocols` are the ALPN protocols that a server offers. Raises OSError, ssl.SSLError or ValueError."""
@@ -275,7 +277,7 @@ class LiveTls:
 
 
 def tls_for(target: str, tls: ChannelTls | None) -> ChannelTls | None:
-    """Return the TLS settings for a target. Its scheme decides whether TLS is used; without a scheme, `tls` does."""
+    """Return the TLS settings for a target, or None. A URL's scheme decides; a bare address uses `tls` if given."""
     if is_secure(target):
         return tls or ChannelTls()
     return None if "://" in target else tls

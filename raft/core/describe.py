@@ -1,6 +1,6 @@
-"""One line of text for each value, the same in traces, in scripts and on the command line.
+"""Format Raft values as one line of text, for traces, scripts and the command line.
 
-Nodes are written n<id in hex>, positions index@term.
+A node is written as n<id in hex>, and a log position as index@term.
 """
 
 from raft.core.progress import ProgressState

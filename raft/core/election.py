@@ -4,11 +4,11 @@ A follower that hears no leader for an election timeout first asks whether it co
 change of term), then campaigns: next term, own vote, RequestVote to every voter. A voter grants if it
 has no other vote in this term and the candidate's log is at least as up to date as its own.
 
-A node that has heard a leader within an election timeout ignores requests for votes, so that a member which was cut
-off cannot depose a working leader (6.2, "disruptive servers"). There are three exceptions: the leader itself asks for
-the vote (S-05), it hands over (3.10), or the driver has seen that its process is gone.
+A node that has heard a leader within an election timeout ignores requests for votes, so that a member which was cut off
+cannot depose a working leader (6.2, "disruptive servers"). There are three exceptions: the leader itself requests the
+vote (S-05), the leader is transferring leadership (3.10), or the driver has seen that the leader's process has exited.
 
-Our vote leaves only after it is saved, so a restarted node cannot vote twice (S-02). For the same reason a candidate's
+Our vote is sent only after it is saved, so a restarted node cannot vote twice (S-02). For the same reason a candidate's
 own vote counts only when it is saved (S-10).
 """
 
@@ -74,8 +74,8 @@ def protects_leader(r: Raft, m: RequestVote) -> bool:
 
 
 def promised(r: Raft, candidate: NodeId) -> bool:
-    """Whether, with lease reads, a leader other than `candidate` may still rely on this node not voting, even after its
-    term.
+    """With lease reads: whether this node has promised a leader not to vote for anyone else yet, such as `candidate`.
+    The promise holds even after that leader's term has ended.
     """
     return r.config.lease_reads and r.clock < r.promised_until and r.promised_to != candidate
 
@@ -89,11 +89,11 @@ def heard_leader(r: Raft, leader_id: NodeId) -> None:
 
 
 def leader_unreachable(r: Raft) -> None:
-    """The driver has seen that the leader's process is gone: campaign soon, and not after the election timeout.
+    """Campaign soon, without waiting for the election timeout, because the driver reports that the leader has exited.
 
     A short random delay keeps the followers from campaigning all at once. If the driver was wrong, the pre-vote does no
-    harm, as those who hear the leader refuse it. With lease reads the leader relies on the full timeout, so nothing is
-    done.
+    harm, because members that still hear the leader refuse it. With lease reads the leader relies on the full timeout,
+    so this function does nothing.
     """
     if r.role is not Role.FOLLOWER or r.leader_id == NO_NODE or not r.config.pre_vote or r.config.lease_reads:
         return
@@ -104,7 +104,7 @@ def leader_unreachable(r: Raft) -> None:
 
 
 def handle_request_vote(r: Raft, m: RequestVote) -> None:
-    """Grant or refuse a vote. m.term is not below ours; for a pre-vote it is the term of the election to come."""
+    """Grant or refuse a vote. m.term is at least our term. In a pre-vote it is the term of the planned election."""
     if m.pre_vote:
         free = m.term > r.term or r.vote == m.sender
     else:

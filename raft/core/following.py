@@ -1,8 +1,8 @@
 """Replication, the follower's side (thesis 3.5).
 
 An append is accepted if the entry before it is in our log, because then everything before that agrees too (Log
-Matching). Our log is cut only where an entry really differs: a late or repeated append must not remove what a later
-one has brought (S-16). The response is sent after the save, as it is about our disk.
+Matching). Our log is cut only where an entry really differs: a late or repeated append must not remove what a later one
+has brought (S-16). The response is sent after the save, because it promises that the entries are on our disk.
 """
 
 from raft.core import membership
@@ -21,7 +21,7 @@ def handle_append_entries(r: Raft, m: AppendEntries) -> None:
         trace(r, f"dropped AppendEntries from n{m.sender:x}: a snapshot is being installed")
         return
     if m.prev_index < log.commit_index:
-        # A late append. Our committed entries agree with those of every leader (3.6.3).
+        # This append is late. Acknowledge our committed entries, which match those of every leader (3.6.3).
         _answer(r, m, log.commit_index)
         return
     if not log.matches(m.prev_index, m.prev_term):
@@ -30,7 +30,7 @@ def handle_append_entries(r: Raft, m: AppendEntries) -> None:
     verified_index = m.prev_index + len(m.entries)
     fresh = _first_new(r, m)
     if fresh < len(m.entries):
-        index = m.prev_index + fresh  # the last index that agrees, at least prev_index: nothing committed is cut
+        index = m.prev_index + fresh  # the last matching index; at least prev_index, so no committed entry is cut
         if index < log.last_index:
             trace(r, f"truncates {index + 1}..{log.last_index}")
             log.truncate(index)
@@ -40,7 +40,7 @@ def handle_append_entries(r: Raft, m: AppendEntries) -> None:
         for entry in entries:
             if entry.kind is CONFIGURATION:
                 membership.appended(r, entry)
-    # Commit only what this leader is known to hold (S-15), and never go back (S-13).
+    # Commit only entries that are known to match the leader's (S-15), and never lower the commit index (S-13).
     _commit(r, min(m.commit, verified_index))
     _learn_replicated(r, m.replicated_index)
     _answer(r, m, verified_index)
@@ -70,7 +70,7 @@ def _commit(r: Raft, index: Index) -> None:
 
 
 def _learn_replicated(r: Raft, index: Index) -> None:
-    # Every member has the log on disk up to `index`, so a number beyond our stable index is an error of the sender.
+    # The leader says that every member has stored the log up to `index`. If we have not, the leader is wrong.
     if r.replicated_index < index <= r.log.stable_index:
         r.replicated_index = index
 
@@ -80,7 +80,7 @@ def _answer(r: Raft, m: AppendEntries, match_index: Index) -> None:
 
 
 def _reject(r: Raft, m: AppendEntries) -> None:
-    # Committed entries agree with the leader's, so the hint is never below them.
+    # Committed entries match the leader's, so the hint is never below the commit index.
     hint = r.log.conflict_hint(m.prev_index, m.prev_term, r.log.commit_index)
     send(
         r,

@@ -52,7 +52,7 @@ def observe(r: Raft) -> Moment:
 def check(r: Raft) -> None:
     log = r.log
     name = f"n{r.node_id:x}@{r.term}"
-    if r.snapshot is None:  # while one is installed, the log may have been replaced already
+    if r.snapshot is None:  # while a snapshot is being installed, the stored log may already be replaced
         assert log.first_index - 1 <= log.applied_index, f"{name}: applied {log.applied_index} is compacted away"
     _check_configurations(r, name)
     assert log.applied_index <= log.applying_index <= log.commit_index, (
@@ -142,7 +142,7 @@ def _check_leader(r: Raft, name: str) -> None:
 
 
 def check_delta(before: Moment, r: Raft) -> Moment:
-    """Check that nothing has gone back since `before`. Return the present moment, for the next call."""
+    """Check that no term or index has decreased since `before`. Return the current state, for the next call."""
     now = observe(r)
     name = f"n{r.node_id:x}@{r.term}"
     assert now.term >= before.term, f"{name}: term went back from {before.term}"
@@ -169,7 +169,7 @@ class ClusterChecker:
     def __init__(self) -> None:
         self._leaders: dict[Term, NodeId] = {}
         self._votes: dict[tuple[NodeId, Term], NodeId] = {}
-        self._entries: dict[tuple[Index, Term], tuple[EntryKind, bytes, Term]] = {}  # kind, data, term before
+        self._entries: dict[tuple[Index, Term], tuple[EntryKind, bytes, Term]] = {}  # (kind, data, previous term)
         self._committed: dict[Index, Entry] = {}
         self._committed_in: dict[Index, Term] = {}  # by index: the term whose leader committed the entry
         self.commit_index: Index = 0  # the highest index that any node has ever committed
@@ -229,7 +229,7 @@ class ClusterChecker:
     def _check_leader_completeness(self, r: Raft) -> None:
         for index in range(r.log.first_index, self.commit_index + 1):
             if self._committed_in[index] >= r.term:
-                break  # a newer leader has committed this entry, so this leader was elected late
+                break  # a later term has committed this entry, so this leader need not have it
             committed = self._committed[index]
             term = r.log.term_at(index) if index <= r.log.last_index else None
             assert term == committed.term, f"Leader Completeness: n{r.node_id:x}@{r.term} lacks {committed}"
@@ -271,9 +271,10 @@ class ClusterChecker:
         self._checked[node_id] = (commit_index, 0, 0)
 
     def _check_quorum(self, r: Raft, disks: dict[NodeId, LogReader]) -> None:
-        """What is committed must be on the disks of a quorum, by the configuration from before this turn.
+        """Check that the committed entries are on the disks of a quorum of the configuration from before this step.
 
-        If the turn has completed a joint change, C_new alone has committed what comes after C_old,new (4.3)."""
+        If the step has completed a joint change, the entries after C_old,new need only a quorum of C_new (4.3).
+        """
         before = self._configurations.get(r.node_id, r.configuration)
         newest = self._committed[r.log.commit_index]
         if before.voters_outgoing:

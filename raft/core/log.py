@@ -36,14 +36,14 @@ class RaftLog:
 
     def __init__(self, reader: LogReader, commit_index: Index, applied_index: Index) -> None:
         self._reader = reader
-        self._tail: list[Entry] = []  # stable_index + 1 .. last_index
+        self._tail: list[Entry] = []  # the entries stable_index + 1 .. last_index, which are not on disk yet
         self.last_index = reader.last_index
         self.last_term = reader.term_at(self.last_index)
         self.stable_index = self.last_index  # the last entry that is on our disk and still part of the log
         assert reader.first_index - 1 <= applied_index, f"applied {applied_index} before {reader.first_index}"
         assert applied_index <= self.last_index, f"applied {applied_index} beyond last {self.last_index}"
-        # The commit index is saved without an fsync of its own: it may be too old, and after a crash even beyond the
-        # log (S-49).
+        # The commit index is saved without an fsync of its own. The stored value may therefore be too low, or after a
+        # crash even beyond the end of the log (S-49).
         self.commit_index = min(max(commit_index, applied_index), self.last_index)
         self.applying_index = applied_index  # the last index that was delivered to the state machine
         self.applied_index = applied_index  # the last index that the state machine has applied
@@ -64,7 +64,7 @@ class RaftLog:
         return self._reader.term_at(index)
 
     def matches(self, index: Index, term: Term) -> bool:
-        """Whether the log holds index@term, and with it the same entries before it (3.5, Log Matching)."""
+        """Whether the log holds index@term. If so, all earlier entries match too (3.5, Log Matching)."""
         return index <= self.last_index and self.term_at(index) == term
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
@@ -93,7 +93,7 @@ class RaftLog:
         self.last_term = entries[-1].term
 
     def truncate(self, index: Index) -> None:
-        """Remove everything after `index`: the log of a newer leader differs there (3.5)."""
+        """Remove all entries after `index`, because they conflict with a newer leader's log (3.5)."""
         assert index >= self.commit_index, f"truncate to {index} below commit {self.commit_index}"
         if index < self.stable_index:
             self._tail.clear()
@@ -109,7 +109,7 @@ class RaftLog:
         if not entries or entries[0].index != self.stable_index + 1:
             return  # the log was truncated before these entries during the save
         same = min(len(entries), len(self._tail))
-        # Equal terms at an index mean equal entries up to it, so the highest match decides.
+        # Find the last saved entry that is still in the log. If its term matches, all earlier entries match too.
         while same and self._tail[same - 1].term != entries[same - 1].term:
             same -= 1
         del self._tail[:same]
@@ -133,7 +133,7 @@ class RaftLog:
         self.commit_index = index
 
     def can_apply(self, bytes_max: int) -> bool:
-        """Whether committed entries wait and the state machine is not too far behind to take them."""
+        """Whether there are committed entries to deliver, and fewer than `bytes_max` delivered bytes are unapplied."""
         return self.applying_index < self.commit_index and self.applying_bytes < bytes_max
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
@@ -155,10 +155,11 @@ class RaftLog:
             self.applying_bytes -= applying.popleft()[1]
 
     def conflict_hint(self, index: Index, term: Term, floor: Index) -> Index:
-        """The highest position in floor..index whose term is not above `term`; `floor` is known to agree.
+        """Return the highest index in floor..index whose term is at most `term`. The logs are known to match at
+        `floor`.
 
-        A log that holds index@term cannot agree with this one beyond the result. So the leader skips a whole term in
-        one step, and not a single entry (3.5, last paragraphs).
+        A log that holds index@term cannot match this log beyond the result. So the leader can skip a whole term in one
+        step, instead of a single entry (3.5, last paragraphs).
         """
         index = min(index, self.last_index)
         while index > floor and self.term_at(index) > term:

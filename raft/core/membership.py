@@ -12,11 +12,11 @@ C_old and C_new can never decide independently, however many members come and go
 affect majorities and takes one entry.
 
 There is one change at a time: the next is refused until C_new is committed, and until the leader has committed an entry
-of its own term (S-29). If an entry is cut off, its configuration is no longer in force.
+of its own term (S-29). If an entry is truncated from the log, its configuration is no longer in force.
 
-New members get entries as soon as their configuration is appended. Removed members get them for an election timeout
-more at most, so that they learn of their removal. A leader that is not in C_new leads until C_new is committed, without
-counting itself, and then hands over (4.2.2).
+New members get entries as soon as their configuration is appended. Removed members keep getting entries for at most one
+election timeout, so that they learn of their removal. A leader that is not in C_new leads until C_new is committed,
+without counting itself, and then hands over (4.2.2).
 """
 
 from typing import Final
@@ -71,7 +71,8 @@ def propose(r: Raft, change: ConfigurationChange) -> Index:
         raise NotLeader(f"n{r.node_id:x} is not the leader; leader: n{r.leader_id:x}")
     if r.transfer_target != NO_NODE:
         raise NotLeader(f"n{r.node_id:x} is transferring leadership to n{r.transfer_target:x}")
-    # A change of an older leader may be committed without our knowing, and ours might not overlap with it (S-29).
+    # Wait for the first commit in our term. Until then an older leader's change may be committed without our knowledge,
+    # and its quorums might not overlap with those of our change (S-29).
     if r.log.commit_index < r.noop_index:
         raise ChangeRefused(f"n{r.node_id:x} has not committed an entry of its term yet")
     if is_pending(r):
@@ -110,7 +111,7 @@ def is_pending(r: Raft) -> bool:
 
 
 def committed(r: Raft) -> None:
-    """Take the next step of a change if the last one is committed. Called when the leader's commit index has moved."""
+    """Take a change's next step if its previous entry is committed. Called when the leader's commit index moves."""
     index, configuration, context = r.configurations[-1]
     if index > r.log.commit_index:
         return
@@ -140,7 +141,7 @@ def appended(r: Raft, entry: Entry) -> None:
 
 
 def truncated(r: Raft, index: Index) -> None:
-    """Return to the earlier configuration, if necessary, after the log was truncated after `index`."""
+    """Revert the configurations whose entries were removed when the log was truncated after `index`."""
     configurations = r.configurations
     if configurations[-1][0] <= index:
         return
@@ -202,7 +203,7 @@ def _change_progress(r: Raft, before: Configuration) -> None:
     for node_id in sorted({*members, *r.leaving, r.node_id}):
         if node_id in r.progress and (node_id in known or node_id not in members):
             progress[node_id] = r.progress[node_id]
-        else:  # the node may have been a member before, but its log is unknown
+        else:  # a new member; even if it was a member before, the state of its log is unknown
             r.leaving.pop(node_id, None)
             progress[node_id] = Progress(node_id, r.log.last_index)
             progress[node_id].recent_active = True  # give the new member time to respond before the next quorum check

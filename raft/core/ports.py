@@ -13,7 +13,7 @@ class Loaded:
 
     hard_state: HardState
     configuration: Configuration  # in force at first_index - 1; later CONFIGURATION entries change it
-    configuration_entries: list[Entry] = field(default_factory=list)  # all such entries that the log holds, in order
+    configuration_entries: list[Entry] = field(default_factory=list)  # the log's CONFIGURATION entries, in order
     context: bytes = b""  # the context of the entry that created `configuration`
 
     def __post_init__(self) -> None:
@@ -35,7 +35,7 @@ class LogReader(ABC):
 
     @abstractmethod
     def term_at(self, index: Index) -> Term:
-        """Return the term of an index in first_index - 1 .. last_index (0 for index 0). Raises Compacted below."""
+        """Return the term at an index in first_index - 1 .. last_index (0 at 0). A lower index raises Compacted."""
 
     @abstractmethod
     def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:

@@ -48,17 +48,17 @@ class Progress:
 
     def __init__(self, node_id: NodeId, next_index: Index) -> None:
         self.node_id = node_id
-        self.match_index = 0  # the member's log equals ours and is on its disk up to here; only grows in a term
+        self.match_index = 0  # the member has stored our log up to this index; never decreases within a term
         self.next_index = next_index  # first index not yet sent; always > match_index
         self.state = ProgressState.PROBE
         self.snapshot_index = 0  # SNAPSHOT: the member needs a snapshot of at least this index; otherwise 0
         self.snapshot_term = 0  # the term of the entry at snapshot_index
-        self.probe_sent = False  # PROBE: an append is under way
+        self.probe_sent = False  # PROBE: an append has been sent and has no response yet
         self.probe_due = False  # REPLICATE: an append may have been lost; send one to find out, even if it is empty
         # An append was unacknowledged when the heartbeat interval began, and none has been acknowledged since
         self.overdue = False
         self.recent_active = False  # the member has responded since the last quorum check
-        self.commit_told = 0  # the highest commit index that the member was sent and could use
+        self.commit_told = 0  # the highest commit index sent to the member, capped at the entries it was sent
         self.round_sent = 0  # the newest read round that the member was sent
         self.echoed_round = 0  # the newest read round that the member has echoed
         self.lease_clock = -INDEX_MAX  # for lease reads: our clock at the start of the newest echoed round
@@ -78,13 +78,13 @@ class Progress:
         self.inflight_bytes += size
 
     def release_inflight(self, match_index: Index) -> None:
-        """A response covers everything that was sent before, so it may release several appends."""
+        """Release the in-flight appends up to `match_index`. One response may acknowledge several appends."""
         inflight = self._inflight
         while inflight and inflight[0][0] <= match_index:
             self.inflight_bytes -= inflight.popleft()[1]
 
     def accept(self, match_index: Index) -> None:
-        """The member's log equals ours up to `match_index` and is on its disk. Late responses change nothing (S-14)."""
+        """Record that the member has stored our log up to `match_index`. Late responses change nothing (S-14)."""
         self.match_index = max(self.match_index, match_index)
         if match_index >= self.next_index:
             self.next_index = match_index + 1
@@ -107,7 +107,7 @@ class Progress:
         self.inflight_bytes = 0
 
     def become_snapshot(self, snapshot_index: Index, snapshot_term: Term) -> None:
-        """The member needs entries up to `snapshot_index` that our log no longer has."""
+        """Enter SNAPSHOT, because the member needs entries up to `snapshot_index` that our log no longer has."""
         self.become_probe(self.match_index + 1)
         self.state = ProgressState.SNAPSHOT
         self.snapshot_index = snapshot_index

@@ -16,9 +16,9 @@ class VoteResult(IntEnum):
 
 
 def reached(configuration: Configuration, values: dict[NodeId, int]) -> int:
-    """The highest value that a quorum has reached. Members that are missing in `values` count as 0.
+    """Return the highest value that a quorum has reached. Members that are missing from `values` count as 0.
 
-    With match indexes this is the commit index, with echoed rounds the confirmed read round.
+    For match indexes the result is the commit index. For echoed read rounds it is the newest confirmed round.
     """
     index = _reached_by_majority(configuration.voters, values)
     if configuration.voters_outgoing:

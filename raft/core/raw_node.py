@@ -86,7 +86,7 @@ class RawNode(Copyable):
 
     @property
     def raft(self) -> Raft:
-        """The state itself, for the driver, tests and invariants to read."""
+        """The core's internal state. The driver, tests and invariants may read it."""
         return self._raft
 
     def tick(self, passed: int = 1) -> None:
@@ -98,7 +98,7 @@ class RawNode(Copyable):
         steps.tick(self._raft, passed)
 
     def step(self, message: Message) -> None:
-        """Handle a received message. An implausible one is dropped with a trace, and nothing is raised."""
+        """Handle a received message. An implausible message is traced and dropped; nothing is raised."""
         steps.step(self._raft, message)
 
     def propose(self, data: list[bytes]) -> None:
@@ -122,7 +122,7 @@ class RawNode(Copyable):
         snapshots.failed(self._raft, peer)
 
     def leader_unreachable(self) -> None:
-        """Report that the leader's process has exited (stream reset, new one refused). An election starts soon."""
+        """Report that the leader has exited: its stream was reset and reconnecting failed. An election starts soon."""
         election.leader_unreachable(self._raft)
 
     def read_index(self) -> int | None:
@@ -134,7 +134,7 @@ class RawNode(Copyable):
         return reads.read_index(self._raft)
 
     def transfer_leadership(self, to: NodeId) -> None:
-        """Transfer leadership to `to`, or for 0 to the most up-to-date voter. Does nothing if that is impossible."""
+        """Transfer leadership to `to`; 0 means the most up-to-date voter. Does nothing if that is impossible."""
         transfer.transfer_leadership(self._raft, to)
 
     def defer(self, members: list[NodeId]) -> None:

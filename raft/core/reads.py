@@ -10,7 +10,7 @@ heartbeat carries the number of the newest round, and every response echoes it, 
 A read never joins a round that has already begun, as an echo proves nothing about the time after it was sent.
 A follower requests the index from its leader and serves its own readers.
 
-Lease reads (6.4.1, `Config.lease_reads`) save the round. A node that has heard a leader votes for nobody else for
+Lease reads (6.4.1, `Config.lease_reads`) avoid the round. A node that has heard a leader votes for nobody else for
 election_ticks of its own clock. So a leader may answer at once if a quorum has echoed a round that began n ticks ago,
 and
 
@@ -21,9 +21,9 @@ election_ticks - 1 ticks of its own, and no clock runs faster than 1 / (1 - leas
 Each heartbeat interval begins a new round to renew the lease.
 
 This is safe only if the clocks keep that bound, all members have the same setting, and the driver reports every tick,
-also those of a stall, before it asks for a read (`RawNode.tick(passed)`). A voter keeps its promise over terms, and
-after a restart as if it had just made it. A leader that has sent a TimeoutNow has no lease for the rest of its term,
-as its target may campaign at any time (S-40).
+also those of a stall, before it asks for a read (`RawNode.tick(passed)`). A voter's promise not to vote holds across
+terms, and a restarted voter acts as if it had just promised. A leader that has sent a TimeoutNow has no lease for the
+rest of its term, as its target may campaign at any time (S-40).
 """
 
 from raft.core import quorum
@@ -66,7 +66,7 @@ def can_begin(r: Raft) -> bool:
 
 
 def begin(r: Raft) -> None:
-    """Begin a round for all waiting reads. Called just before messages leave, so that they carry it."""
+    """Begin a round for all waiting reads. Called just before messages are sent, so that they carry its number."""
     r.read_context = None
     if not can_begin(r):
         return
@@ -115,7 +115,7 @@ def tick(r: Raft) -> None:
 
 
 def holds_lease(r: Raft) -> bool:
-    """Whether no other leader can have been elected, as far as the clocks can be trusted."""
+    """Whether this leader holds a read lease: if the clocks can be trusted, no other leader has been elected."""
     if not r.config.lease_reads or r.role is not Role.LEADER or r.handed_over or r.transfer_target != NO_NODE:
         return False
     clocks = {peer.node_id: peer.lease_clock for peer in r.progress.values()}

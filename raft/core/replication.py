@@ -29,7 +29,7 @@ def propose(r: Raft, data: Sequence[bytes]) -> None:
     size = 0
     for item in data:
         size += len(item)
-    # With nothing uncommitted, a proposal of any size is accepted. Otherwise a very large one could never be stored.
+    # If nothing is uncommitted, a proposal of any size is accepted, so that a very large one is not refused forever.
     if r.uncommitted and r.uncommitted_bytes + size > r.config.uncommitted_bytes_max:
         raise TooManyProposals(f"{r.uncommitted_bytes} bytes are waiting for a quorum")
     index = r.log.last_index
@@ -72,7 +72,7 @@ def handle_append_entries_response(r: Raft, m: AppendEntriesResponse) -> bool:
         _handle_rejection(r, peer, m)
         return False
     peer.accept(m.match_index)
-    # If a quorum has committed the entries without this member, it can be sent the commit index now that it has them.
+    # Send if the member lacks entries, or has just stored entries that were committed without it and must be told so.
     if peer.next_index <= r.log.last_index or peer.commit_told < min(r.log.commit_index, peer.match_index):
         r.send_due = True
     return _advance(r, m.match_index)
@@ -90,7 +90,7 @@ def handle_heartbeat_response(r: Raft, m: HeartbeatResponse) -> None:
 
 
 def handle_saved(r: Raft) -> bool:
-    """Count the leader's own disk like that of any member (10.2.1). Return whether the commit index moved."""
+    """Update the leader's own match index after a save (10.2.1). Return whether the commit index moved."""
     r.progress[r.node_id].accept(r.log.stable_index)
     return _advance(r, r.log.stable_index)
 
@@ -119,7 +119,7 @@ def _handle_rejection(r: Raft, peer: Progress, m: AppendEntriesResponse) -> None
     if m.rejected_index <= peer.match_index or peer.state is ProgressState.SNAPSHOT:
         return  # a late response: the logs are known to agree there, or a snapshot is on its way
     if peer.state is ProgressState.REPLICATE:
-        # An earlier append was lost or overtaken. We know where the logs agree.
+        # An earlier append was lost or reordered. The logs are known to match up to match_index, so resume there.
         trace(r, f"probes n{peer.node_id:x} from {peer.match_index + 1}: it refused {m.rejected_index}")
         peer.become_probe(peer.match_index + 1)
     elif m.rejected_index != peer.next_index - 1:
@@ -186,7 +186,7 @@ def _probe_snapshot(r: Raft, peer: Progress) -> None:
 
 
 def _send_heartbeat(r: Raft, peer: Progress, quiet: bool) -> None:
-    # A heartbeat does not check the member's log, so it may only commit what is known to agree.
+    # A heartbeat does not check the member's log, so its commit index must not exceed the entries known to match.
     commit = min(r.log.commit_index, peer.match_index)
     send(r, Heartbeat(peer.node_id, r.node_id, r.term, commit, r.read_round, r.replicated_index, quiet))
     peer.round_sent = r.read_round

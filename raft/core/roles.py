@@ -18,7 +18,7 @@ def become_follower(r: Raft, term: Term, leader_id: NodeId) -> None:
     assert term >= r.term, f"term went back {r.term} -> {term}"
     changed = r.role is not Role.FOLLOWER or term != r.term or leader_id != r.leader_id
     if r.role in (Role.CANDIDATE, Role.PRE_CANDIDATE):
-        # Drop requests for votes that have not left yet: they describe a log that the new leader may change.
+        # Drop our unsent vote requests, because they describe a log that the new leader may change.
         r.messages_after_save = [sent for sent in r.messages_after_save if not isinstance(sent, RequestVote)]
     _reset(r, term)
     r.role = Role.FOLLOWER
@@ -50,7 +50,7 @@ def become_leader(r: Raft) -> None:
     r.role = Role.LEADER
     r.leader_id = r.node_id
     next_index = r.log.last_index + 1
-    members = sorted({*r.configuration.members(), r.node_id})  # C_new may not include us (4.2.2)
+    members = sorted({*r.configuration.members(), r.node_id})  # the new configuration may lack this node (4.2.2)
     r.progress = {member: Progress(member, next_index) for member in members}
     own = r.progress[r.node_id]
     own.accept(r.log.stable_index)

@@ -8,8 +8,8 @@ that has arrived and is verified, the driver of the member gives InstallSnapshot
     the log has the entry   everything up to it is committed: acknowledge, keep the log (5.3)
     otherwise               our log is shorter, or differs: Ready.snapshot replaces all of it (S-22)
 
-Until `saved` the old log stays, and the node takes no appends and starts no election. The acknowledgement leaves
-after the save, like any other.
+Until `saved` the old log stays, and the node takes no appends and starts no election. Like any acknowledgement, that of
+a snapshot is sent after the save.
 """
 
 from raft.core.election import heard_leader

@@ -1,8 +1,8 @@
 """Raft: the state of Figure 3.1 as one object. The rules are functions on it, with one file for each topic.
 
-`send` decides when a message may leave. Votes, requests for votes and acknowledgements say what is on our disk, so
-they wait for the save. A leader's appends and heartbeats need not wait for its own fsync (thesis 10.2.1), as its disk
-counts for a commit like that of any member.
+`send` decides when a message may be sent. Votes, requests for votes and acknowledgements say what is on our disk, so
+they wait for the save. A leader's appends and heartbeats need not wait for its own fsync (thesis 10.2.1), because the
+leader counts towards a commit only once it has saved the entries, like any other member.
 """
 
 from collections import deque
@@ -15,7 +15,8 @@ from raft.core.progress import Progress
 from raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
 from raft.types import NO_NODE, Configuration, Entry, HardState, Index, NodeId, ReadState, Role, SnapshotMeta, Term
 
-READS_WAITING_MAX = 4096  # the limit on reads without a round; beyond it the oldest is dropped, and its caller retries
+# The most reads that wait for a round; beyond it the oldest is dropped, and its caller retries
+READS_WAITING_MAX = 4096
 READ_ROUNDS_MAX = 1024  # the limit on unconfirmed rounds; beyond it the oldest is dropped
 
 
@@ -107,14 +108,14 @@ class Raft:
         self.saved_state = state  # what is on our disk
         self.role = Role.FOLLOWER
         self.leader_id: NodeId = NO_NODE  # the leader of this term, if we know it
-        self.lost_index: Index = 0  # a leader has our acknowledgement of this entry, but our log ends before it
-        self.replicated_index: Index = 0  # every member has the log up to here on its disk; only grows in a term
+        self.lost_index: Index = 0  # an entry that we acknowledged to a leader but no longer have, or 0
+        self.replicated_index: Index = 0  # every member has stored the log up to here; never decreases within a term
 
         self.clock = 0  # ticks since the start, including those of a stall
         self.election_elapsed = 0  # ticks since contact with a leader; on a leader, since its last quorum check
         self.election_timeout = 0  # in ticks; drawn at random at each reset of the timer
         self.heartbeat_elapsed = 0
-        self.leader_lost = False  # the leader's process has exited, so elections need not be held off (6.2)
+        self.leader_lost = False  # the leader has exited, so vote requests are no longer ignored (6.2)
         # With lease reads: until `promised_until` we vote for nobody but `promised_to`. After a start we do not know
         # what we have promised, so we vote for nobody for an election timeout.
         self.promised_until = config.election_ticks
@@ -123,7 +124,7 @@ class Raft:
 
         # Only a leader uses the following fields, which are reset for each term.
         self.progress: dict[NodeId, Progress] = {}  # by ID, for every member including the leader
-        # Removed members that do not know it yet, with the `clock` at which to give up
+        # Removed members that have not learned of their removal, each with the `clock` at which we stop sending to it
         self.leaving: dict[NodeId, int] = {}
         self.snapshots_to_send: list[NodeId] = []  # the members that the next Ready names as needing a snapshot
         self.noop_index: Index = 0  # the first entry of our term
@@ -131,25 +132,26 @@ class Raft:
         self.uncommitted_bytes = 0
         self.transfer_target: NodeId = NO_NODE
         self.transfer_elapsed = 0
-        self.handed_over = False  # in this term we have told a member to campaign, so we have no lease any more
+        self.handed_over = False  # we have sent TimeoutNow in this term, so lease reads are no longer safe
         self.heartbeat_due = False  # the next flush sends something to every member
         self.send_due = False  # some member may need a message: flush finds out which
         self.deferred: list[NodeId] = []  # flush leaves these members out, unless a heartbeat is due
         self.read_round = 0  # the number of the newest round
-        # For lease reads: how old a quorum's echo may be, and when each of the last rounds began (number, clock).
+        # For lease reads: the greatest age in ticks at which a round still gives a lease, and the (number, start clock)
+        # of each recent round.
         self.lease_ticks = int((config.election_ticks - 1) * (1 - config.lease_read_drift) - 1)
         self.round_clocks: deque[tuple[int, int]] = deque(maxlen=config.election_ticks)
         self.read_rounds: deque[ReadRound] = deque(maxlen=READ_ROUNDS_MAX)  # the unconfirmed rounds, oldest first
         # The reads that wait for the next round
         self.reads_waiting: deque[tuple[NodeId, int]] = deque(maxlen=READS_WAITING_MAX)
 
-        # A late response must not confirm a newer read (S-38). So a context is never reused, not even after a restart,
-        # and responses to contexts that this process has not requested are dropped.
+        # A read's context is the number that matches it to its response. A late response must not confirm a newer read
+        # (S-38), so a context is never reused, even after a restart, and responses with unknown contexts are dropped.
         self.first_context = rng.below(2**62)
         self.next_context = self.first_context
         self.read_context: int | None = None  # the context of the reads requested since the last Ready
 
-        # For the next Ready.
+        # The output that is collected for the next Ready.
         self.messages: list[Message] = []
         self.messages_after_save: list[Message] = []
         self.read_states: list[ReadState] = []
@@ -160,7 +162,7 @@ def send(r: Raft, message: Message) -> None:
     assert message.to != r.node_id, "a message to ourselves"
     if (
         isinstance(message, (AppendEntriesResponse, RequestVote, RequestVoteResponse))
-        # Our term is not on disk yet and could be lost in a crash, so nothing may be sent in it.
+        # Our term is not on disk yet and could be lost in a crash, so every message must wait for the save.
         or r.saved_state.term != r.term
     ):
         r.messages_after_save.append(message)

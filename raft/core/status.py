@@ -40,4 +40,4 @@ class Status:
     uncommitted_bytes: int
     configuration: Configuration  # the newest in the log, committed or not
     pending_change: bool  # `configuration` is joint, or not known to be committed
-    lease: bool  # with lease_reads: this leader currently serves reads without a round
+    lease: bool  # with lease_reads: this leader currently serves reads without contacting a quorum

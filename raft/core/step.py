@@ -1,7 +1,7 @@
-"""Handles messages and ticks: the rules about terms (thesis 3.3) first, then one topic after the other.
+"""Handles messages and ticks: applies the rules about terms (thesis 3.3), then dispatches to the other core modules.
 
-Only `step`, `tick`, `flush` and `saved` call several topics in an order. Messages of peers are checked here, and
-those that cannot be true are dropped with a trace, so that the topics can rely on them.
+Only `step`, `tick`, `flush` and `saved` coordinate several of these modules. Messages from peers are validated here,
+and implausible ones are traced and dropped, so the other modules can rely on their input.
 """
 
 from raft.core import election, following, membership, reads, replication, snapshots, transfer
@@ -38,7 +38,7 @@ def step(r: Raft, m: Message) -> None:
     if isinstance(m, RequestVote) and election.protects_leader(r, m):
         trace(r, f"ignored RequestVote from n{m.sender:x}: n{r.leader_id:x} leads")
         return
-    # A pre-vote, and the response that grants it, name a term that nobody has begun yet (9.6).
+    # A pre-vote request or grant carries a term that has not begun yet, so it does not raise our term (9.6).
     if m.term > r.term and not (
         (isinstance(m, RequestVote) and m.pre_vote) or (isinstance(m, RequestVoteResponse) and m.pre_vote and m.granted)
     ):
@@ -139,9 +139,10 @@ def _step_follower(r: Raft, m: Message) -> None:
 
 
 def _answer_old_term(r: Raft, m: Message) -> None:
-    """Tell a sender in an older term the current term (3.3). Late responses from an older term are dropped.
+    """Reply to a request from an older term with the current term (3.3). Responses from an older term are dropped.
 
-    A sender that is a leader then steps down, which also frees a candidate that all others ignore (S-06).
+    A leader that gets this reply steps down. That also unblocks a candidate whose vote requests the others have been
+    ignoring in favour of that leader (S-06).
     """
     if isinstance(m, RequestVote):
         election.refuse(r, m)
@@ -154,10 +155,10 @@ def _answer_old_term(r: Raft, m: Message) -> None:
 
 
 def _fault(r: Raft, m: Message) -> str:  # noqa: PLR0911
-    """Return why the message is implausible, or "". Messages that are merely late pass.
+    """Return why the message is implausible, or "". A message that is merely late is plausible.
 
-    A leader or candidate may belong to a configuration that has not reached us yet, so it need not be a member in
-    ours (4.2.1). Responses and requests are accepted from members only.
+    A leader or candidate need not be in our configuration, because a newer one may not have reached us yet (4.2.1).
+    Responses and ReadIndex requests are accepted from members only.
     """
     if m.to != r.node_id:
         return f"it is for n{m.to:x}"
@@ -170,8 +171,8 @@ def _fault(r: Raft, m: Message) -> str:  # noqa: PLR0911
     if isinstance(m, (AppendEntriesResponse, HeartbeatResponse)):
         return _fault_in_answer(r, m)
     if isinstance(m, Heartbeat):
-        # A heartbeat only commits what we have acknowledged, so we must have it. Otherwise the disk has lost entries,
-        # and the driver stops the node.
+        # A heartbeat commits only entries that we have acknowledged. If we lack them, our disk has lost entries, and
+        # the driver stops the node.
         if m.term >= r.term and not 0 <= m.commit <= r.log.last_index:
             r.lost_index = max(r.lost_index, m.commit)
             return f"commit={m.commit} beyond our last {r.log.last_index}"
@@ -185,7 +186,7 @@ def _fault_in_rare(r: Raft, m: Message) -> str:
     if isinstance(m, RequestVote):
         return "negative index" if m.last_index < 0 or m.last_term < 0 else ""
     if isinstance(m, ReadIndexResponse):
-        # A round from before our last restart cannot confirm a current read, even if its context is higher.
+        # Accept only contexts that this process has issued. One from before a restart must not confirm a current read.
         asked = r.first_context <= m.context < r.next_context
         return "" if asked and m.index >= 0 else f"context {m.context} was never asked for"
     if isinstance(m, InstallSnapshot):

@@ -1,8 +1,8 @@
 """Leadership transfer (thesis 3.10).
 
-The leader takes no more proposals, brings the target's log up to date, and tells it to campaign at once (TimeoutNow).
-The target's requests for votes say that the leader wants it, as voters would ignore them otherwise. If the target
-does not lead within an election timeout, the leader goes on as before.
+The leader stops accepting proposals, brings the target's log up to date, and tells the target to campaign at once
+(TimeoutNow). The target marks its vote requests as part of a transfer, since voters that hear a leader would otherwise
+ignore them. If the target is not elected within an election timeout, the leader continues as before.
 """
 
 from raft.core import election
@@ -13,7 +13,7 @@ from raft.types import NO_NODE, NodeId, Role
 
 
 def transfer_leadership(r: Raft, to: NodeId) -> None:
-    """Hand over to `to`, or with NO_NODE to the most up to date voter. Does nothing if that is impossible."""
+    """Transfer leadership to `to`; NO_NODE means the most up-to-date voter. Does nothing if that is impossible."""
     if r.role is not Role.LEADER:
         trace(r, "does not transfer leadership: not the leader")
         return
@@ -31,7 +31,7 @@ def transfer_leadership(r: Raft, to: NodeId) -> None:
 
 
 def acknowledged(r: Raft, sender: NodeId) -> None:
-    """Tell the transfer's target to campaign, if it is `sender` and its acknowledgement shows that it has caught up."""
+    """If `sender` is the target of the transfer and has caught up, tell it to campaign."""
     if sender == r.transfer_target:
         _maybe_time_out_target(r)
 
@@ -51,7 +51,7 @@ def handle_timeout_now(r: Raft, m: TimeoutNow) -> None:
     if m.sender != r.leader_id or not election.promotable(r):
         trace(r, f"dropped TimeoutNow from n{m.sender:x}")
         return
-    # The leader wants this election. A pre-vote would be refused, as everybody hears the leader (9.6).
+    # Skip the pre-vote: the voters still hear the leader, so they would refuse it (9.6).
     election.campaign(r, transfer=True)
 
 

@@ -20,7 +20,7 @@ __all__ = ["Loaded", "LogStorage", "state_after_reset"]
 class LogStorage(LogReader):
     """A LogReader that can be written to. tests/raft/test_storage.py tests all implementations."""
 
-    written_bytes = 0  # the size of the records written since the log was opened; only a log on disk counts it
+    written_bytes = 0  # bytes of records written since the log was opened; only DiskLog counts them
 
     @abstractmethod
     def load(self) -> Loaded:
@@ -40,21 +40,21 @@ class LogStorage(LogReader):
 
     @abstractmethod
     def reset(self, index: Index, term: Term, configuration: Configuration, context: bytes = b"") -> None:
-        """Remove the whole log, durably; it now starts after index@term. Used to bootstrap (0@0) and by snapshots.
+        """Durably remove the whole log, which then starts after index@term. Used for bootstrap (0@0) and snapshots.
 
-        The commit index becomes `index`. Term and vote stay, unless the stored term is older than `term`: then it
-        becomes `term`, without a vote, as a log must not be newer than the term of its node.
+        The commit index becomes `index`. The stored term and vote stay, unless that term is older than `term`. In that
+        case the term becomes `term` and the vote is cleared, since a log must not be newer than its node's term.
         """
 
     @abstractmethod
     def compact(self, index: Index, configuration: Configuration, context: bytes = b"") -> None:
-        """Entries up to `index` may be removed; `configuration` and its context are in force at `index`.
+        """Allow the entries up to `index` to be removed. `configuration` and its context are in force at `index`.
 
-        May keep more than that. Does nothing when index < first_index.
+        The storage may keep some of these entries. Does nothing if index < first_index.
         """
 
     def seal(self) -> None:
-        """Write nothing more to the present files and never reuse them, so that `compact` deletes what they hold."""
+        """Stop writing to the current files and never reuse them, so that `compact` really deletes their content."""
 
     @property
     def sealed_index(self) -> Index | None:

@@ -9,7 +9,7 @@ _OVERHEAD: Final = 150  # bytes that an entry takes besides its data
 
 @final
 class EntryCache:
-    """Holds consecutive entries. Reads are safe while a thread writes, except for entries that it replaces."""
+    """Holds consecutive entries. They may be read while another thread writes, except for those being replaced."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -18,8 +18,8 @@ class EntryCache:
         self._entries: dict[Index, Entry] = {}
 
     def run(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """Return consecutive entries from `low` to `high`. Stop before a missing entry, or after one that exceeds
-        `bytes_max`.
+        """Return consecutive entries from `low` to `high`. Stop before a missing entry, or after the entry that takes
+        the total above `bytes_max`.
         """
         entries = self._entries
         found: list[Entry] = []

@@ -45,7 +45,7 @@ class LogDirectory:
         self.file_system.sync_directory(self.path)
 
     def open_temporary(self, path: Path) -> tuple[Path, File]:
-        """Return a spare or a new file, with the name that it has until it is renamed to the segment `path`."""
+        """Return a spare (a compacted segment's file) or a new file, and its name until it is renamed to `path`."""
         while self._spares:
             spare = self._spares.pop(0)
             with suppress(FileNotFoundError):  # an operator may have removed it to free space

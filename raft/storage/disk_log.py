@@ -40,11 +40,11 @@ from raft.types import NO_NODE, Configuration, Copyable, Entry, HardState, Index
 
 CACHE_BYTES: Final = 16 * 1024 * 1024
 
-# The file grows in steps of this many zeros, written together with the batch that needs the room. So only about one in
-# a thousand small fsyncs also has to store a new file size. That costs less than a thread that fills the next segment
-# and competes for the disk (bench/wal_sync.py measures both).
+# The file is extended by this many zeros at a time, in the same write as the save that needs the room. So only about
+# one small fsync in a thousand also has to store a new file size. That is cheaper than a thread that fills the next
+# segment in advance and competes for the disk (bench/wal_sync.py measures both).
 _FILL: Final = memoryview(bytes(256 * 1024))
-# A batch this large gets few zeros: filling its space first costs more than a new file size
+# After a write this large only a few zeros are added: preallocating for such writes costs more than growing the file.
 _LARGE_BYTES: Final = 64 * 1024
 _PAGE: Final = 4096  # the zeros end at a page boundary, so the kernel need not read the rest of a reused file's page
 
@@ -67,7 +67,7 @@ class DiskLog(Copyable):
         assert 0 < segment_bytes <= 2**31, f"segment_bytes {segment_bytes}: offsets have 32 bits"
         self.written_bytes = 0
         self._path = path
-        self._segment_bytes = segment_bytes  # a larger save gets a segment of its own
+        self._segment_bytes = segment_bytes  # a save that is larger than this gets a segment of its own
         self._directory = LogDirectory(path, file_system if file_system is not None else OsFileSystem(), segment_bytes)
         self._writing = threading.Lock()
         self._broken: StorageError | None = None
@@ -79,7 +79,7 @@ class DiskLog(Copyable):
         self._last_index = 0
         self._chain = 0  # the CRC of the last record
         self._batch = 0  # the last segment is durable up to here; the batch of the next fsync begins here
-        self._sealed_below = 0  # segments with a lower id are deleted instead of being reused
+        self._sealed_below = 0  # segments with a lower ID are sealed: they are deleted, not reused
         self._cache = EntryCache(cache_bytes)
 
     # Reading
@@ -240,14 +240,14 @@ class DiskLog(Copyable):
     def _add_segment(self) -> None:
         segment = self._segments[-1]
         if self._batch < segment.end:
-            # A batch never spans two segments, so the origin of the next one proves that this one is durable.
+            # Sync this segment first, so that the existence of the next one proves that this one is durable.
             segment.file.fdatasync()
         base = (self._last_index, self.term_at(self._last_index))
-        # A new list, because compiled code in another thread may have sized a result by the length of the old one.
+        # Replace the list instead of appending: compiled code in another thread may rely on the old list's length.
         self._segments = [*self._segments, self._start_segment(is_reset=False, base=base)]
 
     def _start_segment(self, *, is_reset: bool, base: tuple[Index, Term]) -> Segment:
-        """Create a segment. It is renamed only once its origin is durable, so an invalid origin means corruption."""
+        """Create a segment. It gets its name only once its first record is durable, so a bad one means corruption."""
         segment_id = self._segments[-1].segment_id + 1 if self._segments else 1
         tag = self._directory.file_system.random_tag()
         origin = Origin(
@@ -302,7 +302,7 @@ class DiskLog(Copyable):
                 pairs = pairwise(self._segments)
                 old = [segment.path for segment, following in pairs if following.start <= index + 1]
                 is_sealed = self.sealed_index is not None
-                # Sealed segments must also go if all their entries are compacted already.
+                # Sealed segments are removed even if `index` only equals the previous compaction's index.
                 if not old or index < (self._compacted[0] if is_sealed else self.first_index):
                     return
                 assert index <= self._last_index, f"compact to {index}: the log ends at {self._last_index}"
@@ -316,7 +316,7 @@ class DiskLog(Copyable):
                 self._segments = self._segments[len(old) :]
                 self._cache.compact(index)
             fail("walBeforeRemove")
-            # This may take long, and a save need not wait for it.
+            # Removing files may be slow, so it happens outside the lock, where it does not delay a save.
             if is_sealed:
                 self._directory.remove(old)
             else:
@@ -325,7 +325,7 @@ class DiskLog(Copyable):
             raise self._fail("compact", error) from error
 
     def seal(self) -> None:
-        """Continue the log in a new file, not in a spare, which would keep old entries at its end.
+        """Continue the log in a new file. A reused file would not do, since it still has old entries at its end.
 
         Do not call this during a `compact`.
         """
@@ -388,9 +388,10 @@ class DiskLog(Copyable):
         self._directory.remove_unused([segment.path for segment in self._segments])
 
     def _clamp_commit(self) -> None:
-        """Lower a commit index that is beyond the log. A crash may keep it and lose the last entries (scenario S-49).
+        """Lower a commit index that is beyond the log, as when a crash kept it but lost the last entries (S-49).
 
-        The lower index must be saved, or the next start would treat whatever was stored there since as committed.
+        The lower index must be saved. Otherwise the next start would treat new entries up to the old index as
+        committed.
         """
         state = self._hard_state
         if state.commit > self._last_index:

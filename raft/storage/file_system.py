@@ -98,8 +98,8 @@ class OsFile(File):
         self._write = write
 
     def __del__(self) -> None:
-        # A reader may still use a segment that a compaction has removed. So the file is closed with its last reference:
-        # otherwise another file could get its descriptor during a pread.
+        # The file is closed only when its last reference goes, because a reader may still use a segment that a
+        # compaction has removed. Closing it earlier could give its descriptor to another file during a pread.
         self.close()
 
     def pwritev(self, buffers: list[Buffer], offset: int) -> None:

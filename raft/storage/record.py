@@ -18,9 +18,9 @@
     COMPACT   last entry not needed           configuration at index, its context
 
 `batch` distinguishes a torn write from corruption. The records of one fsync may reach the disk partially and in any
-order, so after a power failure an invalid record may be followed by valid ones of its own batch. But a valid record
-whose batch begins after the invalid one was written after that one's fsync had returned. The invalid record was
-therefore on disk, and was corrupted later.
+order, so after a power failure an invalid record may be followed by valid ones of its own batch. But if a valid record
+of a later batch follows, the invalid record's fsync had already returned. That record was therefore on disk, and was
+corrupted later.
 """
 
 from dataclasses import dataclass
@@ -65,12 +65,12 @@ class Malformed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The first record of a segment. It repeats what older segments say, so that they can be deleted."""
+    """The first record of a segment. It repeats the state from older segments, so that they can be deleted."""
 
     segment_id: int
     tag: int
     is_reset: bool
-    base_index: Index  # position before the first entry of the segment
+    base_index: Index  # the index of the entry before the segment's first entry
     base_term: Term
     hard_state: HardState
     compacted_index: Index
@@ -168,7 +168,7 @@ def decode_origin(data: bytes) -> OriginRead:
 
 
 def find_later_batch(data: bytes, offset: int, tag: int) -> int | None:
-    """Return the offset of a valid record whose batch begins after `offset`, or None."""
+    """Return the offset of a valid record from an fsync batch that begins after `offset`, or None."""
     needle = tag.to_bytes(8, "little")
     view = memoryview(data)
     found = data.find(needle, offset + _TAG_OFFSET)

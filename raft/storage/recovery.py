@@ -160,8 +160,8 @@ class Recovery:
             raise corrupt_log(segment.path, segment.end, f"a bad record (byte {later} was written by a later fsync)")
         segment.file.truncate(segment.end)
         segment.filled = segment.end
-        # After a failed fsync Linux marks the pages as clean although the disk never got them, and the next fsync
-        # succeeds without writing them. So write them again first.
+        # Write the last batch again before syncing. After a failed fsync Linux marks the pages as clean although the
+        # disk never got them, so another fsync alone would succeed without writing them.
         segment.file.pwritev([memoryview(data)[self.batch : segment.end]], self.batch)
         segment.file.fdatasync()
         self._directory.sync()

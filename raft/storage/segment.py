@@ -1,8 +1,8 @@
-"""Segment: one file of the log, and an index of the entries in it.
+"""Segment: one file of the log, and an in-memory index of the entries in it.
 
-The index takes 16 bytes per entry. A truncation cuts the index only; the dead records stay in the file. The loop may
-read while a save runs in a thread: the save extends the index only after its fsync, and cuts only entries that no
-reader asks for.
+The index takes 16 bytes per entry. A truncation changes only the index; the removed entries' records stay in the file.
+The loop may read while a save runs in a thread: the save extends the index only after its fsync, and removes only
+entries that no reader requests.
 """
 
 from array import array
@@ -35,8 +35,8 @@ class Segment:
         self.tag = tag
         self.path = path
         self.file = file
-        self.start = start  # the index of its first entry, or of the next one to come when it has none
-        self.begin = end  # the offset of the first record after the origin
+        self.start = start  # the index of the first entry; in an empty segment, of the next entry to come
+        self.begin = end  # the offset of the second record; the first is the segment's header (Origin)
         self.end = end  # the offset for the next record
         self.filled = filled  # there are zeros from `end` to here; a reused file has its old content after them
         self.terms = array("Q")  # item i of each array describes entry start + i
@@ -48,7 +48,7 @@ class Segment:
         return self.start + len(self.terms) - 1
 
     def cut(self, index: Index) -> None:
-        """Remove the entries after `index` from the index."""
+        """Forget the entries after `index`. Their records stay in the file."""
         keep = max(index + 1 - self.start, 0)
         del self.terms[keep:], self.offsets[keep:], self.lengths[keep:]
         self.start = min(self.start, index + 1)
@@ -94,7 +94,7 @@ class Segment:
 
 
 def cut_after(segments: list[Segment], index: Index) -> None:
-    """Remove the entries after `index` from the indexes of the segments."""
+    """Make the segments forget the entries after `index`."""
     for segment in reversed(segments):
         segment.cut(index)
         if segment.start <= index:

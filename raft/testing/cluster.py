@@ -180,7 +180,9 @@ class Cluster:
         self._check(node_id)
 
     def compact(self, node_id: NodeId, index: Index | None = None) -> Index:
-        """Flush the state, and compact the log to `index`, or as far as every member has it. Returns the index."""
+        """Flush the state and compact the log to `index`, by default as far as all members have it. Return
+        that index.
+        """
         member = self.members[node_id]
         raw = self.node(node_id)
         if member.in_flight is not None and member.in_flight.snapshot is not None:
@@ -201,7 +203,7 @@ class Cluster:
         return True
 
     def begin(self, node_id: NodeId) -> bool:
-        """The first half of a Ready: send the messages that need not wait for the save."""
+        """Carry out the first half of a Ready: send the messages that need not wait for the save."""
         member = self.members[node_id]
         if member.raw is None or member.in_flight is not None or not member.raw.has_ready():
             return False
@@ -215,7 +217,7 @@ class Cluster:
         return True
 
     def save(self, node_id: NodeId) -> None:
-        """The second half: save, and do everything that had to wait for it."""
+        """Carry out the second half of a Ready: save it, and do everything that had to wait for the save."""
         member = self.members[node_id]
         ready = member.in_flight
         assert ready is not None, f"n{node_id:x} has nothing to save"

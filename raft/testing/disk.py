@@ -60,7 +60,7 @@ class _Directory:
     def __init__(self) -> None:
         self.seen: dict[str, _Inode] = {}
         self.durable: dict[str, _Inode] = {}
-        self.unsynced: list[dict[str, _Inode | None]] = []  # each becomes durable as a whole; None: the name is removed
+        self.unsynced: list[dict[str, _Inode | None]] = []  # each change is atomic; None removes the name
 
     def change(self, names: dict[str, _Inode | None]) -> None:
         _rename(self.seen, names)
@@ -233,7 +233,7 @@ class SimFileSystem(FileSystem):
         try:
             self._enter()
         except OSError:
-            self._lose(inode, Fate.TORN)  # `seen` stays as it is
+            self._lose(inode, Fate.TORN)  # reads still return the unsynced data
             raise
         for change in inode.unsynced:
             _apply(inode.durable, change)

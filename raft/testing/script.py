@@ -75,7 +75,7 @@ class Runner:
     def __init__(self) -> None:
         self._out = _Lines()
         self._cluster: Cluster | None = None
-        self._contexts: dict[int, int] = {}  # context -> the order in which the script saw it
+        self._contexts: dict[int, int] = {}  # read context -> a small number for the output, in order of appearance
 
     def run(self, command: str) -> list[str]:
         """Run one command. Returns the lines of its output."""
@@ -108,7 +108,7 @@ class Runner:
         size = int(values.pop("nodes", "3"))
         learners = int(values.pop("learners", "0"))
         leader = int(values.pop("leader", "0"))
-        # Config checks what the script writes; mypy cannot.
+        # The values are typed Any, since only Config can check them, at run time.
         fields: dict[str, Any] = {
             name: _SWITCHES[text] if text in _SWITCHES else int(text) for name, text in values.items()
         }

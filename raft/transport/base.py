@@ -20,8 +20,9 @@ Receive = Callable[[list[Message]], None]
 SPEED_MIN: Final = 8 << 20
 SPEED_MAX: Final = 32 << 20
 LATE_SECONDS: Final = 0.005
-BEHIND_SECONDS: Final = 0.25  # time lost to a late loop is made up, so that SPEED_MIN holds on a busy machine
-# The speed-up after each punctual piece; one piece in 70 may be late, which clients see in their 99th percentile
+BEHIND_SECONDS: Final = 0.25  # a transfer makes up for delays of up to this long, to keep SPEED_MIN when busy
+# The factor by which the speed grows after each piece that is on time. The speed holds if one piece in 70 is late,
+# which clients see in their 99th percentile.
 FASTER: Final = 1.01
 
 
@@ -29,7 +30,7 @@ class Transport(ABC):
     """The network of one node. tests/raft/test_transport.py tests all implementations."""
 
     # The node sets these before `start`.
-    on_unreachable: Callable[[NodeId], None] | None = None  # a peer's stream closed, and its host refuses a new one
+    on_unreachable: Callable[[NodeId], None] | None = None  # called if a peer's stream closes and a new one is refused
     snapshot_bytes_per_second: int = 0  # the limit for each outgoing snapshot; 0 means SPEED_MAX
 
     @abstractmethod
@@ -66,8 +67,8 @@ class Transport(ABC):
 class Pace:
     """Rate-limits a snapshot transfer, and backs off in favour of other work.
 
-    When the event loop wakes up late, clients are waiting too. The transfer then halves its speed, and speeds up again
-    with each punctual piece.
+    If a piece's timer fires late, the event loop is busy and clients are delayed too. The transfer then halves its
+    speed, and speeds up again with each piece that is on time.
     """
 
     def __init__(self, bytes_per_second: int = 0) -> None:
@@ -87,7 +88,7 @@ class Pace:
         now = clock()
         if now - due <= LATE_SECONDS:
             self._speed = min(self._speed * FASTER, self._most)
-        elif asked >= self._slowed:  # one stall counts once, however many pieces wait
+        elif asked >= self._slowed:  # halve the speed once per stall, however many pieces were waiting
             self._slowed = now
             self._speed = max(self._speed / 2, self._least)
 

@@ -1,7 +1,7 @@
 """Notices two processes that both act as the same peer, such as a member and a clone of its machine.
 
-Each process sends a random name with its streams. A peer that restarts replaces its name for good. So if a replaced
-name comes back, its process still runs beside the one that replaced it.
+Each process sends a random ID with its streams. After a restart the peer has a new ID, and the old one is never used
+again. So if an old ID reappears, two processes are running at once.
 """
 
 import logging
@@ -12,7 +12,7 @@ from raft.types import NodeId
 
 logger = logging.getLogger("raft.transport")
 
-PROCESS_KEY: Final = "raft-process"  # the name of a stream's metadata entry; older versions neither send nor read it
+PROCESS_KEY: Final = "raft-process"  # the metadata key of the process's random ID; older versions do not use it
 
 
 class _Caller(NamedTuple):

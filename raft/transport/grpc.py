@@ -52,7 +52,7 @@ HELLO_SECONDS: Final = 2.0  # the timeout from the connection attempt to the Hel
 # The wait before the first retry; it is short because a restarted process is soon back
 BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 1.0  # bounds the time to reconnect after a partition
-BACKOFF_GRAIN: Final = 1024  # how many values the random part of a wait can have
+BACKOFF_GRAIN: Final = 1024  # the number of distinct values of the backoff's jitter
 SCHEMES: Final = ("http", "https")
 UNIX: Final = "unix://"  # the rest of such a URL is the path of a Unix socket
 
@@ -117,7 +117,7 @@ def address_of(url: str) -> str:
 
 
 def _check_schemes(listen_urls: list[str], server_factory: ServerFactory) -> None:
-    """Check that a port uses TLS exactly if its URL says so, or it could be less protected than intended."""
+    """Check that the server can give each URL the TLS that its scheme promises. Raises ConfigError."""
     uses_tls = {url.startswith("https://") for url in listen_urls}
     if len(uses_tls) > 1:
         raise ConfigError("the peer port must use TLS on all of its addresses or on none")
@@ -246,7 +246,7 @@ class GrpcTransport(Transport):
             if self._peers.get(node_id) != link.urls:
                 link.close()
                 del self._links[node_id]
-        # Forget the streams of former peers. Those peers have to call again, and are then told why they are refused.
+        # Forget the streams of former peers. Such a peer must then open a new stream, and is told why it is refused.
         self._inbound = {node_id: stream for node_id, stream in self._inbound.items() if node_id in self._peers}
         for node_id, urls in self._peers.items():
             if node_id not in self._links:
@@ -343,7 +343,7 @@ class _Link:
         self._queue_bytes = 0
         self._wakeup = asyncio.Event()  # something is queued, or the stream has ended
         self._retry = asyncio.Event()  # set to skip the backoff and reconnect now
-        self._trouble = ""  # the last reason that was reported, as each is reported once
+        self._trouble = ""  # the last failure that was logged, so that it is not logged again
         self._call: Any = None  # the open stream, if this gRPC implementation can write without waiting
         self._closed = False
         self._lost = False  # the stream has ended, and we have not checked yet whether the process is gone
@@ -362,7 +362,7 @@ class _Link:
             else:
                 self._transport.unsent[self._node_id] += 1
         if was_empty and self._call is not None and not is_armed("peerBeforeWrite"):
-            # Write here: waking the task would take two loop iterations, and the node's fsync blocks one of them.
+            # Write directly. Waking the task would take two loop iterations, and the node's fsync blocks one of them.
             while self._queue and self._call.is_writable:
                 self._call.write_nowait(self._next_frame())
         if self._queue:
@@ -410,7 +410,7 @@ class _Link:
                 continue
 
     async def _probe_process(self, url: str) -> None:
-        """After a stream has closed, check whether the peer's process has exited, in which case its host refuses.
+        """After a stream has closed, check whether the peer's process has exited: its host then refuses connections.
 
         This uses a plain connection, because gRPC does not distinguish a refusal from a timeout.
         """
@@ -457,7 +457,7 @@ class _Link:
             await channel.close()
 
     async def _write_frames(self, call: Any, ended: "asyncio.Task[object]") -> None:
-        """Write until the stream closes. The reason comes from the reader, since a failed write does not report it."""
+        """Write until the stream closes. A failed write does not say why; the caller learns that from `ended`."""
         while not ended.done():
             if not self._queue:
                 self._wakeup.clear()

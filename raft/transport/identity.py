@@ -13,8 +13,8 @@ from raft.codec import FORMAT, decode_hello
 from raft.errors import MalformedMessage
 from raft.types import NodeId
 
-# The prefix of the refusal for a caller that meant another node and has an outdated address. It does not mean that the
-# caller itself is unwelcome.
+# How a refusal begins if the caller wanted another node, whose address is outdated. Such a refusal does not mean that
+# the caller itself is rejected.
 SOMEBODY_ELSE: Final = "this node is"
 METADATA_KEYS: Final = ("raft-format", "raft-cluster", "raft-from", "raft-to", "raft-instance")
 

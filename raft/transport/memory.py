@@ -44,7 +44,7 @@ class MemoryNetwork:
                 self.cut(node_id, other)
 
     def heal(self) -> None:
-        """Undo every cut and release what is held."""
+        """Restore all cut links and deliver all held messages."""
         self._cut.clear()
         for link in list(self._held):
             self.release(*link)

@@ -1,7 +1,8 @@
 """The call objects of the grpc.aio interface.
 
 A call with a response stream is cancelled when its caller drops it, since leaving `async for` early is the usual way to
-stop reading. Nothing else may therefore refer to the call: the session knows only its stream.
+stop reading. So only the caller may hold a reference to the call object; the session refers only to the stream behind
+it.
 """
 
 import asyncio
@@ -135,7 +136,7 @@ class _Writing(Call[S]):
         return not session.is_full(stream.stream_id)
 
     def write_nowait(self, request: Any) -> None:
-        """Write a message to the socket synchronously, so that no task is needed. This is an extension of grpc.aio."""
+        """Write a message to the socket synchronously, so that no task is needed. grpc.aio has no such method."""
         stream = self._stream
         session = stream.session
         body = stream.framed(request)
@@ -163,7 +164,7 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
     except (Exception, asyncio.CancelledError) as error:
         stream.poller = None
         if not stream.is_over:
-            if isinstance(error, Exception):  # an exiting program cancels all of its tasks
+            if isinstance(error, Exception):  # cancellation is not logged: an exiting program cancels all of its tasks
                 log.debug("request iterator failed", method=stream.method.path, exc_info=True)
             stream.cancel()
     else:
@@ -172,7 +173,7 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
 
 
 class _Awaiting(Call[UnaryResponse]):
-    """A call with a single response, which awaiting the call returns."""
+    """A call with a single response. Awaiting the call returns the response."""
 
     __slots__ = ()
 

@@ -71,7 +71,7 @@ class _MultiCallable:
             encoding = _COMPRESSION[int(compression)]
             if encoding != IDENTITY:
                 extra.insert(0, (b"grpc-encoding", encoding.encode()))
-        # A compiled stream refuses numbers of other types, such as NumPy's.
+        # Convert to float, because the compiled Stream class refuses other number types, such as NumPy's.
         seconds = None if timeout is None else float(timeout + 0)
         return self._stream_type(self._method, seconds, extra, bool(wait_for_ready), encoding)
 
@@ -111,7 +111,7 @@ class UnaryUnary(UnaryRequest):
         extra: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
         if key:
             extra.append((_KEY, key.encode()))
-        timeout = float(timeout)  # a compiled stream refuses numbers of other types
+        timeout = float(timeout)  # the compiled Stream class refuses other number types
         stream = UnaryResponse(self._method, timeout, extra, False, IDENTITY)
         stream.start_waking(request, timeout, float(wake_seconds))
         return stream
@@ -201,7 +201,7 @@ class Channel:
         return StreamRequest(self._connector, described, ResponseStream, StreamStreamCall)
 
     def open_direct(self, method: str) -> DirectConnection | None:
-        """Return a blocking connection for a unary method if the channel is ready. This is an extension of grpc.aio."""
+        """Return a blocking connection for a unary method, or None if the channel is not ready. Not in grpc.aio."""
         return self._connector.open_direct(method)
 
     # Connectivity

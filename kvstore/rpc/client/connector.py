@@ -35,7 +35,8 @@ from kvstore.rpc.wire.session import Flusher
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
-TLS_END_SECONDS: Final = 1.0  # the wait for close_notify: gRPC servers never send it, and GOAWAY has been sent by then
+# How long to wait for TLS's close_notify. It is short: gRPC servers never send one, and GOAWAY is already sent.
+TLS_END_SECONDS: Final = 1.0
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 
 State = grpc.ChannelConnectivity
@@ -54,7 +55,7 @@ class Connector:
         self._address = host_port(target)
         self._authority = "localhost" if is_unix(self._address) else self._address  # as gRPC's clients do
         self._tls = tls_for(target, options.tls)
-        self._live: LiveTls | None = None  # loaded at the first attempt
+        self._live: LiveTls | None = None  # loaded at the first connection attempt
         self._reload_timer: asyncio.TimerHandle | None = None
         self._session: ClientSession | None = None  # the session that accepts new calls
         self._sessions: set[ClientSession] = set()  # all sessions, including draining ones
@@ -242,7 +243,7 @@ class Connector:
         return session
 
     def _load(self, tls: ChannelTls) -> LiveTls:
-        """Read the files for an attempt. If they have become unusable, the last good ones stay in use."""
+        """Read the TLS files for a connection attempt. If they have become unusable, keep the last good ones."""
         if self._live is None:
             self._live = LiveTls(tls)
         else:
@@ -269,7 +270,7 @@ class Connector:
         self._waiting.clear()
         for stream in waiting:
             self._start(stream)
-            stream.wake()  # wake its writers
+            stream.wake()  # wakes the tasks that are waiting to write to the stream
 
     def _failed(self, began: float, error: Exception, session: ClientSession | None) -> None:
         if session is not None:

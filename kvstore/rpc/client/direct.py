@@ -1,8 +1,8 @@
 """A blocking connection, on which a thread makes unary calls without the event loop.
 
-It mirrors a session of the channel: it goes to the same address, accepts only the certificate that the session has
-accepted, and is shut down when the session stops taking calls. So name resolution, revocation and shutdown need no code
-here. Errors need none either: anything but a plain success raises OSError, and the caller repeats its call on the
+It follows one HTTP/2 session of the channel: it goes to the same address, accepts only the certificate that the session
+has accepted, and is shut down when the session stops taking calls. So name resolution, revocation and shutdown need no
+code here. Errors need none either: anything but a plain success raises OSError, and the caller repeats its call on the
 channel.
 """
 
@@ -50,7 +50,7 @@ class DirectConnection:
         self._is_shut_down = True
         if self._socket is not None:
             with suppress(OSError):
-                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket's method would switch TLS off
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket.shutdown would switch TLS off
 
     def call(self, request: bytes, extra: list[tuple[str, str]] | None, timeout: float, wait_seconds: float) -> bytes:
         """Return the response if it comes within `wait_seconds`. After any exception, the connection is unusable."""

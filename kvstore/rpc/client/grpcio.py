@@ -14,7 +14,7 @@ def channel(target: str, options: ChannelOptions) -> grpc.aio.Channel:
     arguments = [
         *grpc_arguments(options),
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-        # A request may already have arrived, so only the caller may decide to repeat it.
+        # A failed request may still have reached the server, so only the caller may decide to retry it.
         ("grpc.enable_retries", 0),
         # Members are addressed directly; an http_proxy of the environment is for the internet.
         ("grpc.enable_http_proxy", 0),
@@ -27,7 +27,8 @@ def channel(target: str, options: ChannelOptions) -> grpc.aio.Channel:
 def peer_channel(target: str, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> grpc.aio.Channel:
     if tls is None:
         return grpc.aio.insecure_channel(target, options=arguments)
-    name = tls.server_name or (host_of(target) if is_unix(target) else None)  # grpcio would check for the whole path
+    # For a Unix socket, grpcio would by default expect the socket's whole path as the name in the certificate.
+    name = tls.server_name or (host_of(target) if is_unix(target) else None)
     if name is not None:
         arguments = [*arguments, ("grpc.ssl_target_name_override", name)]
     return grpc.aio.secure_channel(target, tls.grpc_credentials(), options=arguments)

@@ -61,12 +61,12 @@ __all__ = [
 # The errors that mean that the stream or the connection is closed or closing.
 _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingError, ValueError)
 
-# This header's value differs in every call. In HPACK's table it would displace the other headers, and change their
-# encoding.
+# This header's value differs in every call, so it is kept out of HPACK's table. There it would displace the other
+# headers and change their encoding.
 _UNIQUE_HEADER: Final = IDEMPOTENCY_KEY.encode()
 _never_indexed: Final[Any] = partial(tuple.__new__, NeverIndexedHeader)  # a named tuple's own constructor is slow
 
-# Larger headers close the whole connection without an error message, so this is far above the per-call limit.
+# Headers above this size close the whole connection without an error message, so it is far above the per-call limit.
 _HEADER_BYTES_FATAL: Final = 1024 * 1024
 
 
@@ -94,7 +94,7 @@ def client_connection(*, header_bytes_max: int, stream_window: int, connection_w
 
 def open_stream(connection: Connection, head: Headers) -> int:
     """Open a stream and return its ID, or 0 if the connection accepts no more streams."""
-    fields: Any = head  # so that compiled code keeps the type of each tuple
+    fields: Any = head  # typed as Any, so that compiled code preserves subclasses of tuple
     if fields[-1][0] == _UNIQUE_HEADER:
         fields = list(fields)
         fields[-1] = _never_indexed(fields[-1])
@@ -140,7 +140,7 @@ def message(connection: Connection, stream_id: int, body: bytes) -> bool:
 
 
 def reset(connection: Connection, stream_id: int, code: int) -> bool:
-    """Reset a stream. The reset overtakes its queued data."""
+    """Reset a stream. The reset is sent ahead of any data that is queued on the stream."""
     try:
         connection.reset_stream(stream_id, code)
     except _GONE:

@@ -18,7 +18,7 @@ QUEUED_BYTES_MAX: Final = 64 * 1024  # a write waits while flow control holds ba
 
 
 class ClientSending(Session, Generic[S]):
-    """`S` is the stream type, which only the subclass needs to know."""
+    """The sending half of a session. `S` is the stream type, which only the subclass needs to know."""
 
     def __init__(self, flusher: Flusher, options: ChannelOptions, keepalive_seconds: float) -> None:
         super().__init__(flusher, keepalive_seconds, options.keepalive_timeout_ms / 1000)

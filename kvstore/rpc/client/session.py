@@ -1,7 +1,7 @@
 """The receiving half of a client's HTTP/2 connection: dispatches the server's frames to streams.
 
-If every received byte has been acknowledged and the connection window is still small, the window has drifted (see
-sending.py). The connection is then drained and replaced.
+If every received byte has been acknowledged and the connection window is still small, the window has lost bytes through
+resets (see sending.py). The connection is then drained and replaced.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ from kvstore.rpc.wire.session import Flusher
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
 HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connection
 WRITE_BYTES: Final = 256 * 1024  # the most bytes that are taken from the Connection for one write
-FRAME_BYTES: Final = 16 * 1024  # a partly received frame counts against the window before it is seen here
+FRAME_BYTES: Final = 16 * 1024  # the most that a partly received frame, not yet seen here, takes from the window
 
 
 @final
@@ -53,7 +53,7 @@ class ClientSession(ClientSending[Stream]):
         # Resolves when the server's settings arrive, or fails with OSError
         self.ready: asyncio.Future[None] = self._loop.create_future()
         self.is_draining = False  # the connection accepts no new calls
-        self.is_worn_out = False  # the connection's flow-control window has drifted
+        self.is_worn_out = False  # the connection's flow-control window has shrunk for good (see sending.py)
         # The keepalive interval for the connection that replaces this one
         self.next_keepalive_seconds = keepalive_seconds
         self.on_retire: Callable[[], None] | None = None  # shuts down this session's direct connection (direct.py)
@@ -62,8 +62,7 @@ class ClientSession(ClientSending[Stream]):
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
         self._peer_header_bytes_max = HEADER_BYTES_MAX
         self._goaway_text = ""  # the text of the peer's GOAWAY
-        # Most responses have identical headers and trailers. Those that equal the last valid ones are not checked
-        # again.
+        # The last valid response headers and trailers. Most responses repeat them, and then need no new check.
         self._plain_head: Headers = ()
         self._plain_end: Headers = ()
         self._plain_ending: Ending = NO_TRAILERS
@@ -141,7 +140,7 @@ class ClientSession(ClientSending[Stream]):
             return
         if not connection.want_read and not connection.want_write and self._transport is not None:
             self._transport.close()  # HTTP/2 is over here: nothing is left to send or to receive
-        self._dispatch()  # a stream is closed when its last frame has left, and the peer may send nothing more
+        self._dispatch()  # sending a stream's last frame closes the stream, and no later read may come to report that
         self._flushed()
 
     def ping(self, opaque: bytes) -> None:
@@ -150,7 +149,7 @@ class ClientSession(ClientSending[Stream]):
 
     def fail(self, reason: str) -> None:
         """Handle a protocol error of the peer: try to send what is queued, which may include a GOAWAY, and close."""
-        with suppress(nghttp2.NGH2Error):  # the library may have ended the connection already
+        with suppress(nghttp2.NGH2Error):  # the library may have closed the connection already
             self.write(self.connection.data_to_send())
         self.close(reason)
 
@@ -312,7 +311,7 @@ class ClientSession(ClientSending[Stream]):
         for stream_id in [stream_id for stream_id in self.streams if stream_id > event.last_stream_id]:
             stream = self.streams.pop(stream_id, None)
             if stream is None:
-                continue  # the callback of another stream has cancelled it
+                continue  # the callback of another stream has cancelled this stream
             nghttp2.reset(self.connection, stream_id, ErrorCode.CANCEL)
             is_retried = stream.may_retry
             self._forget(stream_id)

@@ -34,9 +34,9 @@ FINISHED: Final = "RPC already finished."
 LOCALLY_CANCELLED: Final = "Locally cancelled by application!"
 TAKEN_BYTES_MAX: Final = 64 * 1024  # once the caller has read this many bytes, they are acknowledged to the peer
 TIMEOUT_BYTES_MAX: Final = 64  # an upper bound on the size of the grpc-timeout header
-OK: Final = grpc.StatusCode.OK  # looking up a member of an enum is slow
+OK: Final = grpc.StatusCode.OK  # a constant, because looking up a member of an enum is slow
 
-# Callers nearly always use the same few timeouts.
+# Cached, because callers nearly always use the same few timeouts.
 encode_timeout: Final = functools.lru_cache(maxsize=256)(metadata.encode_timeout)
 
 
@@ -97,7 +97,7 @@ class Stream(ABC):
         self.extra = extra
         self.is_refused_while_failing = not wait_for_ready
         self.compression = compression
-        self.body: bytes | None = None  # the framed request of a call that has only one
+        self.body: bytes | None = None  # the framed request, if the call has a single request
         self.session: ClientSending[Stream] | None = None
         self.stream_id = 0
         self.grain = 0  # the bucket of the call's deadline (wire/deadlines.py), or 0 if it has none
@@ -187,7 +187,7 @@ class Stream(ABC):
         return framing.compressed_frame(request, self.compression)
 
     async def write(self, request: Any) -> None:
-        """Send a request and wait until the queue is short. Raises the call's error if it has failed."""
+        """Send a request, and wait while the stream's send queue is full. Raises the call's error if it has failed."""
         while self.session is None and not self.is_over:
             await self.waiter()
         if self.is_over:
@@ -229,7 +229,7 @@ class Stream(ABC):
         return [*self.method.head, (b"grpc-timeout", encoded), *self.extra]
 
     def exceeds(self, bytes_max: int) -> bool:
-        """Return whether the request headers are larger than this. An estimate nearly always shows that they fit."""
+        """Return whether the request headers exceed `bytes_max`. A cheap estimate nearly always shows that they fit."""
         estimate = self.method.head_bytes + TIMEOUT_BYTES_MAX
         for name, value in self.extra:
             estimate += len(name) + len(value) + ENTRY_BYTES
@@ -245,7 +245,7 @@ class Stream(ABC):
 
     @property
     def may_retry(self) -> bool:
-        """Whether the caller has seen no response yet and the whole request can be replayed."""
+        """Whether the call may be restarted: it has no response yet, and the whole request can be replayed."""
         has_sent_stream = self.body is None and self.session is not None and self.session.has_sent(self.stream_id)
         return not self.has_retried and self.head is None and not has_sent_stream
 
@@ -344,8 +344,8 @@ class UnaryResponse(Stream):
         self._wakes_early = False
 
     def start_waking(self, request: Any, timeout: float, wake_seconds: float) -> None:
-        """Send a request, and wake the waiters if the call takes `wake_seconds`. One timer serves for this and the
-        timeout.
+        """Send a request, and wake the waiters if the call is still running after `wake_seconds`. The same timer is
+        then set again for the timeout.
         """
         method = self.method
         now = method.loop.time()
@@ -401,8 +401,8 @@ class UnaryResponse(Stream):
 class ResponseStream(Stream):
     """A stream of response messages, which count against the flow-control window until the caller reads them.
 
-    The bytes of an incomplete message are acknowledged immediately while there is nothing else to read, since a message
-    larger than the window could not arrive otherwise. Behind unread messages they count like any other bytes.
+    If there are no unread messages, the bytes of an incomplete message are acknowledged immediately. Otherwise a
+    message larger than the window could never arrive. If there are unread messages, these bytes count like any others.
     """
 
     __slots__ = ("held", "inbox", "last", "taken")
@@ -414,7 +414,7 @@ class ResponseStream(Stream):
         self.inbox: deque[tuple[bytes, int]] = deque()  # messages, with the bytes to acknowledge for each
         self.held = 0  # unacknowledged bytes of the incomplete message
         self.taken = 0  # unacknowledged bytes of messages that have been read
-        self.last: tuple[Ending, Headers] | None = None  # the peer's status, while messages before it are unread
+        self.last: tuple[Ending, Headers] | None = None  # the server's status, held back until all messages are read
 
     def on_data(self, data: bytes) -> int:
         size = len(data)

@@ -42,8 +42,8 @@ from kvstore.rpc.http2.headers import ANY_LENGTH, Head, Heads
 from kvstore.rpc.http2.outbox import Outbox
 from kvstore.rpc.options import ServerOptions
 
-# A client's allowance of frames that only cause work, such as resets. It is large because every missed deadline causes
-# a reset.
+# How many useless frames, such as resets, a client may send in a burst and per second. The allowance is large because
+# every missed deadline causes a reset.
 WASTE_MAX: Final = 20_000.0
 WASTE_PER_SECOND: Final = 2_000.0
 CONTINUATIONS_MAX: Final = 64
@@ -53,7 +53,7 @@ UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # the limit on unsent frames that fl
 PROBE: Final = bytes([2, 4, 16, 16, 9, 14, 7, 7])  # the payload of the pings with which grpc-go estimates the bandwidth
 
 _ANY: Final = -1
-_USUAL_BYTES: Final = 8 * 1024  # headers up to this size never count as waste
+_USUAL_BYTES: Final = 8 * 1024  # headers up to this size are never charged against WASTE_MAX
 _SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
 _SETTING: Final = Struct(">HI")
 _head_at: Final[Callable[[bytes, int], tuple[int, int, int]]] = HEAD.unpack_from
@@ -78,27 +78,27 @@ class Connection:
     def __init__(
         self, options: ServerOptions, now: Callable[[], float], touch: Callable[[], None] | None = None
     ) -> None:
-        """`touch` is called when there is output that neither the owner nor the client has caused."""
+        """`touch` schedules a write. It is called when the memory budget resets a stream, which can happen any time."""
         self.outbox = Outbox(options.responses, self._abort)
         self._touch = touch
-        self.owes_probe = False  # the owner must call `answer_probe` soon
-        self.closed: list[int] = []  # closed streams, each listed once; the owner empties the list
+        self.owes_probe = False  # a PROBE ping is unacknowledged; the session must call `answer_probe` soon
+        self.closed: list[int] = []  # closed streams, each listed once; the session empties the list
         self._now = now
         self._streams_max = options.max_concurrent_streams
         self._header_bytes_max = options.metadata_bytes_max
-        self._stream_step = options.stream_window_bytes // 2  # a window is reopened after this many bytes
+        self._stream_step = options.stream_window_bytes // 2  # a stream's window is reopened after this many bytes
         self._step = options.connection_window_bytes // 2
         self._heads = Heads()
         self._rest = b""  # an incomplete frame
-        self._expected = SETTINGS  # the only kind of frame that may come next
+        self._expected = SETTINGS  # the only frame type that may come next, or _ANY
         self._fragments: list[bytes] = []  # the fragments of an incomplete header block
         self._begun = (0, 0)  # the stream ID and the flags of the incomplete header block
         self._last_id = 0
         self._last_served = NUMBER_MAX  # the last stream ID in our GOAWAY
         self._last_reset = 0  # the highest stream ID that we have reset
-        self._cancelled = 0  # the stream that the client has reset last
+        self._cancelled = 0  # the stream that the client reset most recently
         self._is_ending = False
-        self._received = 0  # bytes since the window was last reopened
+        self._received = 0  # bytes received since the connection's window was last reopened
         # For each stream that is not half-closed, the bytes since its window was last reopened
         self._receiving: dict[int, int] = {}
         self._missing: dict[int, int] = {}  # bytes still expected on streams with a content-length
@@ -118,7 +118,7 @@ class Connection:
         if self.outbox.framed_bytes > UNREAD_BYTES_MAX:
             raise Violation("the client is not reading its responses", Reason.ENHANCE_YOUR_CALM)
         at = 0
-        if len(self._rest) >= HEAD_BYTES:  # complete only this frame, so that a large read is not copied
+        if len(self._rest) >= HEAD_BYTES:  # complete the partial frame separately, to avoid copying all of `data`
             at = HEAD_BYTES + (_head_at(self._rest, 0)[0] >> 8) - len(self._rest)
             self._frames(self._rest + data[:at], 0, receiver)
         elif self._rest:
@@ -231,7 +231,7 @@ class Connection:
         head = self._heads.read(block)  # always decode, since the block may change the HPACK table
         fields, outbox = head.fields, self.outbox
         if fields.size > _USUAL_BYTES and fields.size > min(self._header_bytes_max, _USUAL_BYTES + 4 * len(block)):
-            # The headers are too large, or a small block refers to a large table entry repeatedly
+            # Charge for headers that are too large, or that expand a small block by repeating a large table entry.
             self._wasted(fields.size // 128)
         if stream_id <= self._last_id:
             if fields.is_trailer and flags & END_STREAM:
@@ -268,7 +268,8 @@ class Connection:
             self._check_begun(stream_id)
             if stream_id in self.outbox.windows:
                 self._refuse(stream_id, Reason.STREAM_CLOSED)
-            elif stream_id > self._last_reset or stream_id == self._cancelled:  # the client knows that it is closed
+            # The client knows that the stream is closed
+            elif stream_id > self._last_reset or stream_id == self._cancelled:
                 self._cancelled = 0
                 self._wasted(1)
                 self._send_reset(stream_id, Reason.STREAM_CLOSED)

@@ -23,7 +23,7 @@ END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
 HAS_PRIORITY: Final = 0x20
 
-HEAD: Final = Struct(">IBI")  # size << 8 | kind, flags, stream
+HEAD: Final = Struct(">IBI")  # the frame header: size << 8 | type, flags, stream ID
 HEAD_BYTES: Final = 9
 PAYLOAD_BYTES_MAX: Final = 16_384  # the frame size that every peer accepts, and our own limit
 NUMBER_MAX: Final = 2**31 - 1  # the largest stream ID and window size

@@ -15,8 +15,8 @@ from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.http2.hpack import Decoder, decode_huffman
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers, size_of
 
-BYTES_MAX: Final = 1024 * 1024  # larger headers close the connection, so this is far above the per-call limit
-REMEMBERED_BYTES: Final = 8 * 1024  # the cache size of a connection
+BYTES_MAX: Final = 1024 * 1024  # headers above this size close the connection; far above the per-call limit
+REMEMBERED_BYTES: Final = 8 * 1024  # the size limit of a connection's header cache
 ANY_LENGTH: Final = -1
 KEY: Final = IDEMPOTENCY_KEY.encode()
 
@@ -52,7 +52,7 @@ class Fields:
     def __init__(self, headers: Headers) -> None:
         """Raises Violation."""
         self.headers = headers
-        self.found = found = dict(headers)  # the last value of a repeated header
+        self.found = found = dict(headers)  # by name; a repeated header has its last value
         self.size = size_of(headers)
         if self.size > BYTES_MAX:
             raise Violation(f"more than {BYTES_MAX} bytes of headers", Reason.ENHANCE_YOUR_CALM)
@@ -85,7 +85,7 @@ class Heads:
         self._fields: dict[tuple[Header, ...], Fields] = {}
         self._bytes = 0
         self._last = Fields([])
-        self._key_literal = b""  # the one of _KEY_LITERALS that this client uses
+        self._key_literal = b""  # the entry of _KEY_LITERALS that this client uses
         self._timeout_at = 0  # the position of the timeout in the previous header list
 
     def read(self, block: bytes) -> Head:
@@ -117,7 +117,8 @@ class Heads:
     def _remember_without_key(self, block: bytes, head: Head) -> None:
         for literal in _KEY_LITERALS:
             rest, _, value = block.rpartition(literal)
-            if rest and _is_string(value) and _string(value) == head.key:  # a value may contain the same bytes
+            # The checks are needed because the bytes of `literal` may also occur inside some header's value.
+            if rest and _is_string(value) and _string(value) == head.key:
                 self._key_literal = literal
                 self._by_block[rest] = Head(head.fields, head.timeout)
                 self._bytes += len(rest) + ENTRY_BYTES
@@ -152,7 +153,9 @@ def _string(data: bytes) -> bytes:
 
 
 def _pop_key(headers: list[Header]) -> bytes:
-    """Remove the last idempotency key and return it. An overlong key stays, since it must count towards the size."""
+    """Remove the last idempotency key and return it. An overlong key is left in, so that it counts towards the size of
+    the headers.
+    """
     for at in range(len(headers) - 1, -1, -1):
         if headers[at][0] == KEY:
             return headers.pop(at)[1] if len(headers[at][1]) <= KEY_LENGTH_MAX else b""

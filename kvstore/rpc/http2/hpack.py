@@ -12,7 +12,7 @@ from hpack.table import HeaderTable
 from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers
 
-TABLE_BYTES_MAX: Final = 4096  # the default, which we do not change
+TABLE_BYTES_MAX: Final = 4096  # the default size of the dynamic table, which we do not change
 
 HEADERS_MAX: Final = 1024  # the most headers in one block
 NO_TABLE: Final = b"\x20"  # begins a block to say that its sender uses no dynamic table
@@ -22,7 +22,7 @@ _STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # indexe
 _NEWEST: Final = len(_STATIC)
 _INDEXES: Final = {header: index for index, header in enumerate(_STATIC)}
 _NAMES: Final = {header[0]: index for index, header in enumerate(_STATIC)}
-_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # caches the results of _step, which are 65,536 at most
+_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # caches the results of _step; there are at most 65,536
 
 
 def encode(headers: Headers) -> bytes:
@@ -82,7 +82,7 @@ class Decoder:
     """Decodes the header blocks of one connection, which must be passed in order."""
 
     def __init__(self) -> None:
-        self.changes = 0  # counts table changes; between changes, equal blocks decode equally
+        self.changes = 0  # counts table changes; while it is constant, the same block decodes to the same headers
         self._table = list(_STATIC)  # the static table, followed by the dynamic table
         self._bytes = 0
         self._bytes_max = TABLE_BYTES_MAX

@@ -1,7 +1,7 @@
 """The server's outgoing frames on one connection, with flow control (RFC 9113 section 5.2).
 
-Small data that fits the client's windows is framed immediately. Other data waits, uncopied, in a queue per stream, and
-the queues are served round-robin, one frame at a time. Trailers wait only for the data before them.
+Small data that fits the client's windows is framed immediately. Other data waits in a queue per stream, without being
+copied. The queues are served round-robin, one frame at a time. Trailers wait only for the data before them.
 
 Sending on a closed stream is not an error and has no effect.
 """
@@ -31,7 +31,7 @@ from kvstore.rpc.http2.frames import (
 from kvstore.rpc.http2.hpack import NO_TABLE, encode
 from kvstore.rpc.wire.metadata import Headers
 
-FRAMED_BYTES_MAX: Final = 256 * 1024  # beyond this, data waits in queues
+FRAMED_BYTES_MAX: Final = 256 * 1024  # when this many bytes are framed and unsent, further data waits in the queues
 RESPONSE: Final[Headers] = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 OK: Final[Headers] = ((b"grpc-status", b"0"),)
 
@@ -81,7 +81,7 @@ class _Queue:
 @final
 class Outbox:
     def __init__(self, budget: ResponseBudget, abort: Callable[[int], None]) -> None:
-        """`abort` resets a stream whose queue the memory budget drops."""
+        """`abort` is called to reset a stream when the memory budget drops that stream's queue."""
         self._budget = budget
         self._abort = abort
         self.windows: dict[int, int] = {}  # the send window of every stream that is still open
@@ -89,7 +89,7 @@ class Outbox:
         self.ended: list[int] = []  # streams whose last frame is built; the connection empties the list
         self.framed_bytes = 0
         self.queued_bytes = 0
-        self.owes_table_size = False  # the client has set an HPACK table size, which our next block must confirm
+        self.owes_table_size = False  # the next header block must confirm the client's new HPACK table size
         self._frames: list[bytes | memoryview] = []
         self._window = FIRST_WINDOW
         self._queues: dict[int, _Queue] = {}  # by stream ID; an empty queue is removed
@@ -164,7 +164,7 @@ class Outbox:
             self.queued_bytes -= queue.size
             queue.backlog.close()
             self._stalled.discard(stream_id)
-            # Remove the turns of dropped streams, which may otherwise pile up
+            # Remove dropped streams from the round-robin order, where they could otherwise pile up.
             if len(self._turns) > 2 * len(self._queues):
                 self._turns = deque([one for one in self._turns if one in self._queues])
         return self.windows.pop(stream_id, None) is not None
@@ -220,7 +220,7 @@ class Outbox:
         )
 
     def _queue(self, stream_id: int, body: bytes) -> None:
-        if not body or stream_id not in self.windows:  # the budget may have dropped the stream a moment ago
+        if not body or stream_id not in self.windows:  # the memory budget may just have dropped the stream
             return
         queue = self._queues.get(stream_id)
         if queue is None:

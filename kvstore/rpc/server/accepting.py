@@ -1,7 +1,7 @@
-"""Accept connections, as long as they leave the reserved file descriptors free (common/descriptors.py).
+"""Accept connections, but refuse those that would use up the reserved file descriptors (common/descriptors.py).
 
-This replaces `loop.create_server`, which shows a TLS connection to its protocol only after the handshake. By then,
-clients that never begin a handshake could hold every descriptor.
+This replaces `loop.create_server`, which shows a TLS connection to its protocol only after the handshake. Clients that
+never begin a handshake could then hold every descriptor unnoticed.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ log = structlog.get_logger(__name__)
 
 ACCEPTS_MAX: Final = 16  # the most connections that are accepted in one iteration of the event loop
 PAUSE_SECONDS: Final = 0.1  # accepting pauses this long when the kernel lacks descriptors or memory
-WARNING_SECONDS: Final = 60.0  # between two log lines about refused connections
+WARNING_SECONDS: Final = 60.0  # the least time between two log lines about refused connections
 
 
 @final

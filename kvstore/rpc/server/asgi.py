@@ -95,7 +95,7 @@ class AsgiStream(ServerStream):
         self._reset(Reason.CANCEL)
 
     def _hold(self) -> None:
-        """Charge the unread body to the upload budget. The application counts what it has read."""
+        """Charge the unread body to the upload budget. The application charges for the part that it has read."""
         if self._session is not None:
             self._session.hold(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
 
@@ -143,7 +143,7 @@ class AsgiStream(ServerStream):
         if session is None or self._is_ended:
             return
         if message["type"] == "http.response.start":
-            from email.utils import formatdate  # imported here because the application has loaded it by now
+            from email.utils import formatdate  # a late import is free here: the application has already loaded it
 
             date = formatdate(usegmt=True).encode()
             self._start = ((b":status", b"%d" % message["status"]), *message["headers"], (b"date", date))

@@ -71,7 +71,7 @@ class Call(Rpc, Protocol):
     def reply(self, response: bytes) -> None: ...
 
     def reply_in_parts(self, parts: list[bytes]) -> None:
-        """Reply with a large response. The native server does not join it, which would hold the event loop."""
+        """Reply with a large response. The native server does not join the parts, since that would block the loop."""
         self.reply(b"".join(parts))
 
     @abstractmethod
@@ -147,7 +147,7 @@ class Stream(Rpc, Protocol):
         """Queue messages in order. This never blocks, so the service must watch `queued_bytes`."""
 
     def hurry(self) -> None:
-        """Write queued messages now, because the service sends no more in this event loop iteration."""
+        """Write queued messages now. A service calls this when it has no more to send in this loop iteration."""
         return
 
     @abstractmethod

@@ -25,7 +25,7 @@ class MethodCounts:
         """`kind` is unary, client_stream, server_stream or bidi_stream."""
         self.path = path
         self.kind = kind
-        # Returns the number of calls in progress. It is set for a method that does not count successful calls.
+        # Returns the number of calls in progress. Set only for methods that derive their count of successful calls.
         self.open: Callable[[], int] | None = None
         self.started = 0
         self.received = 0

@@ -105,7 +105,7 @@ class UnaryCall(_FastPathRpc):
                 self._reject(SECOND_MESSAGE)
                 return
             self.request = messages[0]
-        if not is_last:  # a complete message counts as an upload too, since it waits for the end of the stream
+        if not is_last:  # until the stream ends, even a complete message is charged to the upload budget
             session.hold(
                 self._stream_id, deframer.memory_bytes + (len(self.request) if hasattr(self, "request") else 0)
             )
@@ -273,7 +273,7 @@ class FastPathStream(_FastPathRpc):
             self._grain = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
         self._rules = method.rules
         if self._rules.limiter is not None:
-            self._rules.limiter.received(self, 1)  # opening streams is a way to flood, too
+            self._rules.limiter.received(self, 1)  # opening a stream counts as a message against the rate limit
         self._handler = method.factory(self)
 
     # ServerStream
@@ -320,7 +320,8 @@ class FastPathStream(_FastPathRpc):
         if not self._is_ended:
             self._counts.ended(Code.CANCELLED)
         self._is_ended = True
-        self._deframer.discard()  # the handler refers to this object, so both may wait for the garbage collector
+        # Free the buffer now: this object is in a reference cycle with its handler, so it may be freed only late.
+        self._deframer.discard()
         self._forget_deadline(session)
         try:
             self._handler.closed()

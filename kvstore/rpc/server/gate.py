@@ -107,7 +107,7 @@ class _Counted:
     def __init__(self, handler: StreamHandler, stack: ExitStack) -> None:
         self._handler = handler
         self._stack = stack
-        # Bound methods, so that a message costs no additional call.
+        # Copy the handler's bound methods, so that this wrapper adds no function call per message.
         self.received, self.drained, self.half_closed = handler.received, handler.drained, handler.half_closed
 
     def closed(self) -> None:
@@ -117,7 +117,7 @@ class _Counted:
 
 @final
 class _Refused:
-    """The handler of a stream that was closed when it opened."""
+    """The handler of a stream that was refused. It does nothing."""
 
     def received(self, messages: list[bytes]) -> None:
         pass

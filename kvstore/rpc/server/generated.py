@@ -28,7 +28,7 @@ MethodHandler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 if TYPE_CHECKING:
     GenericHandler = grpc.GenericRpcHandler[Any, Any]
 else:
-    GenericHandler = grpc.GenericRpcHandler  # generic in the stubs only
+    GenericHandler = grpc.GenericRpcHandler  # the class is generic only in the type stubs
 
 STATUS = {Code(status.value[0]): status for status in grpc.StatusCode}
 
@@ -50,7 +50,7 @@ class GeneratedMethod:
         self._parse = handler.request_deserializer
         self._serialize = handler.response_serializer
         self._behaviour = handler.unary_unary or handler.unary_stream or handler.stream_stream or handler.stream_unary
-        # The generated base class has plain functions, which raise; an implementation has coroutine functions.
+        # Unimplemented methods are plain functions of the generated base class. Implemented ones are async.
         self._implemented = inspect.iscoroutinefunction(self._behaviour) or inspect.isasyncgenfunction(self._behaviour)
 
     def wrapped(self, handler: Any) -> MethodHandler:

@@ -8,7 +8,8 @@ future, and all calls to a method from one event loop iteration go to its handle
                               handler([call, call, ...])  ....  call.reply(bytes)
 
 A bidirectional stream is a LocalStream (local.py) with two tasks, a reader and a writer. `Stream.send` only queues. A
-write returns when flow control has released the message, so `queued_bytes` is what the client has not made room for.
+write returns when flow control has released the message, so `queued_bytes` counts the bytes that do not fit the
+client's window yet.
 """
 
 import asyncio
@@ -49,7 +50,7 @@ CONNECTIONS_MAX: Final = "grpc.max_allowed_incoming_connections"  # for each add
 def peer_server(arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> grpc.aio.Server:
     server = grpc.aio.server(options=[*arguments, (CONNECTIONS_MAX, lend_to_grpcio(Callers.PEERS))])
     if tls is not None:
-        # The peer transport knows only an address, so TLS is decided here.
+        # The peer transport always calls add_insecure_port, so that method is replaced by one that uses TLS.
         server.add_insecure_port = partial(_add_secure_port, server, tls)  # type: ignore[method-assign]
     return server
 
@@ -76,9 +77,10 @@ def server_arguments(options: ServerOptions) -> list[tuple[str, int]]:
 
 @final
 class Unread:
-    """Counts large unary responses until their tasks end, which is when grpc-core has sent them.
+    """Charges large unary responses to the memory budget until grpc-core has sent them, which ends their tasks.
 
-    grpc.aio cannot take a response back, so unlike a Backlog it stays until the client reads it or disconnects.
+    grpc.aio cannot drop a response. So unlike data in a Backlog, a response stays in memory until the client reads it
+    or disconnects.
     """
 
     def __init__(self, budget: ResponseBudget) -> None:

@@ -84,7 +84,7 @@ class HandlerStream(ServerStream):
             messages = self._deframer.feed(data) if data else []
             if is_last and not self._deframer.is_between_messages:
                 raise CUT_MESSAGE.fresh()
-            # A unary request is held until the end of its stream, even if it is complete
+            # A unary request is buffered until its stream ends, even if the message is complete.
             is_waiting = self._task is None and not is_last
             if is_waiting or self._deframer.buffered_bytes or self.session.uploads:
                 whole = self._messages_bytes + sum(map(len, messages)) if is_waiting else 0
@@ -161,7 +161,7 @@ class HandlerStream(ServerStream):
         serializer = self.method.handler.response_serializer
         body = message if serializer is None else serializer(message)
         self.send_head()
-        # A large message is not copied, since its handler holds it too while it waits.
+        # Do not copy a large message: the waiting handler still holds it, so it would be in memory twice.
         for part in (head_of(body), body) if len(body) > WRITE_AHEAD_BYTES else (frame(body),):
             self.session.outbox.data(self._stream_id, part)
         self.session.touch()
@@ -207,8 +207,8 @@ class HandlerStream(ServerStream):
         self._task = self.session.shared.loop.create_task(self._run())
 
     async def _run(self) -> None:
-        # Only the task refers to the context. A reference cycle would need the garbage collector, which stops the loop
-        # for 20 to 50 ms.
+        # Only the task refers to the context, to avoid a reference cycle. Freeing cycles needs the garbage collector,
+        # which stops the loop for 20 to 50 ms.
         context = ServicerContext(self)
         try:
             await self._behave(context)

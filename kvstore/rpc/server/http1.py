@@ -7,8 +7,8 @@ From there on, uvicorn's protocol class parses requests and writes responses, on
 application. Uvicorn's server, signal handlers and access log are not used.
 
 This module adds the limits that uvicorn lacks. Every second it checks for stalled connections: a request is incomplete,
-a response is not being read, or a close is not acknowledged. As in etcd, a connection may stay stalled (a pager reads
-whenever it likes), until a new connection needs its slot.
+a response is not being read, or a close is not acknowledged. As in etcd, a stall is no error, since the output may go
+to a pager. A stalled connection is closed only when a new connection needs its slot.
 """
 
 import asyncio
@@ -70,7 +70,7 @@ class Http1Handover:
             http=H11Protocol,
             ws=partial(_WebSocket, self),  # type: ignore[arg-type]  # uvicorn calls it like a class
             ws_max_size=self.limits.websocket_bytes_max,
-            ws_per_message_deflate=False,  # a few compressed bytes could become very many
+            ws_per_message_deflate=False,  # a few compressed bytes could expand to a huge message
             lifespan="off",
             interface="asgi3",
             log_config=None,
@@ -257,8 +257,8 @@ class _Connection(H11Protocol):
         self._unset_keepalive_if_required()
 
     def send_400_response(self, msg: str) -> None:
-        """Respond with 400 unless a response has begun. uvicorn does not expect an invalid body that late in
-        a request.
+        """Respond with 400 unless a response has begun. uvicorn's version does not expect the request body to turn out
+        invalid after the response has begun.
         """
         if self.cycle is not None:
             self.cycle.disconnected = True
@@ -277,7 +277,8 @@ class _Connection(H11Protocol):
         if self.timeout_keep_alive_task is not None:
             return None  # the connection is idle, and uvicorn's timer will close it
         if self.conn.their_state is IDLE or (
-            self.conn.their_state is SEND_BODY and not self.cycle.response_started  # a stream may send more requests
+            # Once the response has begun, the body is a stream of requests, which may pause.
+            self.conn.their_state is SEND_BODY and not self.cycle.response_started
         ):
             return "a request", self._received
         return None  # the connection waits for the application, not for the client
@@ -294,7 +295,7 @@ class _WebSocket(WSProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         super().connection_made(transport)
-        # Uvicorn sets the protocol only after a successful handshake, so our slot would leak
+        # Uvicorn sets the protocol only after a successful handshake. A failed one would leak the connection's slot.
         transport.set_protocol(self)
         if not self._handover.opened(self):
             transport.write(BUSY)
@@ -307,8 +308,8 @@ class _WebSocket(WSProtocol):
             except UnicodeError:  # wsproto decodes some headers of the handshake without checking them
                 self.transport.write(INVALID)
                 self.transport.close()
-            # Older versions of uvicorn have no buffer. A pong does not change the buffer's length, and so does not
-            # count as progress.
+            # Charge the incomplete message to the upload budget, but only if its length has changed: a pong is not
+            # progress. Older versions of uvicorn have no `buffer`.
             if hasattr(self, "buffer") and self.buffer.length != self._upload.size:
                 self._upload.hold(self.buffer.length)
 
@@ -330,7 +331,7 @@ class _WebSocket(WSProtocol):
 
 @final
 class Http1Listener:
-    """Listens on ports that serve only HTTP/1.1. Listeners may share a handover, which its creator must stop."""
+    """Listens on ports that serve only HTTP/1.1. It does not stop its Http1Handover, which listeners may share."""
 
     def __init__(
         self, handover: Http1Handover, tls: ServerTls | None = None, callers: Callers = Callers.CLIENTS

@@ -48,7 +48,7 @@ class RpcServer(Rules, ABC):
     def add_servicer(self, add_to_server: Callable[[Any, Any], None], servicer: object) -> None:
         """Serve generated code: `add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, servicer)`."""
 
-    def flush(self) -> None:  # optional: grpcio writes from its own thread
+    def flush(self) -> None:  # overriding is optional: grpcio writes from its own thread
         """Write pending responses now instead of at the end of this event loop iteration."""
 
     @abstractmethod

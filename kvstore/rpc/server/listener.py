@@ -24,7 +24,7 @@ from kvstore.rpc.server.sockets import listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
 from kvstore.rpc.tls import LiveTls, ServerTls
 
-PATHS_MAX: Final = 1_000  # bounds the cache, since a client may request any number of unknown paths
+PATHS_MAX: Final = 1_000  # the most paths in the method cache; a client may request any number of unknown paths
 BACKLOG: Final = 4096  # connections the kernel holds while the loop is busy
 
 

@@ -31,15 +31,14 @@ log = structlog.get_logger(__name__)
 class Origin:
     """The identity, metadata and timeout of a caller."""
 
-    # The keys are in lower case. It is left out of `repr` because it may hold a token.
+    # The metadata, with lower-case keys. It is left out of `repr` because it may hold a token.
     metadata: Mapping[str, str | bytes] = field(default_factory=dict, repr=False)
     peer: str = ""
     seconds: float | None = None  # the timeout, or None
     # The common name in a gRPC client's certificate. The gateway sets none, since the certificate may be that of a
     # proxy (CVE-2018-16886).
     common_name: str = ""
-    # Set if the member makes this call on behalf of a call that it has admitted, so that the rate limit is not applied
-    # twice.
+    # True if the member makes this call while serving another one. The rate limit is then not applied again.
     is_inner: bool = False
 
 
@@ -286,7 +285,7 @@ class _Generated(_Method):
             answers = self._handler.unary_stream(await anext(requests, b""), context)
         else:
             answers = self._handler.stream_stream(requests, context)
-        if not hasattr(answers, "aclose"):  # a coroutine, which only raises an error
+        if not hasattr(answers, "aclose"):  # an unimplemented method is a coroutine that only raises an error
             await answers
             return
         async with aclosing(answers):

@@ -1,13 +1,13 @@
-"""Limits the rate of each client's calls, also if the client ignores the time to retry.
+"""Limits the rate of each client's calls, even if the client ignores the retry time that it is given.
 
 A refusal costs almost as much as a small request, so refusing alone would protect nobody. There are three stages:
 
 1. A call above the rate is refused at once, with a time to retry.
-2. If a client is refused often, its refusals are delayed. A client that waits for responses thereby slows down, while
-   its connection, which also carries its lease renewals, is read as usual. The calls that its rate admits meanwhile are
-   held until another client calls the same method, and share that call's log entry or read round. They come evenly
-   spaced, so each would otherwise cost an entry of its own, for which the other clients would have to wait.
-3. If a client sends on although thousands of its refusals are delayed, its connections are read slowly
+2. If a client is refused often, its refusals are delayed. This slows down a client that waits for responses. Its
+   connection is still read as usual, because it also carries lease renewals. Meanwhile the calls that are within its
+   rate are held until another client calls the same method, and then share that call's log entry or read round. These
+   calls arrive evenly spaced, so without holding each would need its own log entry and delay the other clients.
+3. If a client keeps sending while thousands of its refusals are delayed, its connections are read slowly
    (slow_reading.py).
 
 The messages of streams cannot be refused, so only the third stage applies to them.
@@ -22,14 +22,15 @@ from kvstore.errors import KvError, rate_limited
 from kvstore.rpc.server.base import Call, Caller, CallHandler
 
 PROMPT_REFUSALS: Final = 50  # refusals per second and client that are sent at once; further ones are delayed
-DELAY_SECONDS_MAX: Final = 1.0  # as long as a bucket takes to fill, so that a delay wastes none of the client's rate
+# The longest delay of a refusal. A token bucket fills in this time, so a delayed client loses none of its rate.
+DELAY_SECONDS_MAX: Final = 1.0
 DELAYED_MAX: Final = 2_000  # the most delayed refusals of one client
-# The most for all clients; delayed refusals count as calls in progress, which are limited
+# The most delayed refusals of all clients together. They count towards the server's limit on calls in progress.
 ALL_DELAYED_MAX: Final = 8_000
 RETRY_SECONDS_MAX: Final = 1.0
 FLOOD_SECONDS: Final = 2.0  # a flood is over after this time without a delayed refusal
-HOLD_SECONDS: Final = 0.1  # the longest that an admitted call of a flooding client is held
-HELD_MAX: Final = 16  # the most held calls of one method; more would slow down the call that they join
+HOLD_SECONDS: Final = 0.1  # the longest wait of a flooding client's admitted call for another client's call to join
+HELD_MAX: Final = 16  # the most calls of one method that wait like this; more would slow down the call that they join
 
 _CLIENTS_MIN: Final = 1024  # idle clients are pruned only when there are at least this many clients
 _GOLDEN_RATIO: Final = 0.6180339887  # its multiples modulo 1 are evenly spread, which spreads the delays
@@ -45,7 +46,7 @@ class Sender(Caller, Protocol):
 
 
 class Limit(NamedTuple):
-    client: str  # callers with the same name here share the rate; error messages show the name
+    client: str  # identifies the client in error messages; callers with the same value share one rate
     per_second: int
 
 
@@ -62,7 +63,7 @@ class Policy(Protocol):
 
 @final
 class _Bucket:
-    """A token bucket that holds the tokens of one second."""
+    """A token bucket whose capacity is one second's worth of tokens."""
 
     __slots__ = ("at", "tokens")
 
@@ -92,11 +93,11 @@ class _Client:
         self.floods_until = 0.0
 
     def is_flooding(self, limit: Limit) -> bool:
-        """Whether the client is refused often, and has so few tokens left that waiting costs it none of its rate."""
+        """Whether the client has delayed refusals, and so few tokens that holding its calls wastes none of its rate."""
         return self.delayed > 0 and self.calls.tokens < limit.per_second * HOLD_SECONDS
 
     def error(self, limit: Limit, now: float) -> KvError:
-        """Return a refusal. Each one names a later time, so that the refused calls do not all return at once."""
+        """Return a refusal. Each names a later retry time than the last, so that retries do not all come at once."""
         next_token = self.calls.at + (1 - self.calls.tokens) / limit.per_second
         retry_at = min(max(self.retry_at, next_token, now), now + RETRY_SECONDS_MAX)
         self.retry_at = retry_at + 1 / limit.per_second
@@ -114,7 +115,8 @@ class RateLimiter:
         self._prune_at = _CLIENTS_MIN
         self._delayed = 0
         self._phase = 0.0
-        self._held: dict[str, tuple[list[Call], asyncio.TimerHandle]] = {}  # by method
+        # By method: the admitted calls of flooding clients that wait for another call, and the timer that releases them
+        self._held: dict[str, tuple[list[Call], asyncio.TimerHandle]] = {}
 
     def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
         """Return the calls that may proceed now. The others fail, now or later, or are passed to `proceed` later."""
@@ -157,7 +159,7 @@ class RateLimiter:
             raise await refusal.get()
 
     def received(self, sender: Sender, messages: int) -> None:
-        """Count messages of a stream."""
+        """Count messages of a stream, and read the connection slowly if they exceed the client's rate."""
         limit = self._policy.of_messages(sender)
         if limit is not None and not self._client(limit).messages.take(messages, limit.per_second, self._now()):
             sender.slow_down()
@@ -176,7 +178,8 @@ class RateLimiter:
         self._policy.refused(sender)
         delay = 0.0 if client.refusals.take(1, PROMPT_REFUSALS, now) else self._delay(client, sender, now)
         if time_remaining is not None:
-            delay = min(delay, time_remaining / 2)  # a missed deadline would not tell the client that nothing was done
+            # Refuse before the deadline, since a timeout would not tell the client that the call had no effect.
+            delay = min(delay, time_remaining / 2)
         if delay:
             client.delayed += 1
             self._delayed += 1

@@ -38,7 +38,7 @@ class Request:
         """`timeout` is the value of the grpc-timeout header. Raises KvError if it is malformed."""
         self.listed = fields.headers
         self.key = key  # the idempotency key, which `fields` lacks
-        self.found = found = fields.found  # by name; the last value of a repeated header
+        self.found = found = fields.found  # by name; a repeated header has its last value
         self.timeout = NO_TIMEOUT if timeout is None else metadata.decode_timeout(timeout)  # in seconds
         self.encoding = ENCODINGS.get(found.get(b"grpc-encoding", b"identity"), IDENTITY)
 
@@ -61,7 +61,7 @@ def failure(error: KvError) -> Headers:
     """Return the trailers-only response for a failed call."""
     headers = (*RESPONSE, *metadata.status_headers(error))
     seconds = retry_after(error.message)
-    # gRPC's libraries wait this long if their retry policy covers the status (gRFC A6).
+    # gRPC's libraries wait for this header's time before a retry, if their policy retries the status (gRFC A6).
     return headers if seconds is None else (*headers, (b"grpc-retry-pushback-ms", b"%d" % round(1000 * seconds)))
 
 

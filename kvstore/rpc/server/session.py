@@ -28,16 +28,16 @@ from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.metadata import Headers
 from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 
-FLUSH_BYTES_MAX: Final = 1 << 20  # without a limit, a client that reads fast would hold the event loop
+FLUSH_BYTES_MAX: Final = 1 << 20  # the most bytes per flush; without a limit, a fast reader would block the event loop
 UNKNOWN: Final = "unknown"
-VERSIONS_MAX: Final = 100  # bounds the API versions that are counted, since clients may send anything
-PING_STRIKES_MAX: Final = 2  # the same tolerance for early pings as in gRPC's servers
+VERSIONS_MAX: Final = 100  # the most API versions that are counted separately, since clients may send anything
+PING_STRIKES_MAX: Final = 2  # how many too-early pings in a row are tolerated, as in gRPC's servers
 PONG_BYTES: Final = 17  # the size of a ping acknowledgement
-# grpc-go pings after every response unless its last ping is unanswered, so a prompt acknowledgement would double the
-# system calls of both sides. These probes only size its receive window, which matters only once a response has to wait.
-# Their acknowledgement is therefore delayed by this long.
+# How long the acknowledgement of grpc-go's bandwidth probe is delayed. grpc-go sends such a ping after every response
+# unless its last one is unacknowledged, so a prompt acknowledgement would double the system calls of both sides. The
+# probes only size its receive window, which does not matter until flow control holds back a response.
 PROBE_SECONDS: Final = 0.2
-STREAM_BYTES: Final = 4096  # the approximate cost of a stream that is open or whose trailers are unread
+STREAM_BYTES: Final = 4096  # the approximate memory that a stream takes while it is open or its trailers are unread
 QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked once in this many calls
 
 
@@ -138,7 +138,7 @@ class ServerSession(Session):
         self.streams: dict[int, ServerStream] = {}
         self.uploads: dict[int, Backlog] = {}  # by stream ID, for the streams that hold an incomplete request
         self.unanswered = 0  # fast-path unary calls in progress
-        self.streams_begun = 0  # how many of the calls were streams
+        self.streams_begun = 0  # the number of streaming calls that have begun on this connection
         self._waiting: dict[int, ServerStream] = {}  # streams to notify when their queue is empty
         # The headers of the previous call, with the method and Request derived from them.
         self._last: Head | None = None
@@ -181,7 +181,7 @@ class ServerSession(Session):
         enough = self.sent_bytes + FLUSH_BYTES_MAX
         while has_room and outbox.has_more:
             if self.sent_bytes >= enough:
-                self.touch()  # the rest follows in the next turn of the loop
+                self.touch()  # the rest is written in the next event loop iteration
                 break
             has_room = self.write(connection.take())
         if connection.closed:
@@ -262,8 +262,8 @@ class ServerSession(Session):
             self.connection.answer_probe()
         elif self.connection.owes_probe and not self._probe_grain:
             self._probe_grain = self.shared.deadlines.add(self, now + PROBE_SECONDS)
-        # Acknowledgements that are still unsent make `said` too small. That is harmless: they must not count as new
-        # data.
+        # `said` is the bytes sent, without ping acknowledgements. It is too small while an acknowledgement is unsent,
+        # which is harmless: it only must not make acknowledgements look like new data.
         said = self.sent_bytes - PONG_BYTES * self._pings
         if said > self._said_bytes or now - self._pinged >= self.shared.options.ping_interval_min_ms / 1000:
             self._strikes = 0
@@ -283,7 +283,8 @@ class ServerSession(Session):
     def on_pong(self, opaque: bytes) -> None:
         self.pong(opaque)
         if self._is_draining and opaque != KEEPALIVE:
-            self.connection.go_away()  # everything that the client sent before it saw our notice has arrived
+            # Send the final GOAWAY: every stream that the client opened before it saw the first GOAWAY has arrived.
+            self.connection.go_away()
 
     # Refusals
 
@@ -345,14 +346,14 @@ class ServerSession(Session):
             closed = self.connection.closed
             is_all = len(closed) == 1 and closed[0] == stream_id and not self.outbox.has_more
             if is_all and not (self._waiting or self.connection.is_over):
-                self._close_streams()  # a flush would do nothing else
+                self._close_streams()  # closing this stream is all that a flush would do
                 return
         self.touch()
 
     def hurry(self) -> None:
         """Write now, so that a client that has all its responses can read them while other clients are served.
 
-        Unlike a flush, this runs no callbacks, so the session must also be touched.
+        Unlike a flush, this runs no callbacks, so the caller must still call `touch` to schedule a flush.
         """
         if not self.is_paused and self.outbox.framed_bytes:
             try:
@@ -361,7 +362,7 @@ class ServerSession(Session):
                 self._loop.call_soon(self.abort, str(error))
 
     def hold(self, stream_id: int, size: int) -> None:
-        """Record the size of a stream's incomplete request. This may fail other streams, but never this one."""
+        """Charge a stream's incomplete request to the upload budget. This may fail other streams, but not this one."""
         upload = self.uploads.get(stream_id)
         if size and not self.is_closed:
             if upload is None:
@@ -383,7 +384,7 @@ class ServerSession(Session):
     # Shutdown
 
     def drain(self) -> None:
-        """Stop accepting calls: send a notice now, and the final GOAWAY after a round trip (RFC 9113 section 6.8)."""
+        """Stop accepting calls: send a first GOAWAY now, and the final one after a round trip (RFC 9113 6.8)."""
         if self._is_draining or self.is_closed:
             return
         self._is_draining = True

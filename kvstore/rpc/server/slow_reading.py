@@ -1,8 +1,8 @@
-"""Reads the connections of clients that flood the server in short turns, so that TCP makes these clients wait.
+"""Reads the connections of flooding clients in short time slices ("turns"), so that TCP makes these clients wait.
 
-One read of a socket can hold thousands of requests. Pausing between reads would therefore not be enough: what has
-been read is processed in small pieces. All slowed connections of a server share the turns, so more connections get
-no more time.
+Pausing between reads would not be enough, because one read of a socket can hold thousands of requests. The data that
+has been read is therefore processed in small pieces. All slowed connections of a server share the turns, so a client
+gains no time by opening more connections.
 """
 
 import asyncio
@@ -12,14 +12,15 @@ from collections.abc import Callable
 from typing import Final, final
 
 SLOW_SECONDS: Final = 2.0  # a connection is read as usual again after this time without a `slow_down`
-TURN_SECONDS: Final = 0.0001  # the parsing time of one turn; refusing the parsed calls takes about twice as long again
+# The time spent on parsing in one turn. Refusing the parsed calls then takes about twice as long.
+TURN_SECONDS: Final = 0.0001
 REST_SECONDS: Final = 0.004
 PIECE_BYTES: Final = 512  # about ten small requests
 
 
 @final
 class Turns:
-    """Gives the readers that have unread data one turn after the other."""
+    """Gives time slices, round-robin, to the slowed connections that have unprocessed data."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -76,7 +77,7 @@ class SlowReader:
                 self._receive(piece)
                 if self._unread and time.perf_counter() >= end:
                     return True
-        except Exception as error:  # as the event loop does when a protocol fails; other readers need their turns
+        except Exception as error:  # report and abort, as the event loop would, so that other connections go on
             self._turns.loop.call_exception_handler({"message": "could not process a request", "exception": error})
             self._transport.abort()
         finally:

@@ -9,13 +9,13 @@ from typing import Any, Final
 from kvstore.common.urls import unix_path
 from kvstore.rpc.address import UNIX, host_port, is_unix, split
 
-NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # this machine does not have the address
+NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # errors for an address that this machine lacks
 
 # Our own pings are hours apart, so TCP keepalive detects an unreachable machine on an idle connection. On a connection
 # with unacknowledged data, tcp_liveness.py detects it.
 IDLE_SECONDS: Final = 10  # the idle time before the first keepalive probe
 PROBE_SECONDS: Final = 3  # the time between probes
-PROBES: Final = 4  # several, since a packet may get lost
+PROBES: Final = 4  # unanswered probes before the connection is closed; several, since a packet may get lost
 
 
 async def can_listen(address: str) -> None:
@@ -71,7 +71,8 @@ def _listen_unix(path: str, backlog: int) -> socket.socket:
     try:
         if Path(path).is_socket():
             with socket.socket(socket.AF_UNIX) as asking:
-                asking.setblocking(False)  # a full backlog also means that the socket is in use
+                # A blocking connect would hang if the socket is in use and its backlog is full
+                asking.setblocking(False)
                 if asking.connect_ex(path) == errno.ECONNREFUSED:
                     Path(path).unlink(missing_ok=True)
         listening.bind(path)
@@ -83,8 +84,8 @@ def _listen_unix(path: str, backlog: int) -> socket.socket:
 
 
 def remove_file(listening: Any) -> None:
-    """Remove the file of a Unix socket. Call this before closing the socket, while no other process can own
-    the path.
+    """Remove the file of a Unix socket. Call this before closing the socket: after that, another process may own the
+    path.
     """
     if listening.family == socket.AF_UNIX:
         Path(listening.getsockname()).unlink(missing_ok=True)

@@ -1,15 +1,15 @@
 """Track many deadlines with a single timer.
 
 An event loop timer costs more than a whole call, and calls rarely reach their deadline. Deadlines are therefore grouped
-into buckets of 20 ms (the grain), and only the next bucket has a timer. A call expires up to one grain late, but never
-early.
+into buckets of 20 ms, and only the next bucket has a timer. A bucket's number is called its "grain". A call expires up
+to 20 ms late, but never early.
 """
 
 import asyncio
 from typing import Final, Protocol
 
 GRAIN_SECONDS: Final = 0.02
-_NEVER: Final = 1e12  # in seconds; replaces an infinite deadline, which would have no grain
+_NEVER: Final = 1e12  # in seconds; replaces an infinite deadline, for which no bucket can be computed
 
 
 class Expiring(Protocol):
@@ -20,12 +20,12 @@ class Expiring(Protocol):
 class Deadlines:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._buckets: dict[int, dict[Expiring, None]] = {}  # by grain, counted on the loop's clock
+        self._buckets: dict[int, dict[Expiring, None]] = {}  # by bucket number (loop time / GRAIN_SECONDS)
         self._timer: asyncio.TimerHandle | None = None
-        self._next = 0  # the grain that the timer waits for
+        self._next = 0  # the number of the bucket that the timer waits for
 
     def add(self, call: Expiring, when: float) -> int:
-        """Add a deadline on the loop's clock. Return its grain, which `remove` needs and which is never 0."""
+        """Add a deadline on the loop's clock. Return its bucket number, which `remove` needs and which is never 0."""
         grain = int(min(when, _NEVER) / GRAIN_SECONDS) + 1
         bucket = self._buckets.get(grain)
         if bucket is None:
@@ -60,7 +60,7 @@ class Deadlines:
         for grain in due:
             for call in list(self._buckets.pop(grain)):
                 call.expire()
-        # Nearly all calls have finished by now, and waking an idle loop for an empty bucket costs as much as a call.
+        # Drop empty buckets, which most are by now. Waking an idle loop for one would cost as much as a call.
         self._buckets = {grain: bucket for grain, bucket in self._buckets.items() if bucket}
         if self._buckets:
             self._arm(min(self._buckets))

@@ -70,7 +70,7 @@ class Deframer:
         return self.buffered_bytes + PART_BYTES * len(self._parts)
 
     def discard(self) -> None:
-        """Free the incomplete message. Nothing may be fed after this."""
+        """Free the incomplete message. `feed` must not be called after this."""
         if self._parts:
             self._parts = []
 

@@ -112,7 +112,7 @@ def decode_message(raw: bytes) -> str:
 
 def encode_timeout(seconds: float) -> bytes:
     """Encode a grpc-timeout value. It is rounded up, so that the server does not give up before the client."""
-    seconds = min(seconds, 1e12)  # more than the header can hold, but finite
+    seconds = min(seconds, 1e12)  # makes an infinite timeout finite; still more than the header can hold
     for unit in ("n", "u", "m", "S", "M"):
         amount = max(1, -int(-seconds // _UNITS[unit]))
         if amount < 10**_TIMEOUT_DIGITS:

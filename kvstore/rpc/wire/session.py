@@ -25,7 +25,7 @@ TIMER_SECONDS: Final = 0.002  # timers may fire this much early
 
 
 class Flusher:
-    """Writes all touched sessions at the end of an event loop iteration."""
+    """Writes the output of all sessions that have called `touch`, at the end of an event loop iteration."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -61,11 +61,11 @@ class Flusher:
         self.write()
 
     def write(self) -> None:
-        """Write the queued data of all touched sessions."""
+        """Write the queued data of all sessions that have called `touch`."""
         touched, self._touched = self._touched, []
         for session in touched:
             if not session.is_touched:
-                continue  # the session has been flushed since it was touched
+                continue  # the session has already been flushed since its `touch`
             try:
                 session.flush()
             except Exception:  # a bug on one connection must not block the others

@@ -1,6 +1,6 @@
-"""Campaign: runs many seeds and adds up the results, for both levels of the simulator.
+"""Runs many seeds and adds up the results, for this simulator and those in tests/sim.
 
-On a terminal it shows its progress. Ctrl-C ends it and prints the sums so far.
+On a terminal it shows its progress. Ctrl-C stops it and prints the totals so far.
 """
 
 import sys
@@ -13,7 +13,7 @@ INTERRUPTED: Final = 130
 
 
 class Outcome(Protocol):
-    """The result of one seed, at either level of the simulator."""
+    """The result of one seed, in any of the simulators."""
 
     @property
     def seed(self) -> int: ...
@@ -37,7 +37,7 @@ class Outcome(Protocol):
 
 @final
 class Totals:
-    """The sums of a campaign."""
+    """The totals over all seeds of a run."""
 
     def __init__(self, marks: Iterable[str], counted: Mapping[str, str]) -> None:
         """`counted` names further attributes of an outcome to add up, each with its unit for the report."""

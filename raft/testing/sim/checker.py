@@ -83,7 +83,7 @@ class SimChecker(ClusterChecker):
                 self._overlapping.add((before, after))
 
     def compacts(self, node_id: NodeId, index: Index, flushed: Registers) -> None:
-        """A log is compacted up to `index`: the state on disk must include everything up to there."""
+        """Check that the state on disk includes everything up to `index`, to which the log is being compacted."""
         assert flushed.applied_index >= index, f"n{node_id:x} compacts ..{index}, its state has {flushed.applied_index}"
 
     def bounds(self, r: Raft) -> None:

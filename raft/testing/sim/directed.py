@@ -69,7 +69,7 @@ def usurp(world: World, rng: SimRng) -> Script[None]:
 
 
 def late_answer(world: World, rng: SimRng) -> Script[None]:
-    """Deliver the response to a read after its node has restarted. The node must not take it for that of a new read."""
+    """Deliver a read's response after the reader has restarted. The response must not confirm a new read."""
     followers = [p for p in world.processes.values() if p.raw is not None and p.raw.role is Role.FOLLOWER]
     if not followers:
         return
@@ -115,7 +115,8 @@ def lag(world: World, rng: SimRng) -> Script[None]:
     world.network.reconnect(links)
     new = _leader(world)
     if new is not None and new is not victim and new.machine.applied_index < victim.disk.storage.last_index:
-        yield from _interrupt(world, rng, victim, "between")  # a log that is longer than its snapshot is rare
+        # This is the rare case in which the log is longer than the snapshot
+        yield from _interrupt(world, rng, victim, "between")
     for _ in range(rng.between(0, 3)):
         for _ in range(2 * options.election_ticks):
             if victim.disk.incoming is not None or victim.whole is not None:
@@ -125,7 +126,7 @@ def lag(world: World, rng: SimRng) -> Script[None]:
 
 
 def _others_write(world: World, rng: SimRng, old: Process) -> Script[bool]:
-    """Wait until another node leads, and let it write."""
+    """Wait until a node other than `old` is the leader, and send it writes. Return whether one was elected."""
     for _ in range(4 * world.options.election_ticks):
         yield world.options.tick
         leader = _leader(world)
@@ -138,7 +139,7 @@ def _others_write(world: World, rng: SimRng, old: Process) -> Script[bool]:
 
 
 def fork(world: World, rng: SimRng) -> Script[None]:
-    """Cut the power during the save in which committed entries replace those that only the old leader has."""
+    """Cut the old leader's power during the save that replaces its uncommitted entries with the new leader's."""
     old = _leader(world)
     if old is None:
         return

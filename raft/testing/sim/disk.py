@@ -39,7 +39,7 @@ class SimDisk(ABC):
         self.incoming: Incoming | None = None  # the part of a snapshot that has arrived
         self.slow_until = 0  # fsyncs are slow until this virtual time
         self.fail_next = False  # the next save fails
-        self.cut_next = False  # the next power cut during a save keeps some of its records, each as a whole
+        self.cut_next = False  # the next power cut during a save ends it between two records
         self._rng = rng
         self._marks = marks
 
@@ -59,7 +59,7 @@ class SimDisk(ABC):
 
     @abstractmethod
     def compact(self, index: Index, configuration: Configuration, context: bytes, crash: bool) -> bool:
-        """Compact the log up to `index`. With `crash`, perhaps crash on the way, and return False."""
+        """Compact the log up to `index`. With `crash`, a crash may interrupt this; then return False."""
 
     @abstractmethod
     def reset(self, snapshot: SnapshotMeta) -> None:
@@ -69,7 +69,7 @@ class SimDisk(ABC):
     def crash_in_reset(self, snapshot: SnapshotMeta, power: bool) -> None: ...
 
     def load(self) -> Loaded:
-        """Load the log and, as raft/node.py does, finish a reset that a crash has prevented after an installation."""
+        """Load the log. Like raft/node.py, reset it if a crash came between a snapshot's installation and the reset."""
         loaded, installed = self._load(), self.flushed.installed
         if installed is None:
             return loaded
@@ -125,7 +125,7 @@ def _reset(log: LogStorage, snapshot: SnapshotMeta) -> None:
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot that arrives in chunks. They survive a crash of the process, and some of them a power cut."""
+    """A snapshot that is arriving in chunks. All chunks survive a process crash, but only some a power cut."""
 
     snapshot: SnapshotMeta
     chunks: int
@@ -202,7 +202,7 @@ class SegmentedDisk(SimDisk):
         files = self._files
         parts = self._parts(hard_state, entries)
         if parts:
-            # 2 crashes just before the fsync
+            # The second file system call of a save is its fsync, so 2 crashes just before the fsync.
             files.crash_at = files.calls + (2 if self.cut_next else self._rng.between(1, 3))
             # The crash comes in the middle of the save. A StorageError means that an fsync has failed before.
             with contextlib.suppress(PowerCut, StorageError):
@@ -264,7 +264,7 @@ class SegmentedDisk(SimDisk):
             self._files.kill()
 
     def _recovered(self, parts: list[_Part]) -> None:
-        """The loaded log must consist of what was durable and the first parts of the save."""
+        """Check that the loaded log consists of what was durable, plus a prefix of the interrupted save's `parts`."""
         self._follow_compaction()
         kept = len(parts)
         while kept and not self._agrees(parts[:kept]):
@@ -302,8 +302,8 @@ class SegmentedDisk(SimDisk):
         )
 
     def _follow_compaction(self) -> None:
-        """Compact the model as far as the log, since a crash may or may not keep a compaction. Compare the
-        configurations.
+        """Compact the model as far as the recovered log is compacted, since a crash may keep or lose a compaction. Then
+        check that both have the same configuration.
         """
         index = self._log.first_index - 1
         if index >= self.durable.first_index:

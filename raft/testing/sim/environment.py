@@ -1,7 +1,7 @@
 """Environment: what all processes of one run share.
 
-These are the options, the clock, the random numbers and the network, and everything that observes the run: the
-checker, the clients' history, the marks and the trace.
+These are the options, the clock, the random numbers and the network, and everything that observes the run: the checker,
+the clients' history, the counters of rare situations (marks.py) and the trace.
 """
 
 from collections import Counter
@@ -22,7 +22,7 @@ from raft.testing.sim.options import Options
 from raft.testing.sim.trace import Trace
 from raft.types import NO_NODE, NodeId
 
-PROPOSAL_BYTES_MAX: Final = 4096  # the limit on the proposals that a process takes in one turn
+PROPOSAL_BYTES_MAX: Final = 4096  # the most proposal bytes that a process takes in one driver iteration
 _HASH_MASK: Final = 2**64 - 1
 
 
@@ -30,7 +30,7 @@ class Environment:
     def __init__(
         self, options: Options, trace: Trace | None, tracer: Tracer, deliver: Callable[[Message], None]
     ) -> None:
-        """`tracer` gets the facts of all cores, `deliver` each message when it arrives."""
+        """`tracer` gets the trace events of all nodes. `deliver` is called with each message when it arrives."""
         self.options = options
         self.clock = SimClock()
         self.marks = Marks()
@@ -55,11 +55,11 @@ class Environment:
 
     def apply_time(self) -> int:
         if self.calm:
-            return 0  # while the cluster recovers, only the time that Raft needs matters
+            return 0  # during recovery, only the time that Raft itself needs is of interest
         return int(self.timing.random() * 2 * self.options.apply_delay)
 
     def after_turn(self, before: Moment | None, r: Raft) -> None:
-        """A node has had a turn: check what must always hold for the whole cluster."""
+        """Check the invariants of the whole cluster after an iteration of a node's driver."""
         log = r.log
         self.checker.check(r, self.disks)
         self.checker.configured(r)

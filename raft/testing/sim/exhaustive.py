@@ -189,7 +189,7 @@ def _position(entry: Entry) -> Position:
     return (entry.index, entry.term, entry.data)
 
 
-_UNSEEN: Final = (Config, Rng)  # these never change
+_UNSEEN: Final = (Config, Rng)  # types whose values never change, so state comparisons skip them
 
 
 def _plain(value: Any) -> object:
@@ -289,7 +289,7 @@ class Search:
         return Global(locals_, state.sent | sent, left)
 
     def _carry_out(self, before: LocalId, event: Event) -> tuple[LocalId, int]:
-        """Let the core repeat the events that led to `before`, and then this one."""
+        """Replay the events that led to the local state `before` on a new node, and then carry out `event`."""
         history = self._histories[before]
         node_id = self._locals[before].node_id
         node = _Node(node_id, self._configs[node_id])
@@ -319,7 +319,9 @@ class Search:
         return found
 
     def _play(self, state: Global, opening: tuple[tuple[NodeId, str], ...]) -> Global:
-        """Carry out the events before the search, at no cost. "deliver" delivers all that waits for the node."""
+        """Carry out the opening events, which do not count against the bounds. "deliver" delivers all waiting
+        messages.
+        """
         for node_id, kind in opening:
             waiting = state.sent & self._to[node_id]
             events = [Event(kind)]
@@ -388,7 +390,7 @@ def _check_logs(nodes: list[Local]) -> None:
                     assert not agree or mine == other, f"Log Matching: {mine} and {other}, but later terms agree"
 
 
-_LED: Final = ((1, "timeout"), (2, "deliver"), (1, "deliver"))  # n1 leads term 1, n2 voted
+_LED: Final = ((1, "timeout"), (2, "deliver"), (1, "deliver"))  # an opening: n1 leads term 1 with n2's vote
 _COMMITTED: Final = (*_LED, (2, "deliver"), (1, "deliver"))  # as _LED, and n1 has committed its no-op with n2
 
 SEARCHES: Final[dict[str, tuple[Bounds, bool, tuple[tuple[NodeId, str], ...]]]] = {

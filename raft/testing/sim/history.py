@@ -1,9 +1,9 @@
 """The history of the clients' operations, and whether it is linearizable.
 
 There are two checks. The first is made while the history grows, and uses the log: an operation that began after another
-one was acknowledged must have a later index. The second ignores the log: it searches for an order of all operations
-on a register in which each takes effect between its call and its answer. That is the search of Wing and Gong, with
-Lowe's memory of what was tried.
+one was acknowledged must have a later index. The second ignores the log: it searches for an order of all operations on
+a register in which each takes effect between its call and its response. This is the algorithm of Wing and Gong, with
+Lowe's cache of visited states.
 """
 
 from typing import Final, final
@@ -27,11 +27,11 @@ class Operation:
         self.register = register
         self.value = value  # the value to write, which is unique
         self.expected = expected
-        self.started = 0  # the position among all calls and responses; unlike a time, it is unique
-        self.returned = _NEVER  # _NEVER means that it is unknown whether the operation took effect
+        self.started = 0  # when the call was made, as a sequence number among all calls and responses
+        self.returned = _NEVER  # when the response came; _NEVER if the outcome is unknown
         self.needed: Index = 0  # the index that was committed or acknowledged when the operation began
         self.index: Index = 0  # the index at which a write took effect, or a read was confirmed
-        self.result = 0  # what the register held before
+        self.result = 0  # the register's value before the operation
 
     def __repr__(self) -> str:
         what = {READ: "", WRITE: f" {self.value}", SWAP: f" {self.expected} -> {self.value}"}[self.kind]
@@ -105,9 +105,9 @@ def linearizable(operations: list[Operation]) -> bool:
 
 
 def _relevant(operations: list[Operation]) -> list[Operation]:
-    """All operations, except for unanswered writes whose value nobody has seen: they can be left out of any order.
+    """Return all operations except unanswered writes whose value was never seen, since no order needs those.
 
-    A value was seen by an answered operation that has returned it, or by a relevant swap that expects it.
+    A value counts as seen if an answered operation returned it, or if a swap that is kept expects it.
     """
     relevant = [operation for operation in operations if operation.returned != _NEVER]
     writers = {o.value: o for o in operations if o.returned == _NEVER and o.kind != READ}
@@ -122,8 +122,8 @@ def _relevant(operations: list[Operation]) -> list[Operation]:
 
 
 def _due(operations: list[Operation]) -> list[int]:
-    """Return by when each operation must have taken effect: its response, or the first response that returned its
-    value.
+    """Return the latest moment at which each operation can have taken effect. That is its own response or, for an
+    unanswered write, the first response that returned its value.
     """
     told: dict[int, int] = {}
     for operation in operations:
@@ -135,9 +135,9 @@ def _due(operations: list[Operation]) -> list[int]:
 
 
 def _observers(operations: list[Operation]) -> dict[int, int]:
-    """For each value, the set of operations that have returned it.
+    """Return for each value a bit set of the operations that returned it.
 
-    As each value is written only once, all of them must come after that write and before the next one.
+    Each value is written only once, so all of these operations must come between that write and the next one.
     """
     found: dict[int, int] = {}
     for i, operation in enumerate(operations):
@@ -162,7 +162,7 @@ def _search(operations: list[Operation], due: list[int], observers: dict[int, in
         left = observers.get(value, 0) & ~done  # operations that return this value and are still to come
         for state in _next_states(operations, due, done, value):
             if state[1] != value and left & ~state[0]:
-                continue  # the value would be gone, and they could never return it
+                continue  # the value would be overwritten before those operations could return it
             if state not in tried:
                 tried.add(state)
                 stack.append(state)
@@ -170,7 +170,7 @@ def _search(operations: list[Operation], due: list[int], observers: dict[int, in
 
 
 def _next_states(operations: list[Operation], due: list[int], done: int, value: int) -> list[tuple[int, int]]:
-    """The states after one more operation, for each that can be next."""
+    """Return the states that follow from (done, value), one for each operation that can take effect next."""
     found = []
     deadline = _NEVER
     position = ((done + 1) & ~done).bit_length() - 1  # the position of the first operation that is not done
@@ -183,7 +183,7 @@ def _next_states(operations: list[Operation], due: list[int], done: int, value: 
         deadline = min(deadline, due[i])
         after = _effect(operation, value)
         if after == value and operation.returned != _NEVER:
-            # The operation fits and changes nothing. If an order has it later, an order with it here works as well.
+            # The operation returns this value and does not change it, so placing it here is as good as later.
             return [(done | 1 << i, value)]
         if after is not None and after != value:
             found.append((done | 1 << i, after))

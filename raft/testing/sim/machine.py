@@ -13,7 +13,7 @@ from raft.core.membership import decode_configuration
 from raft.types import Configuration, Entry, EntryKind, Index, SnapshotMeta, Term
 
 _COMMAND: Final = Struct("<IIIi")  # operation, register, value, expected
-_ANY: Final = -1  # as the expected value: write whatever the register holds
+_ANY: Final = -1  # as the expected value, makes the write unconditional
 
 
 def encode_command(operation: int, register: int, value: int, expected: int | None, size: int) -> bytes:
@@ -53,7 +53,7 @@ class Registers:
         self.duplicates = 0
 
     def copy(self) -> "Registers":
-        """A copy, as a flush writes it to the disk."""
+        """Return a copy, such as a flush writes to the disk."""
         other = Registers(self.configuration)
         other.applied_index = self.applied_index
         other.applied_term = self.applied_term

@@ -1,8 +1,8 @@
-"""Coverage marks: rare situations that must come about in a campaign of seeds ("sometimes" assertions).
+"""Coverage marks: counters of rare situations that a run of many seeds must reach ("sometimes" assertions).
 
 A simulation that never truncates a log proves nothing about truncation. So each mark counts how often its situation
-came about, and the report names those that never did. Some marks are facts that the core traces, others are found in
-the state of a node or set by the part of the simulator that knows.
+occurred, and the report names those that never did. A mark is derived from the core's trace events or from a node's
+state, or is counted directly by the simulator code that causes the situation.
 """
 
 from collections import Counter
@@ -98,7 +98,7 @@ MARKS: Final = {
     "timeout_now_dropped": "a request to campaign at once was ignored",
 }
 
-# Maps the first words of a fact that the core traces to its mark.
+# Maps the first two words of a core's trace event to the mark that counts it.
 _FACTS: Final = {
     "became pre-candidate": "pre_vote",
     "became leader": "became_leader",
@@ -129,7 +129,7 @@ class Marks:
         self.counts[name] += 1
 
     def fact(self, fact: str) -> None:
-        """Count the mark of a fact that the core has traced."""
+        """Count the coverage mark that belongs to a trace event of the core."""
         words = fact.split(" ", 2)
         mark = _FACTS.get(" ".join(words[:2]))
         if mark is not None:
@@ -142,7 +142,9 @@ class Marks:
             self.counts["snapshot_needed"] += 1
 
     def turned(self, before: Moment | None, r: Raft) -> None:
-        """Count the marks of a node's turn. `before` is its state before the turn, or None after a start."""
+        """Count coverage marks after a driver iteration. `before` is the node's earlier state, or None after
+        a start.
+        """
         log = r.log
         if r.role is Role.LEADER:
             if log.commit_index > log.stable_index:
@@ -163,7 +165,7 @@ class Marks:
                 self.hit("deposed")
 
     def arrives(self, r: Raft, message: Message, newest: Configuration) -> None:
-        """A message arrives at a node. `newest`: the newest configuration that any node has applied.
+        """Count coverage marks when a message arrives. `newest` is the newest configuration that any node has applied.
 
         Leaders and candidates need not be members in the receiver's configuration (thesis 4.2.1).
         """
@@ -176,7 +178,7 @@ class Marks:
             self.hit("unknown_leader")
 
     def steps(self, r: Raft, message: Message) -> None:
-        """A message is about to be given to the core of a node."""
+        """Count coverage marks just before a message is passed to a node's core."""
         if message.term > r.term + 1:
             self.hit("term_jump")
         if isinstance(message, AppendEntries):
@@ -186,7 +188,7 @@ class Marks:
             self.reads(r)
 
     def reads(self, r: Raft) -> None:
-        """A node is asked for a read."""
+        """Count coverage marks when a node gets a read request."""
         if r.role is Role.LEADER and r.log.commit_index < r.noop_index:
             self.hit("read_waited_for_noop")
 
@@ -197,7 +199,7 @@ class Marks:
             self.hit("change_refused_no_commit")
 
     def enters(self, r: Raft) -> None:
-        """A node has entered the newest configuration of its log."""
+        """Count coverage marks when a new configuration takes effect on a node."""
         if len(r.configurations) < 2:
             return
         before, after = r.configurations[-2][1], r.configuration

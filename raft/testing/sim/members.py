@@ -1,9 +1,9 @@
 """Members: an operator who adds, promotes and removes members while everything else goes on.
 
-The operator usually asks the leader, and does not wait for the result: a change may be refused, be lost or undone with
-its leader, or go on. A new member starts with an empty log and no configuration, at once or some time after it was
-added. A removed member stops when it learns of its removal. In some seeds it goes on as if it did not know, which must
-not harm anybody.
+The operator usually sends the request to the leader, and does not wait for the result. A change may succeed, be
+refused, or be lost or undone when its leader fails. A new member starts with an empty log and no configuration, at once
+or some time after it was added. A removed member stops when it learns of its removal. In some seeds it keeps running as
+if it did not know, which must not harm the cluster.
 """
 
 from typing import final

@@ -45,7 +45,7 @@ class Nemesis:
             world.clock.at(fault.at, self._strike, fault)
 
     def stop(self) -> None:
-        """No more faults begin or end; World.recover ends those that are active."""
+        """Stop starting and ending faults. World.recover ends those that are still active."""
         self._over = True
 
     def _strike(self, fault: Fault) -> None:
@@ -60,7 +60,7 @@ class Nemesis:
             getattr(self, f"_{fault.kind}")(rng, span, fault)
 
     def _while_faults(self, script: Script[None]) -> Script[None]:
-        """Let a directed fault go on until it is done or faults stop."""
+        """Run a scripted fault (directed.py) until it is done or `stop` is called."""
         for delay in script:
             yield delay
             if self._over:
@@ -74,7 +74,7 @@ class Nemesis:
             ending[0](ending[1])
 
     def _victim(self, rng: SimRng) -> Process:
-        """Choose a process, often the leader, as its faults have the most effect."""
+        """Choose a process to fail. It is often the leader, whose faults have the most effect."""
         world = self._world
         leaders = [process for process in world.processes.values() if process.raw and process.raw.role is Role.LEADER]
         if leaders and rng.chance(0.4):

@@ -13,7 +13,7 @@ from raft.testing.sim.clock import MILLISECOND, SECOND
 from raft.testing.sim.rng import SimRng
 from raft.types import Configuration, NodeId
 
-# Faults that are scheduled: the lowest and the highest rate, per second and for the whole cluster.
+# Scheduled faults, each with its lowest and highest rate (per second, for the whole cluster).
 FAULT_RATES: Final = {
     "crash": (0.02, 0.5),  # kill -9: everything that was written stays
     "power_cut": (0.02, 0.5),  # writes that were not synced are lost, kept or torn
@@ -62,9 +62,9 @@ class Options:
     uncommitted_bytes_max: int
     apply_bytes_max: int
 
-    joiners: int  # processes that may join
+    joiners: int  # how many new members may join
     zombies: bool  # removed members go on as if they did not know
-    catch_up_entries: int | None  # the entries that a compaction keeps; None keeps all that some member needs
+    catch_up_entries: int | None  # entries that a compaction keeps; None: all that any member still needs
     pinned: bool  # a compaction keeps the log after a snapshot that is being sent
     snapshot_chunks: int
     chunk_time: int  # the time for each chunk, in addition to the network's delay
@@ -87,7 +87,7 @@ class Options:
     reads: float
     payload: int  # bytes of a command
     safety: int  # the duration of the phase with faults
-    salt: int  # gives other random numbers for messages and delays, with the same schedule
+    salt: int  # varies the random numbers for messages and delays, but not the schedule
     eager: bool  # handle messages during a save, and not after it as raft/node.py does
 
     def stream(self, concern: str) -> SimRng:
@@ -147,7 +147,7 @@ def draw(seed: int, seconds: float = 40) -> Options:
     rng = SimRng(seed, "options")
     election_ticks = rng.choice([3, 5, 10, 10])
     tick = rng.choice([30, 60, 100]) * MILLISECOND
-    tiny = rng.chance(0.3)  # let the bounds be so small that they are always reached
+    tiny = rng.chance(0.3)  # use limits so small that they are always reached
     payload = rng.choice([16, 64, 200])
     lease_reads = rng.chance(0.25)
     drift = rng.choice([0.1, 0.2, 0.3])

@@ -1,4 +1,4 @@
-"""Plan: one simulation to run. A seed gives a whole one, and parts can be left out to make a failure smaller."""
+"""Plan: the options, faults and requests of one run. A seed generates it; parts can be dropped to shrink a failure."""
 
 import gc
 import traceback
@@ -72,7 +72,7 @@ def run(plan: Plan, trace: Trace | None = None, *, safety_only: bool = False) ->
     clock = Runtime().clock
     begin = clock()
     collects = gc.isenabled()
-    gc.disable()  # a run is short, and makes few cycles
+    gc.disable()  # safe, because a run is short and creates few reference cycles
     try:
         world = World(plan.options, trace)
         nemesis = Nemesis(world, plan.faults)

@@ -96,7 +96,7 @@ class Process:
         self.snapshots_to_send: list[NodeId] = []  # the members that need a snapshot
         self.arrival: Incoming | None = None  # the snapshot that is being received
         self.whole: PendingSnapshot | None = None
-        self.resetting = False  # the state machine has installed a snapshot, the log has not begun anew yet
+        self.resetting = False  # a snapshot is installed in the state machine, but the log is not reset yet
         self.unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
         self.apply_queue: list[Entry] = []
         self.applying: list[Entry] = []
@@ -189,7 +189,7 @@ class Process:
             self.env.clock.after(self.env.apply_time() + self.env.options.round_trip, self.retire, self.boot)
 
     def retire(self, boot: int) -> None:
-        """Stop for good, unless the process has restarted since its start number `boot`."""
+        """Stop permanently, unless the process has restarted since `boot` was read from `self.boot`."""
         if boot == self.boot and self.raw is not None:
             self.crash(power=False)
             self.removed = True
@@ -262,7 +262,7 @@ class Process:
     # The loop
 
     def turn(self) -> None:
-        """Do everything that can be done now. During a save that is little, but its end causes another turn."""
+        """Run one iteration of the driver. During a save it does little; the end of the save starts another one."""
         raw = self.raw
         if raw is None or self.paused:
             return
@@ -440,7 +440,7 @@ class Process:
         raw, checker, disk = self.raw, self.env.checker, self.disk.durable
         hard_state = disk.hard_state
         for message in messages:
-            # A vote request of a finished campaign need not be true any more, since its responses do not count.
+            # Skip the check for a vote request whose campaign is over, since the responses to it do not count.
             campaigns = raw is not None and raw.role in {Role.CANDIDATE, Role.PRE_CANDIDATE}
             if not isinstance(message, RequestVote) or campaigns:
                 checker.promised(message, hard_state, disk)
@@ -481,7 +481,7 @@ class Process:
                 self._begin_apply()
 
     def _send_forwards(self, raw: RawNode) -> None:
-        # Forwarded proposals contain the term
+        # Forwarded proposals carry our term, so they wait until that term is saved.
         if self.forwards and self.saving is None and raw.raft.saved_state.term == raw.term:
             self._send(self.forwards)
             self.forwards = []
@@ -590,7 +590,7 @@ class Process:
         self.reads_confirmed = [operation for operation in self.reads_confirmed if operation.index > applied_index]
 
     def _check(self, raw: RawNode) -> None:
-        """A turn is over: check what must always hold, first for this node, then for all."""
+        """Check the invariants after an iteration of the driver: first this node's, then the cluster's."""
         r, before = raw.raft, self.moment
         invariants.check(r)
         self.moment = invariants.observe(r) if before is None else invariants.check_delta(before, r)

@@ -62,7 +62,7 @@ class Shrinker:
         return False
 
     def _minimise(self, items: Sequence[Item], make: Callable[[list[Item]], Plan]) -> None:
-        """Leave out groups of items. When no group can be left out any more, halve them."""
+        """Try leaving out groups of items. After each pass, halve the group size."""
         kept = list(items)
         group = len(kept)
         while group and self.runs < self._runs_max:

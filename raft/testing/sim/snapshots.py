@@ -40,7 +40,7 @@ class Sending:
         return None if self._kept is None else self._kept.applied_index
 
     def turn(self, raw: RawNode) -> None:
-        """Called once in each turn of the process."""
+        """Start and clean up transfers. Called once in each iteration of the process's driver."""
         for peer in self._process.snapshots_to_send:
             self._waiting[peer] = None
         self._process.snapshots_to_send.clear()
@@ -172,7 +172,7 @@ class Transfer:
         )
 
     def _passes(self) -> Script[bool]:
-        """Wait as long as a chunk and its answer take. Returns False when the stream has broken."""
+        """Wait for the round trip of one chunk. Return False if the stream has broken."""
         options, network = self._env.options, self._env.network
         there = (self._sender.node_id, self._receiver.node_id)
         yield network.time_for(there) + options.chunk_time

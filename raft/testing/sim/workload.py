@@ -1,7 +1,7 @@
 """Workload: the schedule of the clients' requests, drawn before the simulation starts.
 
-Only a few registers are in use, so that operations meet on them. They change every few seconds, so that the history of
-each stays short enough for the search of a linearization.
+Only a few registers are in use at a time, so that operations conflict. The set changes every few seconds, so that each
+register's history stays short enough for the linearizability check.
 """
 
 from typing import Final, NamedTuple

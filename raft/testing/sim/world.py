@@ -1,9 +1,8 @@
-"""World: the cluster of one seed, what clients ask of it, and whether it recovers once faults are over.
+"""World: the cluster of one seed, its clients' requests, and the check that it recovers once faults are over.
 
-`recover` has two steps. Faults end for a random core of members while the others stay away: the core must elect a
-leader, answer every request, and agree on log and state. Then everybody comes back, and the whole cluster must agree.
-
-A violation is an AssertionError, or any other error: nothing of the core may raise.
+`recover` has two steps. First faults end for a random quorum (`core`) while the other members stay unreachable: the
+quorum must elect a leader, answer every request, and agree on log and state. Then all members return, and the whole
+cluster must agree. Any exception counts as a violation, not only an AssertionError, since Raft's core must never raise.
 """
 
 from typing import Final, final
@@ -122,9 +121,9 @@ class World(Environment):
         return self._requests
 
     def compact(self, process: Process, share: float, crash: bool, window: int | None) -> None:
-        """Flush the state machine, and compact a share of the log that is not needed.
+        """Flush the state machine, and compact the fraction `share` of the entries that may be removed.
 
-        `window`: how many entries stay at least; None: all that some member needs.
+        `window` is the least number of entries to keep. None keeps all that any member still needs.
         """
         raw = process.raw
         if raw is None or process.paused or process.saving is not None:
@@ -189,7 +188,7 @@ class World(Environment):
     # Traces of the cores
 
     def fact(self, node_id: NodeId, term: Term, fact: str) -> None:
-        """The core has traced a change of state."""
+        """Handle a trace event from a node's core."""
         self.marks.fact(fact)
         process = self.processes[node_id]
         if fact == "became leader":
@@ -336,7 +335,7 @@ class _Agree:
 
 @final
 class FactTracer(Tracer):
-    """Passes the facts of the cores to the world."""
+    """Passes the trace events of all nodes to the World."""
 
     def __init__(self, world: World) -> None:
         self._world = world

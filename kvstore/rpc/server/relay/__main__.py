@@ -20,7 +20,7 @@ from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.tls import LiveTls, reload_all
 
-REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # smaller amounts are not worth a WRITTEN note
+REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # the member gets a WRITTEN note once this many bytes are written
 
 
 @final

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from kvstore.rpc.tls import ServerTls
 
-Note: TypeAlias = tuple[int, int, Any]  # kind, connection, value
+Note: TypeAlias = tuple[int, int, Any]  # (kind, connection number, value)
 
 DATA: Final = 0  # sent in both directions; the value is the connection's bytes
 # From the relay
@@ -24,7 +24,7 @@ ABORT: Final = 6
 STOP_LISTENING: Final = 7
 RELOAD: Final = 8  # reload the certificates
 
-UNWRITTEN_BYTES_MAX: Final = 512 * 1024  # per connection; beyond this the member waits for WRITTEN
+UNWRITTEN_BYTES_MAX: Final = 512 * 1024  # per connection; the member pauses above this until WRITTEN notes arrive
 _SIZE_BYTES: Final = 8
 
 

@@ -19,7 +19,7 @@ from kvstore.rpc.tls import RELOADABLE, ServerTls
 log = structlog.get_logger(__name__)
 
 RESTART_SECONDS: Final = 1.0  # the minimum time between two starts
-EXIT_SECONDS: Final = 2.0  # a relay that has not exited by then is killed
+EXIT_SECONDS: Final = 2.0  # a relay that has not exited this long after its link closed is killed
 
 
 class Port(NamedTuple):
@@ -122,11 +122,11 @@ class Relays:
         ports = [(port.listening.fileno(), port.tls) for port in self._ports]
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "kvstore.rpc.server.relay"],
-            # So that the relay imports the same code as the member
+            # PYTHONPATH makes the relay import the same code as the member.
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
             pass_fds=[link.fileno(), *[descriptor for descriptor, _ in ports]],
             stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,  # the member logs the same certificate problems
+            stdout=subprocess.DEVNULL,  # the relay would only log certificate problems that the member logs too
         )
         assert process.stdin is not None
         with process.stdin:
