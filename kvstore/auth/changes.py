@@ -1,4 +1,6 @@
-"""AuthChanges: the changes that a group of entries makes to users and roles, until they are committed."""
+"""AuthChanges: holds the changes that a group of log entries makes to users and roles, until the changes are
+committed.
+"""
 
 from collections.abc import Mapping
 from typing import NamedTuple, final
@@ -8,9 +10,9 @@ from kvstore.pb.auth_pb2 import Role, User
 
 
 class TokenChange(NamedTuple):
-    """Says that a token was issued or that tokens were revoked.
+    """A notice that a token was issued or that tokens were revoked.
 
-    Tokens are not replicated state, so the member's token store learns of changes this way.
+    Tokens are not replicated state, so these notices are how the member's token store learns of changes.
     """
 
     user: str | None  # None revokes the tokens of all users

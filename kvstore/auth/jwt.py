@@ -21,13 +21,13 @@ from kvstore.auth.settings import JwtOptions
 from kvstore.auth.table import Identity
 from kvstore.errors import VERIFY_ONLY
 
-KNOWN_MAX: Final = 4096  # the size of the cache of verified tokens, which saves checking a signature twice
+KNOWN_MAX: Final = 4096  # the most verified tokens that are cached, so that their signatures are not checked again
 _SIGNED: Final = jwt.PyJWS()
 
 
 class _Known(NamedTuple):
     who: Identity
-    begins: int  # `begins` and `ends` are in seconds since 1970
+    begins: int  # the token is valid from `begins` until `ends`, both in seconds since 1970
     ends: int
 
 
@@ -39,7 +39,7 @@ class JwtTokens:
         self._method = options.sign_method
         self._ttl = options.ttl
         self._sign_key, self._check_key = _keys(options)
-        self._known: dict[str, _Known] = {}  # by token
+        self._known: dict[str, _Known] = {}  # the cache of verified tokens, keyed by the token
         if self._sign_key is not None:
             self._try_keys()
 
@@ -67,7 +67,7 @@ class JwtTokens:
 
     def _verify(self, token: str) -> _Known | None:
         try:
-            # jwt.decode would also check claims that mean nothing here.
+            # jwt.decode is not used, because it would also check claims that kvstore ignores.
             claims = json.loads(_SIGNED.decode(token, self._check_key, algorithms=[self._method]))
         except (jwt.PyJWTError, ValueError, RecursionError):
             return None

@@ -1,7 +1,7 @@
 """Executes the requests of the Auth service, with etcd's checks in etcd's order (server/auth/store.go).
 
-Each function takes the changes so far and a request. It returns None, or the reason for a refusal, and then it has
-changed nothing. The caller's permissions are checked elsewhere (kvstore/state/auth.py).
+Each function takes the uncommitted changes and a request. It returns None on success, or the reason for a refusal. A
+refused request changes nothing. The caller's permissions are checked elsewhere (kvstore/state/auth.py).
 """
 
 import binascii
@@ -169,7 +169,7 @@ def _without_role(user: User, role: str) -> User:
 
 
 def _password(hashed: str) -> bytes | None:
-    """Decode the bcrypt hash, which a request carries in base64 as in etcd's log. Return None if it is malformed."""
+    """Decode a bcrypt hash from base64, which etcd's log uses too. Return None if the base64 is malformed."""
     try:
         return b64decode(hashed, validate=True)
     except (binascii.Error, ValueError):

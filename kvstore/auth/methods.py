@@ -2,7 +2,7 @@
 
 A rule gets the auth table, the caller and the request's bytes, and returns None or the reason for a refusal. While
 authentication is on, it is checked before the method's handler, so that a call fails early. The final decision is made
-later: in apply for what goes through the log, and for a read on the state that it reads.
+later: a write is checked when its log entry is applied, and a read against the state that it reads.
 
     anybody       no token is needed
     by_message    a stream whose service checks each message
@@ -88,7 +88,7 @@ def _every_key(table: AuthTable, who: Identity, request: bytes) -> KvError | Non
 def _history(
     message: type[ReadHistoryRequest | StateAtRequest | DiffRequest | FollowRequest],
 ) -> Rule:
-    """Reading the history of keys needs permission to read them now."""
+    """Return the rule for a history request: the caller must currently have permission to read the keys."""
 
     def rule(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
         wanted = message.FromString(request)

@@ -32,7 +32,7 @@ def refuse_delete_range(table: AuthTable, who: Identity, request: DeleteRangeReq
 
 
 def refuse_txn(table: AuthTable, who: Identity, request: AnyTxn) -> KvError | None:
-    refused = table.refuse_stale(who)  # even if the txn touches no key
+    refused = table.refuse_stale(who)  # a stale identity is refused even if the txn touches no key
     for compare in request.compare:
         refused = refused or table.refuse_read(who, compare.key, compare.range_end)
     for branch in (request.success, request.failure):

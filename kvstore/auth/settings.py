@@ -24,10 +24,10 @@ class JwtOptions(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuthSettings:
-    jwt: JwtOptions | None = None  # None: simple tokens
+    jwt: JwtOptions | None = None  # None if the member uses simple tokens
     token_ttl: int = 300  # a simple token expires after this many seconds without use
     bcrypt_cost: int = 10
-    by_certificate: bool = False  # the common name of a client's certificate is its user name
+    by_certificate: bool = False  # whether the common name of a client's certificate is taken as its user name
 
 
 def parse_auth_token(text: str) -> JwtOptions | None:

@@ -1,7 +1,7 @@
 """AuthTable: the users and roles at one point of the log, and what they are allowed to do.
 
-A table never changes. Apply creates a new one (changes.py), which the store shows together with the batch that holds
-its rows. So the permissions for a read always come from the same state as the data.
+A table never changes. Apply creates a new table (changes.py), which becomes visible together with the write batch that
+holds its rows. So the permissions for a read always come from the same state as the data.
 
     state        -> enabled, revision
     role/ NAME   -> authpb.Role
@@ -52,8 +52,8 @@ class Identity(NamedTuple):
 
 
 NOBODY: Final = Identity()
-# The identity for requests that members make on their own. The user root exists while authentication is on, and this
-# revision is never stale.
+# The identity for requests that members make on their own. It is always accepted: the user root exists while
+# authentication is on, and the revision is too high to become stale.
 MEMBER: Final = Identity(ROOT, 2**62)
 
 
@@ -78,7 +78,7 @@ class AuthTable:
         self.revision = revision
         self.users = users or {}
         self.roles = roles or {}
-        self._allowed: dict[str, _Allowed] = {}  # by user, filled in at the user's first request
+        self._allowed: dict[str, _Allowed] = {}  # each user's permissions, cached at the user's first request
 
     def __repr__(self) -> str:
         return f"AuthTable(enabled={self.enabled}, revision={self.revision}, {len(self.users)} users)"
@@ -116,9 +116,10 @@ class AuthTable:
         return None if who.user in self.users else PERMISSION_DENIED
 
     def refuse_root(self, who: Identity) -> KvError | None:
-        """Refuse all but users with the role root. As in etcd, a stale auth revision is accepted here.
+        """Refuse every caller who lacks the role root.
 
-        Otherwise each of an administrator's commands could invalidate the next one.
+        As in etcd, a stale auth revision is accepted here. If it were refused, each of an administrator's commands
+        could invalidate the identity that the next command uses.
         """
         refused = self.refuse_user(who)
         if refused is not None or not self.enabled:
@@ -148,7 +149,7 @@ class AuthTable:
         return allowed is not None and (allowed.is_root or allowed.write.is_everything)
 
     def writable_until(self, name: str, key: bytes) -> bytes | None:
-        """Return the first key after the writable `key` that the user may not write, or None if there is none."""
+        """Return the first key after `key` that the user may not write, or None. `key` itself must be writable."""
         allowed = self._allowed_of(name)
         return None if allowed is None or allowed.is_root else allowed.write.end_of(key)
 

@@ -45,7 +45,7 @@ class _Token:
     def __init__(self, user: str, expires: float, log_expires: int) -> None:
         self.user = user
         self.expires = expires  # in seconds of the member's clock
-        self.log_expires = log_expires  # in nanoseconds of the log's time
+        self.log_expires = log_expires  # in nanoseconds of cluster time
 
 
 @final
@@ -64,7 +64,7 @@ class SimpleTokens:
         return f"SimpleTokens({len(self._tokens)})"
 
     def changed(self, changes: list[TokenChange], now: float) -> None:
-        """Record the token changes that were applied."""
+        """Add and revoke tokens as the applied log entries require."""
         for change in changes:
             if change.user is None:
                 self._tokens.clear()

@@ -18,10 +18,10 @@ from contextlib import suppress
 from enum import Enum
 from typing import Final
 
-RESERVE_MAX: Final = 2048  # if the limit is below twice this number, the reserve is half of the limit
+RESERVE_MAX: Final = 2048  # descriptors that clients may not use, but never more than half of the limit
 LIMIT_MAX: Final = 1 << 20  # Linux's usual maximum; it stands in for "unlimited"
 _MACOS_LIMIT_MAX: Final = 10_240  # macOS reports no hard limit, but may refuse more than this
-_STORE_FILES_RESERVED: Final = 512  # the number of open store files that the full reserve has room for
+_STORE_FILES_RESERVED: Final = 512  # the number of open store files that fit into a reserve of RESERVE_MAX
 _STORE_FILES_DEFAULT_MAX: Final = 8192  # enough for 30 GB of compressed large values
 
 _uses_grpcio = False
@@ -29,10 +29,13 @@ _store_files = 0  # the configured number of open store files, or 0 for the defa
 
 
 class Callers(Enum):
-    """The kinds of caller that connect to a listener. The value is how many sixteenths of the reserve they may use."""
+    """The kinds of caller that connect to a listener.
+
+    The value is how many sixteenths of the reserve they may use. The reserve is the descriptors denied to clients.
+    """
 
     CLIENTS = 0
-    METRICS = 2  # so that liveness probes pass while clients are refused
+    METRICS = 2  # above the clients' limit, so that liveness probes pass even while clients are refused
     PEERS = 6
 
 
@@ -51,7 +54,7 @@ def raise_limit() -> None:
 
 
 def ceiling(callers: Callers) -> int:
-    """Return the lowest descriptor that a connection of these callers must not have."""
+    """Return the limit for this kind of caller: a connection's descriptor number must be below it."""
     share = _clients_share()
     return share - (share // 3 if _uses_grpcio else 0) + _reserve() * callers.value // 16
 

@@ -1,9 +1,9 @@
-"""The limit on durations, and their syntax in settings and options: that of Go, with days and weeks added."""
+"""The longest allowed duration, and the syntax of durations in settings and options: Go's, plus days and weeks."""
 
 import re
 from typing import Final
 
-# 100 years, so that a time plus a duration fits into 64 bits of nanoseconds. Apply depends on this limit.
+# 100 years, so that a time plus a duration fits into 64 bits of nanoseconds. Applying log entries depends on it.
 DURATION_MS_MAX: Final = 100 * 365 * 86_400_000
 
 _DAY: Final = 86400.0

@@ -1,6 +1,6 @@
 """The failpoints of a member. docs/internals/failpoints.md lists them together with those of raft.
 
-kvstore.mvcc and kvstore.state may not import raft, so they get its functions for failpoints from here.
+kvstore.mvcc and kvstore.state may not import raft, so this module re-exports raft's failpoint functions for them.
 """
 
 from raft.failpoints import FailpointError, arm, arm_all, declare, disarm, fail, fail_async, listing

@@ -5,7 +5,7 @@ from pathlib import Path
 
 
 def sync_directory(path: Path) -> None:
-    """Make durable what was created, renamed or removed in a directory."""
+    """Fsync a directory, so that the creation, renaming and removal of its files is durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

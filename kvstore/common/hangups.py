@@ -1,6 +1,6 @@
-"""Delays SIGHUP while a member starts, because it would kill a process that has no handler yet.
+"""Blocks SIGHUP while a member starts, because the signal would kill a process that has no handler yet.
 
-A blocked signal stays blocked across fork and exec, and one that arrives meanwhile is delivered on `release`.
+The signal stays blocked across fork and exec. A SIGHUP that arrives meanwhile is delivered when `release` is called.
 """
 
 import signal

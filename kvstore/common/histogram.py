@@ -24,7 +24,7 @@ class Histogram:
         """The bounds begin at `first` and double, unless `bounds` lists them. An extra bucket counts larger values."""
         self.bounds = list(bounds) or [first * 2**number for number in range(buckets)]
         self.counts = [0] * (len(self.bounds) + 1)
-        self.total = 0.0  # seconds
+        self.total = 0.0  # the sum of all observed durations, in seconds
         self.on_observed: Callable[[float], None] | None = None  # called with each duration in seconds, for tracing
 
     @staticmethod
@@ -66,7 +66,7 @@ HASHES_BY_REVISION: Final = Histogram(0.01, 15)
 SNAPSHOT_FILES: Final = Histogram(0.01, 17)
 DEFRAGMENTS: Final = Histogram(0.1, 13)
 COMPACTIONS: Final = Histogram(0.1, 14)
-# By the kind of the request, and whether it succeeded.
+# The durations of requests, keyed by the kind of request and by whether it succeeded.
 REQUESTS: Final = defaultdict[tuple[str, bool], Histogram](lambda: Histogram(0.001, 14))
-# Only the time spent reading, by whether the request succeeded
+# The time that range requests spend reading, without waits, keyed by whether the request succeeded.
 RANGES: Final = defaultdict[bool, Histogram](lambda: Histogram(0.0001, 20))

@@ -1,7 +1,7 @@
-"""Idempotency keys as clients and members both see them (docs/guides/exactly-once.md).
+"""The rules for idempotency keys that clients and members share (docs/guides/exactly-once.md).
 
-A timed key begins with the cluster's log time at the first attempt. That proves its age, so a repeat that comes too
-late is refused. Any other key is opaque: once it is forgotten, it counts as new.
+A timed key begins with the cluster time of the first attempt. The cluster can thus tell the key's age, and refuses a
+repeat that comes too late. Any other key is opaque: once the cluster has forgotten it, a repeat counts as a new write.
 """
 
 from typing import Final
@@ -10,7 +10,7 @@ from kvstore.errors import Code, KvError
 
 IDEMPOTENCY_KEY: Final = "idempotency-key"  # the name of the metadata and of the HTTP header
 KEY_LENGTH_MAX: Final = 128
-RETENTION_MS: Final = 5 * 60_000  # a key is remembered for at least this long; applying entries depends on the value
+RETENTION_MS: Final = 5 * 60_000  # how long a key is remembered at least; applying log entries depends on it
 
 BAD_KEY: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: an idempotency key must be 1 to {KEY_LENGTH_MAX} printable ASCII characters"
@@ -32,7 +32,7 @@ _METHODS: Final = {
     "kvstore.v1.Quotas": "Set Remove",
     "kvstore.v1.Keys": "Put Increment Expire Txn",
 }
-# All other methods ignore the key.
+# The RPCs that honour an idempotency key. All other RPCs ignore the key.
 KEYED_METHODS: Final = frozenset(f"/{service}/{name}" for service, names in _METHODS.items() for name in names.split())
 
 

@@ -1,4 +1,4 @@
-"""The feature levels of a cluster (kvstore/state/cluster/features.py), each with the rules that begin at it."""
+"""The feature levels of a cluster (kvstore/state/cluster/features.py), and the rules that each level introduces."""
 
 from typing import Final
 
@@ -11,6 +11,6 @@ DELIVERY: Final = 2
 # Level 3 adds idempotency keys, TTLs on keys, increments, and quotas for prefixes and users. The error texts of tasks
 # count towards the storage quota.
 WRITES: Final = 3
-# Level 4: tasks commit with any transaction, and have deadlines and failure handlers. TTLs are in the history. Topics
-# have limits, and prefix quotas count backlogs.
+# Level 4: tasks can be committed with any transaction, and have deadlines and failure handlers. The history records
+# TTLs. Topics have limits, and prefix quotas count backlogs.
 TRANSACTIONS: Final = 4

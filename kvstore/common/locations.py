@@ -12,7 +12,7 @@ _SCHEMES: Final = (*_BUCKET_SCHEMES, *_AZURE_SCHEMES, "http", "https")
 def parse_location(location: str | Path) -> Path | str:
     """Return the path of a folder, or the URL of an object store without a final slash.
 
-    Raises ValueError for a URL that could mean several places, or of which a part would be ignored.
+    Raises ValueError if a URL is ambiguous, or has a part that would be ignored.
     """
     if isinstance(location, Path) or "://" not in location:
         return Path(location)

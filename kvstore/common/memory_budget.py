@@ -1,6 +1,6 @@
 """A member's memory budget for responses in flight: those being built, and those that clients have not read yet.
 
-Code that builds a response grows a `Reservation`. A transport counts what it has queued in a `Backlog`.
+A `Reservation` counts a response while it is built. A `Backlog` counts the bytes that a transport has queued.
 
     up to the limit              every response is admitted
     above the limit              large responses are refused, and backlogs older than STALE_SECONDS are dropped
@@ -25,8 +25,8 @@ from kvstore.errors import RESPONSE_MEMORY_FULL, Code, KvError
 
 SMALL_BYTES: Final = 32 << 10
 STALE_SECONDS: Final = 5.0
-LIMIT_MIN: Final = 16 << 20  # several of the largest values must fit
-# The default is a quarter of the memory; RocksDB, the log, requests and the allocator need the rest
+LIMIT_MIN: Final = 16 << 20  # the smallest default budget; it holds several values of the largest size
+# The default budget is a quarter of the memory. RocksDB, the log, requests and the allocator need the rest.
 _DEFAULT_FRACTION: Final = 4
 
 
@@ -101,13 +101,13 @@ class ResponseBudget:
 
     @property
     def is_tight(self) -> bool:
-        """Whether streams that can hold their messages back should do so while their clients lag."""
+        """Whether over half of the budget is used. Streams that can wait should then stop sending to slow clients."""
         return self.used > self.limit // 2
 
     def admits(self, size: int, unread: int) -> bool:
         """Return whether a response may be queued on a connection whose client has yet to read `unread` bytes.
 
-        A connection gets half of the budget, so that one client cannot starve the others.
+        One connection may use at most half of the budget, so that one client cannot starve the others.
         """
         if size <= SMALL_BYTES or (unread <= self.limit // 2 and self.has_room(size)):
             return True
@@ -121,7 +121,9 @@ class ResponseBudget:
         return self.used + size <= self.limit
 
     def enforce_ceiling(self) -> None:
-        """Bound what is queued without admission: small responses, and the messages of streams."""
+        """Drop backlogs above 1.5 times the limit. This bounds small responses and stream messages, which skip
+        `admits`.
+        """
         ceiling = self.limit + self.limit // 2
         if self.used > ceiling:
             self._drop(ceiling, self.clock())
@@ -139,7 +141,7 @@ class ResponseBudget:
             oldest.drop()
 
     def refusal(self, size: int) -> KvError:
-        """Count and return the error for a response that needs `size` bytes in all and does not fit."""
+        """Count a refusal, and return the error for a response whose total of `size` bytes does not fit."""
         self.refused += 1
         if size <= self.limit:
             return RESPONSE_MEMORY_FULL.fresh()
@@ -183,11 +185,12 @@ class Backlog:
     __slots__ = ("_abort", "_budget", "size")
 
     def __init__(self, budget: ResponseBudget, abort: Callable[[], None]) -> None:
-        """`abort` discards the bytes and fails the call. It may run while entries are applied, so it must not call a
-        service.
+        """`abort` must discard the bytes and fail the call.
+
+        It must not call a service, because it may run while log entries are being applied.
         """
         self._budget = budget
-        self._abort: Callable[[], None] | None = abort  # None once closed, which also breaks a reference cycle
+        self._abort: Callable[[], None] | None = abort  # set to None on close, which breaks a reference cycle
         self.size = 0
 
     def add(self, size: int) -> None:
@@ -203,8 +206,9 @@ class Backlog:
             del budget.backlogs[self]
 
     def hold(self, size: int) -> None:
-        """Set the size of an upload that has made progress. The uploads that have stalled longest are dropped to make
-        room.
+        """Set the size of a partly received request, after more of it has arrived.
+
+        To make room, this drops the requests that have stalled longest.
         """
         self.add(-self.size)
         if size and self._abort is not None:

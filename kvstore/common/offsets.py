@@ -33,6 +33,6 @@ def encode_offset(offset: Offset) -> bytes:
 
 
 def decode_offset(value: bytes) -> Offset | None:
-    """Return None if the value is not an offset."""
+    """Decode a stored offset. Return None if the value is not an offset."""
     found = _OFFSET.fullmatch(value)
     return None if found is None else (int(found[1]), min(int(found[2]), END_OF_REVISION))

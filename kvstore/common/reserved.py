@@ -2,9 +2,9 @@
 
 from typing import Final
 
-# Key prefixes
+# Key prefixes. "+ name" says what follows a prefix.
 TOPIC_KEYS: Final = b"kvstore/topics/"  # + topic: its messages (topics.py)
-SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"  # + subscription: its offset, and the key for its permissions
+SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"  # + subscription: holds its offset, and decides who may use it
 STREAM_KEYS: Final = b"kvstore/streams/"  # + event stream: the number of the last event that was appended
 QUEUE_KEYS: Final = b"kvstore/tasks/"  # + queue: the key whose permissions apply to the queue
 
@@ -17,10 +17,11 @@ BACKUP_QUEUE: Final = "kvstore/backup"
 QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the requested id (task_rules.py)
 
 # Request ids
-WORKER_LEASE: Final = "kvstore/worker"  # marks a worker's lease request, which is granted even while the store is full
+# Marks a worker's request for a lease, which is granted even if the store is full.
+WORKER_LEASE: Final = "kvstore/worker"
 RECLAIM: Final = "kvstore/reclaim"  # marks a member's deletion of topic keys to free space
 
 
 def is_internal(key: bytes) -> bool:
-    """Whether writing the key publishes a message or moves an offset, so that tools which copy keys must skip it."""
+    """Whether writing the key publishes a message or moves an offset. Tools that copy keys must skip such a key."""
     return key.startswith((TOPIC_KEYS, SUBSCRIPTION_KEYS))

@@ -1,7 +1,7 @@
-"""Refuses maintenance work beforehand if it would take the last of the disk or of the memory.
+"""Refuses to start maintenance work that would use up the disk or the memory.
 
-A member whose disk is full cannot write its log and exits, and one that runs out of memory is killed. So work that
-needs much of either calls `require_disk` or `require_memory` first, with its best estimate.
+A member whose disk is full cannot write its log and exits, and a member that runs out of memory is killed. So work that
+needs much disk or memory first calls `require_disk` or `require_memory` with its best estimate.
 """
 
 import os
@@ -49,5 +49,5 @@ def _refusal(lacking: str, needed: int, reserve: int, free: int, where: str, rem
 
 
 def _mib(size: int) -> int:
-    """Round up, so that freeing the stated amount is enough."""
+    """Convert bytes to MiB. This rounds up, so that freeing the amount in an error message is enough."""
     return -(-size >> 20)

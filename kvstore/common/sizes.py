@@ -1,4 +1,4 @@
-"""Sizes as users write and read them."""
+"""Parses and formats byte sizes such as 10GB."""
 
 import re
 from typing import Final

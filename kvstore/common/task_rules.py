@@ -1,4 +1,4 @@
-"""Rules for tasks on which clients, workers and members must agree: their options, their starts and their ids."""
+"""Rules on which clients, workers and members must agree: task options, when a start is stored, and task ids."""
 
 from collections.abc import Iterable
 from hashlib import blake2b
@@ -7,8 +7,8 @@ from typing import Final
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import Task
 
-# Failure handlers are limited because applying an entry reads them with their tasks' other options, and one entry may
-# dead-letter thousands of tasks.
+# The size and nesting of failure handlers are limited. Applying a log entry reads each handler along with its task's
+# other options, and one entry may dead-letter thousands of tasks.
 HANDLER_BYTES_MAX: Final = 8 << 10
 HANDLER_DEPTH_MAX: Final = 3
 
@@ -28,7 +28,7 @@ def handler_problem(handler: Task) -> str:
 
 
 def newest_option(tasks: Iterable[Task]) -> str:
-    """Return the name of an option of the tasks that needs `levels.TRANSACTIONS`, or "" if they have none."""
+    """Return the name of an option that one of the tasks uses and that needs `levels.TRANSACTIONS`, or ""."""
     for task in tasks:
         if task.HasField("on_failure"):
             return "on_failure"
@@ -42,9 +42,9 @@ def runs_at_most_once(task: Task) -> bool:
 
 
 def needs_start(task: Task, is_suspect: bool) -> bool:
-    """Whether a worker may run the attempt only after the cluster has stored its start.
+    """Whether a worker must wait, before it runs an attempt, until the cluster has recorded that the attempt starts.
 
-    Storing a start costs a log entry, so it is done only where a timeout or the count of attempts depends on it.
+    Recording a start costs a log entry, so it is done only if a timeout or the count of attempts depends on it.
     """
     return bool(is_suspect or task.run_timeout_ms or task.heartbeat_timeout_ms) or runs_at_most_once(task)
 
@@ -55,7 +55,7 @@ def qualified(queue: str, id_: str) -> str:
 
 
 def message_prefixes(subscription: str) -> tuple[str, str]:
-    """Return the two prefixes that the ids of a subscription's messages can have: the usual and the qualified one."""
+    """Return the two possible prefixes of a subscription's message ids: the usual one, and that from `qualified`."""
     own = f"{subscription}/"
     return own, qualified(SUBSCRIPTION_QUEUE + subscription, own)
 

@@ -29,7 +29,7 @@ _TIME: Final = re.compile(
     re.VERBOSE | re.ASCII,
 )
 _OFFSET: Final = re.compile(r"(?:utc|gmt)?([+-])(0?\d|1[0-4])(?::?([0-5]\d))?")
-# Hours east of UTC. Abbreviations that several zones share, such as CST and IST, are known only in those zones.
+# Hours east of UTC. An ambiguous abbreviation, such as CST or IST, is accepted only if it names the local zone.
 _ZONES: Final = {
     **{"wet": 0, "west": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "jst": 9, "kst": 9},
     **{"aest": 10, "aedt": 11, "est": -5, "edt": -4, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7},
@@ -79,7 +79,10 @@ def _point(words: str, now: datetime) -> int | datetime:
 
 
 def _number(number: int, now: datetime) -> int | datetime:
-    """Tell a revision from a Unix time. JSON output has times in nanoseconds, and no revision gets that large."""
+    """Decide whether a number is a revision or a Unix time.
+
+    JSON output has times in nanoseconds, and no revision gets that large.
+    """
     latest = (now + timedelta(days=366)).timestamp()
     if _UNIX_SECONDS_MIN <= number <= latest:
         raise _Ambiguous(f"could be a Unix time or a revision; write @{number} or rev{number}")
@@ -95,14 +98,14 @@ def _time(parts: re.Match[str], now: datetime) -> datetime:
     here = now.astimezone(zone).replace(tzinfo=None)
     wall = datetime.combine(_date(day, here.date()), _clock(parts))
     if day in _DAYS and wall > here + _AHEAD:
-        wall -= timedelta(weeks=1)  # today is that weekday, but the time is still to come
+        wall -= timedelta(weeks=1)  # today is that weekday, but the time is still to come, so last week is meant
     # Around a daylight saving change, a local time may occur twice (the folds differ) or never (converting it to UTC
     # and back changes it).
     folds = sorted({datetime.fromtimestamp(wall.replace(tzinfo=zone, fold=n).timestamp(), UTC) for n in (0, 1)})
     readings = [moment.astimezone(zone) for moment in folds]
     found = [moment for moment in readings if moment.replace(tzinfo=None) == wall]
     if not parts["hour"]:
-        found = found[:1] or readings[-1:]  # the start of the day, also where the clocks change at midnight
+        found = found[:1] or readings[-1:]  # a date alone means the day's start, even if the clocks change at midnight
     if not found:
         raise _Ambiguous("does not exist, because the clocks were set forward then; give the time in UTC")
     if name and zone is None:
@@ -181,9 +184,9 @@ def shown_ns(time_ns: int) -> str:
 
 
 def last_nanosecond(moment: datetime) -> int:
-    """Return the end of this microsecond as a cluster timestamp.
+    """Return the last nanosecond of the microsecond `moment`, as a cluster timestamp.
 
-    Changes are stamped in nanoseconds but printed in microseconds, and the state at a change's printed time must
-    include that change.
+    The times of changes are stored in nanoseconds but printed in microseconds. Rounding up ensures that the state at a
+    change's printed time includes that change.
     """
     return (moment - _EPOCH) // timedelta(microseconds=1) * 1000 + 999

@@ -34,7 +34,7 @@ def check_name(topic: str) -> None:
 
 
 def topic_key(topic: str, key: bytes = b"") -> bytes:
-    """Return the store key of a topic's messages with this key. Raises ValueError."""
+    """Return the store key under which a topic's messages with the message key `key` are written. Raises ValueError."""
     check_name(topic)
     return b"%b%b/%b" % (TOPIC_KEYS, topic.encode(), key)
 
@@ -48,9 +48,9 @@ def pattern_prefix(pattern: str) -> bytes:
 
 
 def foreign_syntax(pattern: str) -> str:
-    """Return an error text if the pattern seems to be written for another system, and otherwise an empty string.
+    """Return an error text if the pattern seems to use another system's wildcards, and otherwise "".
 
-    Topic names may contain these characters, so callers accept the pattern if such a topic exists.
+    Topic names may contain those characters, so callers still accept the pattern if a topic has exactly that name.
     """
     found = _FOREIGN.search(pattern)
     if found is None:
@@ -81,9 +81,9 @@ def topic_prefix(key: bytes) -> bytes:
 
 
 def is_reclaim(user: str, request_id: str) -> bool:
-    """Whether a deletion with this author was made by the cluster to free space, and so is not a message.
+    """Whether a deletion with this user and request id was made by the cluster to free space, and is not a message.
 
-    Any client can choose a request id, but members propose as root.
+    The user is checked too, because any client can choose a request id. Members make their requests as root.
     """
     return request_id == RECLAIM and user == "root"
 
@@ -108,9 +108,10 @@ def decode(value: bytes) -> tuple[bytes, dict[str, str]]:
 
 
 def order_of(key: bytes) -> bytes:
-    """Return the ordering key: messages that share one are consumed one at a time. Empty means no ordering.
+    """Return a message's ordering key, or b"" if it has none.
 
-    Messages without a key are independent. The events of a stream have numbers as keys, and share an ordering key.
+    Messages with the same ordering key are consumed one at a time. Messages published without a key have no ordering.
+    The events of one event stream have numbers as keys, and all share one ordering key.
     """
     message = split_key(key)
     if message is not None and not message[1]:

@@ -1,8 +1,8 @@
-"""The one transaction model, which every request that changes keys is translated to.
+"""Translates every request that changes keys into a transaction.
 
-A KeysTxnRequest can hold every operation. etcd's TxnRequest has a subset of its fields under the same names and
-numbers, so it is read as it is, without a copy. Permissions, costs and limits look only at what `txn_of` returns, and
-so apply alike to a put, a txn, a submission and a completion.
+A KeysTxnRequest can hold every operation. etcd's TxnRequest has a subset of the same fields, with the same names and
+numbers, so the same code reads it without a conversion. Permissions, costs and limits are checked only on the result of
+`txn_of`, so they apply alike to a put, a txn, a task's submission and a task's completion.
 """
 
 from typing import Final, TypeAlias
@@ -52,6 +52,6 @@ def all_ops(txn: AnyTxn | None) -> list[AnyOp]:
 
 
 def keeps_ttl(txn: AnyTxn | None) -> bool:
-    """Whether a put has `keep_ttl`, which members below feature level 4 would ignore."""
+    """Whether any put in the txn sets `keep_ttl`, which members below feature level 4 would ignore."""
     ops = all_ops(txn) if isinstance(txn, KeysTxnRequest) else []
     return any(isinstance(op, KeysOp) and op.request_put.keep_ttl for op in ops)

@@ -1,8 +1,8 @@
-"""Checks the URLs of a member.
+"""Validates the URLs of a member.
 
-They are http://host:port or https://host:port. There are also unix://PATH and, for clients with TLS, unixs://PATH. As
-at etcd, everything after the two slashes is the path: unix:///run/kvstore.sock, or unix://localhost:2379 in the working
-directory.
+A URL is http://host:port, https://host:port, unix://PATH or, for clients with TLS, unixs://PATH. As in etcd, the
+socket's path is everything after the two slashes. So unix:///run/kvstore.sock is an absolute path, and
+unix://localhost:2379 is a file in the working directory.
 """
 
 from urllib.parse import urlsplit

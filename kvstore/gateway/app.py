@@ -81,7 +81,7 @@ class Pages:
         return Response(variables(self._server), media_type="application/json; charset=utf-8")
 
     async def expose(self, request: Request) -> Response:
-        async with self._counting:  # a concurrent scrape waits here, and then finds the count cached
+        async with self._counting:  # a concurrent scrape waits here, and then reuses the cached key count
             keys = await count_keys(self._server.store)
             subscriptions = await self._lag.measure()
         return Response(self.metrics.exposition(keys, subscriptions), headers={"content-type": CONTENT_TYPE})

@@ -108,7 +108,7 @@ class Health:
         try:
             with self._server.store.view():
                 return ""
-        except Exception as error:  # whatever the reason, reads fail
+        except Exception as error:  # any error here means that this member cannot serve reads
             return " ".join(str(error).split()) or type(error).__name__
 
     async def _linearizable_read(self) -> str:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def variables(server: "KvServer") -> str:
-    """Return the body, with one variable per line. `kvstore` replaces Go's `memstats`."""
+    """Return the body of /debug/vars, with one variable per line. The variable `kvstore` replaces Go's `memstats`."""
     found = {
         "cmdline": redact_arguments(sys.orig_argv),
         "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],

@@ -7,8 +7,8 @@
 Updates are piggybacked on the next messages, so they reach all members after a few rounds. An update about a member
 applies only to the same or an older incarnation, and a refutation comes with a new incarnation.
 
-Lifeguard adds local health awareness: while a member's own probes fail and its helpers do not respond, it gives the
-others more time. An unconfirmed suspicion lasts longer, and a suspect is the first to be notified of it.
+Lifeguard adds three rules. A member lengthens its timeouts while its probes fail and the members that it asks for help
+do not respond. An unconfirmed suspicion lasts longer. A suspect is the first to be told that it is suspected.
 
 This package is a pure state machine: time, messages and random numbers go in, and messages come out. It never decides
 the membership: it is given the members and ignores all other senders.

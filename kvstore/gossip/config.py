@@ -6,24 +6,25 @@ from math import ceil, log, log10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Times are in seconds."""
+    """The timings and limits of the gossip protocol. Times are in seconds."""
 
     probe_interval: float = 1.0
-    probe_timeout: float = 0.5  # how long a direct ping may take before helpers are asked to ping
-    helpers: int = 3  # members asked for an indirect ping, multiplied by log10 of the cluster size
+    probe_timeout: float = 0.5  # the wait for a direct ping's ack, before indirect pings are requested
+    helpers: int = 3  # members that are asked for an indirect ping; scaled by log10 of the cluster size
     health_max: int = 7  # the highest local health score; timeouts are multiplied by 1 + the score
-    suspicion_factor: int = 4  # probe intervals that a confirmed suspicion lasts, multiplied by log10 of the size
+    suspicion_factor: int = 4  # a confirmed suspicion's length in probe intervals; scaled by log10 of the cluster size
     suspicion_stretch: int = 6  # an unconfirmed suspicion lasts this many times as long
     confirmations: int = 2  # confirmations by other members that shorten a suspicion to its minimum
-    spread_interval: float = 0.2  # between messages that carry only updates; they are sent only if there are updates
-    spread_members: int = 3  # how many members get such a message in each interval
+    spread_interval: float = 0.2  # the time between extra messages that carry only pending updates
+    spread_members: int = 3  # how many members get a message of updates in each `spread_interval`
     spread_factor: int = 4  # how often each update is forwarded, multiplied by log10 of the cluster size
     updates_max: int = 32  # the most updates in one message
 
     def suspicion_seconds(self, members: int, confirmed: int) -> float:
-        """Return how long a suspicion lasts.
+        """Return how long a member stays suspected before it is declared dead.
 
-        members: the cluster size, including this member. confirmed: how many members besides the first suspect it too.
+        members: the cluster size, including this member. confirmed: how many other members have confirmed the
+        suspicion.
         """
         shortest = self.suspicion_factor * max(1.0, log10(members)) * self.probe_interval
         wanted = self.confirmations
@@ -33,7 +34,10 @@ class Config:
         return max(shortest, longest - (longest - shortest) * log(confirmed + 1) / log(wanted + 1))
 
     def helpers_among(self, members: int) -> int:
-        """Return the number of helpers. A large cluster needs more, or false suspicions crowd out the true ones."""
+        """Return how many members to ask for an indirect ping.
+
+        A large cluster needs more of them, because false suspicions would otherwise crowd out the true ones.
+        """
         return round(self.helpers * max(1.0, log10(members)))
 
     def spread_times(self, members: int) -> int:

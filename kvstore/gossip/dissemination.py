@@ -8,7 +8,7 @@ from kvstore.gossip.messages import Update
 @final
 class Broadcasts:
     def __init__(self) -> None:
-        # The list is indexed by how often an update was sent; each dict is keyed by the member that it is about.
+        # `_rounds[n]` holds the updates that have been sent n times, keyed by the member that each is about.
         self._rounds: list[dict[int, Update]] = [{}]
         self._round_of: dict[int, int] = {}
 

@@ -26,7 +26,7 @@ class Record:
 @dataclass(slots=True)
 class _Suspicion:
     began: float
-    ends: float  # when the member is declared dead; more accusers make it sooner
+    ends: float  # when the suspect is declared dead; each further accuser brings this time forward
     accusers: set[int]
 
 
@@ -54,7 +54,10 @@ class Gossip:
     def __init__(
         self, own: int, incarnation: int, below: Callable[[int], int], now: float, config: Config | None = None
     ) -> None:
-        """incarnation: higher than any that this member has had. below(n): returns a random number in [0, n)."""
+        """Create the state machine of the member `own`.
+
+        `incarnation` must be higher than any that this member has had. `below(n)` returns a random number in [0, n).
+        """
         self.own = own
         self.incarnation = incarnation
         self.config = Config() if config is None else config
@@ -69,9 +72,9 @@ class Gossip:
         self._turn: list[int] = []  # the members still to probe in this round; the last one is next
         self._suspicions: dict[int, _Suspicion] = {}  # by member
         self._probe: _Probe | None = None
-        self._indirect_pings: dict[int, _IndirectPing] = {}  # by the number of our own ping
+        self._indirect_pings: dict[int, _IndirectPing] = {}  # keyed by the number of the ping that this member sent
         self._number = 0
-        # Members that start together should not probe together.
+        # The first probe is delayed at random, so that members that start together do not probe at the same time.
         self._next_probe = now + self.config.probe_interval * below(1000) / 1000
         self._next_spread = now
 
@@ -123,7 +126,7 @@ class Gossip:
         if now < probe.began + self.config.probe_timeout * (1 + self.health_score):
             return
         if probe.member not in self.records or self.records[probe.member].state is State.DEAD:
-            return  # a dead member announces its own return
+            return  # no helpers are needed: a dead member that comes back announces that itself
         count = self.config.helpers_among(len(self.records) + 1)
         helpers = self._choose(count, lambda one: one != probe.member and self._is_reachable(one))
         probe.helpers = len(helpers)
@@ -138,7 +141,7 @@ class Gossip:
         if probe.answered:
             self._change_health_score(-1)
         elif record.state is not State.DEAD:
-            # If helpers do not even send a NACK, the fault may be this member's own.
+            # Each helper that has not even sent a NACK raises the score, since this member itself may be at fault.
             self._change_health_score(probe.helpers - probe.nacks if probe.helpers else 1)
             self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
 
@@ -186,7 +189,7 @@ class Gossip:
         if message.about not in self.records:
             return [self._message(message.sender, Kind.NACK, message.number)]
         number = self._next_number()
-        # The NACK must reach the requester before its probe ends.
+        # The timeout is short, so that the NACK reaches the requester before the requester's probe ends.
         self._indirect_pings[number] = _IndirectPing(
             message.sender, message.number, now + 0.6 * self.config.probe_timeout
         )
@@ -224,7 +227,9 @@ class Gossip:
             self._suspicions[member] = _Suspicion(now, now + self._suspicion_seconds(0), {by})
         if (state is State.DEAD) != (before is State.DEAD):
             record.since = now
-        if state is not before or not is_first:  # otherwise the update is new only because we have just started
+        # Do not pass on the first update about a member if it changes no state. Such an update is new only to this
+        # member, which has just started.
+        if state is not before or not is_first:
             self._broadcasts.add(update)
         if state is not before and self.on_change is not None:
             self.on_change(member, before, state)

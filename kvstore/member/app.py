@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("kvstore")
 
 STOP_GRACE_SECONDS: Final = 2.0  # how long a stop waits for calls in flight; watches are closed at once
-NEW_MEMBER_SECONDS: Final = 3.0  # how long a new member may catch up before its client port opens
+NEW_MEMBER_SECONDS: Final = 3.0  # the longest wait for a new member to catch up before its client port opens
 STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
 
 Die: TypeAlias = Callable[[BaseException], NoReturn]  # stops the member at once after a fatal error
@@ -76,7 +76,7 @@ Die: TypeAlias = Callable[[BaseException], NoReturn]  # stops the member at once
 def run(config: ServerConfig) -> int:
     """Serve until the process is told to stop. Returns the exit code."""
     if sys.stderr is not None:
-        faulthandler.enable()  # a crash in native code would leave nothing in the log
+        faulthandler.enable()  # without this, a crash in native code would leave nothing in the log
     memory.limit_arenas()
     umask.make_private()
     descriptors.raise_limit()
@@ -104,7 +104,7 @@ def run(config: ServerConfig) -> int:
         log.error(explain(error))
     except OSError as error:
         log.error(error.strerror or str(error))
-    except Exception:  # no caller would log the error
+    except Exception:  # logged here, because no caller would log it
         log.exception("member is exiting because of an internal error")
     return FAILED
 
@@ -128,7 +128,7 @@ async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[
 
 
 def _ready_again() -> None:
-    """Do nothing, because only the first start is reported, and not a restart for a repair."""
+    """Do nothing. This replaces `ready` after a restart for a repair, because only the first start is reported."""
 
 
 async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[], None], die: Die) -> bool:
@@ -198,7 +198,7 @@ def _store_options(config: ServerConfig, members: list[Member], die: Die) -> Sto
         if not members and config.repair_from_peers:
             return  # the store is being opened, and open_member repairs it
         if len(members) > 1:
-            with contextlib.suppress(OSError):  # the corruption is the error to report
+            with contextlib.suppress(OSError):  # ignore a failure to write the mark, and report the corruption
                 mark(config.data_dir, str(error), members, is_decided=config.repair_from_peers)
                 if config.repair_from_peers:
                     die(NeedsRepair(str(error)))

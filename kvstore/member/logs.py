@@ -58,7 +58,8 @@ def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=render))
     root = logging.getLogger()
     root.handlers = [handler]
-    # At debug level, libraries log the data that passes through them. hpack prints every header, even tokens.
+    # Libraries never log at debug level, where they would print the data that passes through them. For example, hpack
+    # prints every header, including tokens.
     root.setLevel(max(LEVELS[level], logging.INFO))
     for ours in ("kvstore", "raft"):
         logging.getLogger(ours).setLevel(LEVELS[level])
@@ -82,7 +83,7 @@ def leave_to_program() -> None:
 
 
 def _add_caller(_: object, __: str, event: dict[str, Any]) -> dict[str, Any]:
-    """Add the file and line that logged the event. Compiled code has no frames, so its nearest caller is named."""
+    """Add the file and line that logged the event. Compiled code has no frames, so it shows as its Python caller."""
     record = event["_record"]
     event["caller"] = f"{'/'.join(record.pathname.split('/')[-2:])}:{record.lineno}"
     return event

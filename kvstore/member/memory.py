@@ -13,10 +13,10 @@ _M_ARENA_MAX: Final = -8
 
 
 def limit_arenas() -> None:
-    """Make the threads share the allocator's arenas. Call it before the first thread starts.
+    """Limit the number of glibc's malloc arenas, so that threads share them. Call this before the first thread starts.
 
-    An arena keeps the most memory that it ever needed. By default each thread gets its own, up to eight for each core,
-    so the process would grow by tens of MB whenever another thread handles large buffers for the first time.
+    An arena never shrinks below its peak size. By default each thread gets its own arena, up to eight per core, so the
+    process would grow by tens of MB whenever another thread first handles large buffers.
     """
     if "MALLOC_ARENA_MAX" not in os.environ:
         with contextlib.suppress(AttributeError):  # only glibc has this call
@@ -25,14 +25,15 @@ def limit_arenas() -> None:
 
 def settle() -> None:
     """Tune the garbage collector and the allocator for steady operation. Call this once the member has started."""
-    # The objects that exist now will mostly stay, so the garbage collector need not check them, nor run as often.
+    # Most objects that exist after startup are permanent, so exclude them from garbage collection, and collect less
+    # often.
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 20)
     with contextlib.suppress(AttributeError):  # only glibc has these calls
         libc = ctypes.CDLL(None)
         libc.malloc_trim(0)  # returns the memory that was freed during startup to the kernel
-        # By default, the buffers of large entries and the memtables go back to the kernel when they are freed, and
-        # faulting their pages in again takes a sixth of the time of a large write.
+        # Keep freed memory for reuse. By default, the buffers of large entries and the memtables go back to the kernel,
+        # and faulting their pages in again takes a sixth of the time of a large write.
         libc.mallopt(_M_MMAP_THRESHOLD, 4 << 20)
         libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)

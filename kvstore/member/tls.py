@@ -47,7 +47,7 @@ def peer_port_tls(config: ServerConfig) -> ServerTls | None:
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
-    """Return the TLS configuration for dialing peers. The allowed names apply here as they do to incoming peers."""
+    """Return the TLS configuration for dialing peers. Their certificates need an allowed name, as on the peer port."""
     if files is None:
         return None
     return ChannelTls(
@@ -97,7 +97,10 @@ def _file_problem(tls: ServerTls, prefix: str) -> str:
 
 
 def reload_certificates(config: ServerConfig) -> None:
-    """Handle SIGHUP. The files are also checked, because grpcio's ports read them only at their next handshake."""
+    """Reload the certificates on SIGHUP.
+
+    The files are also validated here, because grpcio's ports do not read them until their next handshake.
+    """
     log = structlog.get_logger("kvstore")
     if config.client_tls is None and config.peer_tls is None:
         log.info("there are no certificates to reload, and other settings need a restart", signal="SIGHUP")

@@ -66,7 +66,8 @@ class Tracing:
         self._propagator = TraceContextTextMapPropagator()
         self._epoch = time.time() - Histogram.now()  # the Unix time at which the histograms' clock was zero
         self._fsyncs: deque[tuple[float, float, int]] = deque(maxlen=FSYNCS_KEPT)  # start, end, last log index
-        self._applied: list[tuple[Span, float, float]] = []  # span, start and response time, during this apply
+        # (span, start, response time) of the writes in the entries that are being applied
+        self._applied: list[tuple[Span, float, float]] = []
         FSYNCS.on_observed = self._fsync_ended
         APPLIES.on_observed = self._apply_ended
 
@@ -120,17 +121,17 @@ class Tracing:
         self._fsyncs.append((now - seconds, now, self._last_index()))
 
     def _apply_ended(self, seconds: float) -> None:
-        """End the spans of the writes in this apply.
+        """End the spans of the writes in the batch of entries that has just been applied.
 
-        Writes get their responses while they are applied, so all responses since the previous apply belong to this one.
+        A write gets its response while it is applied, so all responses since the previous batch belong to this batch.
         """
         apply_began = Histogram.now() - seconds
-        index = self._applied_index()  # the responses were sent before this index advanced
+        index = self._applied_index()  # read here, because the index had not advanced yet when the responses were sent
         answered, self._applied = self._applied, []
         for span, began, ended in answered:
             span.set_attribute("raft.index", index)
             own = [fsync for fsync in self._fsyncs if fsync[1] > began and fsync[2] >= index]
-            # The histogram may be updated late, and then the apply seems to have begun after the response.
+            # If the histogram is updated late, `apply_began` lies after the response. So it is capped at `ended`.
             moments = [began, *(own[0][:2] if own else ()), min(apply_began, ended), ended]
             names = ["propose", "fsync", "commit", "apply"] if own else ["propose", "apply"]
             context = trace.set_span_in_context(span)

@@ -8,7 +8,7 @@ import structlog
 
 from kvstore.common.urls import unix_path
 
-_inherited: int | None = None  # None in an embedded member, which leaves the umask alone
+_inherited: int | None = None  # the operator's umask; None in an embedded member, which does not change the umask
 
 
 def make_private() -> None:
@@ -17,7 +17,7 @@ def make_private() -> None:
 
 
 def restore() -> None:
-    """Restore the operator's umask. Otherwise the program that os.execv starts would inherit the private umask."""
+    """Restore the operator's umask, so that a program started with os.execv does not inherit the private umask."""
     if _inherited is not None:
         os.umask(_inherited)
 

@@ -91,9 +91,9 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     return services
 
 
-# Every member serves these requests about itself, even before it has caught up.
+# The methods that report a member's own status. They are served even before the member has caught up.
 STATUS_METHODS = frozenset(("/etcdserverpb.Maintenance/Status", "/kvstore.v1.Peers/Features", "/kvstore.v1.Peers/List"))
-# A learner also serves reads that may be stale. Range itself refuses linearizable reads.
+# The methods that a learner serves. It serves Range only for reads that may be stale, which the handler checks.
 LEARNER_METHODS = STATUS_METHODS | {
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -109,5 +109,8 @@ def _refusal(server: KvServer, method: str) -> KvError | None:
 
 
 def _make(servicer: Any, *arguments: object) -> Any:
-    """Create a servicer. Type checkers take its generated base for abstract; a missing method is UNIMPLEMENTED."""
+    """Create a servicer, hidden from type checkers.
+
+    They take its generated base class for abstract, although a missing method merely responds with UNIMPLEMENTED.
+    """
     return servicer(*arguments)

@@ -25,9 +25,9 @@ from kvstore.state.command import Op
 # What RoleGet shows for the role root: permission for everything.
 ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, key=b"", range_end=b"\0")
 
-# Every member has all users and roles in memory, and each change of a role writes all of its permissions.
+# The size limit of all users and roles together, which every member holds in memory.
 TABLE_BYTES_MAX: Final = 16 << 20
-PERMISSIONS_MAX: Final = 10_000  # in one role
+PERMISSIONS_MAX: Final = 10_000  # the most permissions in one role, since each change of a role rewrites them all
 _GROWING: Final = (Op.AUTH_USER_ADD, Op.AUTH_USER_GRANT_ROLE, Op.AUTH_ROLE_ADD, Op.AUTH_ROLE_GRANT_PERMISSION)
 
 
@@ -50,10 +50,11 @@ class AuthService(AuthServicer):
     async def _change(
         self, op: Op, request: Message, context: Any, password: str = "", hashed: str = ""
     ) -> pb.ResponseHeader:
-        """Propose a change. A request that sets a password comes without it, and `hashed` is added to the request here.
+        """Propose a change. If it sets a password, the caller removes that from `request`, and `hashed` is added here.
 
-        The idempotency tag covers neither the password, whose fast digest could be brute-forced, nor the hash, which
-        differs in each attempt. A repeat's password is checked against the first hash, which apply returns.
+        The idempotency tag leaves out the password, whose fast digest could be brute-forced. It also leaves out the
+        hash, which differs in each attempt. So for a repeated request, apply returns the first attempt's hash, and the
+        password is checked against that hash.
         """
         who = identify(self._server, context)
         tag = idempotency_tag_of(ContextCaller(context), bytes([op, bool(hashed)]), request.SerializeToString())

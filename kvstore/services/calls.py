@@ -36,7 +36,10 @@ def parsed(
 
 @contextmanager
 def fail_on_error(call: Call, message: str) -> Iterator[None]:
-    """Fail the call if the block raises, since nothing above a task would. A bug is also logged with `message`."""
+    """Fail the call if the `with` block raises, because a background task has no caller that would do so.
+
+    An unexpected exception is also logged with `message`.
+    """
     try:
         yield
     except KvError as error:

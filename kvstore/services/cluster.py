@@ -45,7 +45,7 @@ class ClusterService(ClusterServicer):
         except KvError:
             await self._server.linearizable()
             if request.ID not in {member.id for member in self._server.cluster.members()}:
-                raise MEMBER_NOT_FOUND.fresh() from None  # etcd checks this first
+                raise MEMBER_NOT_FOUND.fresh() from None  # etcd reports an unknown member before a bad URL
             raise
         done = await self._change(MemberChange.UPDATE, pb.Member(ID=request.ID, peerURLs=urls))
         return pb.MemberUpdateResponse(header=self._server.header_message(0), members=done.members)
@@ -58,7 +58,8 @@ class ClusterService(ClusterServicer):
     def _peer_urls(self, urls: Iterable[str]) -> list[str]:
         """Validate peer URLs. Unix sockets are accepted only if the cluster already uses them.
 
-        Any other cluster may span machines, or have members of earlier builds, which would exit on applying such a URL.
+        A cluster without them may span machines, or have members of earlier releases, which would exit when they apply
+        a Unix socket URL.
         """
         known = [url for member in self._server.cluster.members() for url in member.peer_urls]
         return good_peer_urls(urls, allow_unix=any(map(unix_path, known)))

@@ -18,14 +18,14 @@ log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-ERASURE_STALL_SECONDS: Final = 10.0  # an erasure cannot finish while the files exist
+ERASURE_STALL_SECONDS: Final = 10.0  # the stall timeout while an erasure waits for the download's files to be deleted
 CHECK_SECONDS: Final = 1.0
 
 
 async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
-    """Yield the parts, but close their generator if the client stops reading. Raises KvError when that client resumes.
+    """Yield the parts, but close their generator if the client stops reading. Raises KvError if the client resumes.
 
-    A task does the closing, because no code of a generator runs while the transport waits for its client.
+    A separate task closes the generator, because no generator code runs while the transport waits for the client.
     """
     now = asyncio.get_running_loop().time
     unread_since, reason = math.inf, ""

@@ -1,6 +1,6 @@
 """v3electionpb.Election: elections for programs that have gRPC but no client library.
 
-etcd's is in server/etcdserver/api/v3election.
+etcd's implementation is in server/etcdserver/api/v3election.
 """
 
 from collections.abc import AsyncIterator
@@ -31,8 +31,9 @@ class ElectionService(ElectionServicer):
         self._waiters = waiters
 
     async def Campaign(self, request: pb.CampaignRequest, context: Any) -> pb.CampaignResponse:
-        """Wait without a time limit until the caller leads. As in etcd, the header dates from when the caller
-        joined.
+        """Wait without a time limit until the caller is the leader.
+
+        As in etcd, the response's header is that of the moment when the caller joined the election.
         """
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
@@ -43,7 +44,7 @@ class ElectionService(ElectionServicer):
                 except KvError:
                     await contender.delete()  # etcd also resigns here, so the next contender can lead
                     raise
-            # The lease may have expired while the caller waited. etcd does not check that, and reports a victory.
+            # The lease may have expired during the wait. etcd does not check this, and tells the caller that it leads.
             if not (await queue.wait_first(contender)).kvs:
                 raise NOT_LEADER.fresh()
         leader = pb.LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)

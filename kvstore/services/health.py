@@ -16,7 +16,8 @@ from kvstore.services.calls import parsed
 
 PREFIX: Final = "/grpc.health.v1.Health/"
 SERVING: Final = HealthCheckResponse(status=HealthCheckResponse.SERVING)
-# An encoded HealthListResponse(statuses={"": SERVING}). The releases that have this class need protobuf 7.
+# An encoded HealthListResponse(statuses={"": SERVING}). Only releases of grpcio-health-checking that need protobuf 7
+# have that class.
 ALL_SERVING: Final = b"\n\x06\n\x00\x12\x02\x08\x01"
 UNKNOWN_SERVICE: Final = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
 NO_SUCH_SERVICE: Final = KvError(Code.NOT_FOUND, "unknown service")

@@ -1,6 +1,6 @@
 """kvstore.v1.Keys: TTLs on keys, and increments.
 
-Each write goes to the log as one field of a KeysOp, through the same admission as a write of etcd's KV service.
+Each write goes to the log as one field of a KeysOp. It passes the same checks as a write of etcd's KV service.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from kvstore.state.command import Op
 from kvstore.state.expiry import first_with_ttl, time_to_live
 from kvstore.state.txn import read_txn
 
-# Tags of KeysOp.request
+# The protobuf tags of the fields in KeysOp.request.
 _PUT: Final = b"\x12"
 _TXN: Final = b"\x22"
 _INCREMENT: Final = b"\x2a"
@@ -44,7 +44,7 @@ def _check_key(request: FindTtlRequest | TimeToLiveRequest) -> None:
 def _check_put(request: KeysPutRequest) -> None:
     check_put(request)
     if not request.keep_ttl:
-        check_ttl(request.ttl_ms)  # so that a misspelt JSON field does not create a key without a TTL
+        check_ttl(request.ttl_ms)  # a TTL is required, so that a misspelt JSON field cannot create a permanent key
 
 
 @final
@@ -100,7 +100,7 @@ class KeysService:
         with fail_on_error(call, "could not read TTLs"):
             await server.linearizable()
             async with self._long_reads:
-                await asyncio.sleep(0)  # otherwise any number of short reads would run in one turn of the loop
+                await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
                 with server.store.view() as view, Meter(server.store.responses) as meter:
                     body = await read(view, server.auth.identify(call), meter)
                     response = server.header(view.current_revision) + body

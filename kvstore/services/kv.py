@@ -6,11 +6,11 @@ followed by a body that apply or the store has already encoded.
     Put, DeleteRange, Txn, Compact -> writes.py, all of the list          -> header + body of the result
     Range, Txn of ranges only      -> one read barrier for the whole list -> header + body from the store
         serializable               -> at once, from what this member has
-        with max-staleness         -> the same, if what it has is known to be no older; else as the others
+        with max-staleness         -> at once if this member is recent enough, else after a barrier
 
 A small read is served at once. A read that may be long gets a task, which reads a fixed view in slices. The revision in
-the header of a read is that of the state that was read, not the requested one. While rows come from the disk, a read
-that may need it waits for threads first (mvcc/engine/cold_reads.py), and is then served from the state of that moment.
+the header of a read is that of the state that was read, not the requested one. If rows are not cached, a read
+first waits for threads to load them (mvcc/engine/cold_reads.py), and is then served from the latest state.
 """
 
 import asyncio
@@ -46,13 +46,13 @@ from kvstore.state.txn import read_txn
 log = structlog.get_logger(__name__)
 
 LONG_READS_MAX: Final = 64  # concurrent long reads; each holds a view and its response in memory
-FIRST_READS: Final = 10  # reads of a list that are served first, so that their clients can go on meanwhile
-TURN_BYTES_MAX: Final = 4 << 20  # large responses per list of reads; the other reads wait for later turns of the loop
-MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS  # long enough for the backlogs of stalled clients to be dropped
+FIRST_READS: Final = 10  # reads of a list that are served as a first batch, so that their clients continue sooner
+TURN_BYTES_MAX: Final = 4 << 20  # bytes of large responses per list of reads; further reads wait for a later loop turn
+MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS  # a read's wait for memory; stalled clients are dropped within this time
 MEMORY_POLL_SECONDS: Final = 0.1
 COMPACTION_POLL_SECONDS: Final = 0.02
 
-# Metadata of a read: the staleness that it accepts. A server that does not know this key reads linearizably.
+# The metadata in which a read states how stale its result may be. A server that does not know it reads linearizably.
 MAX_STALENESS: Final = "max-staleness-ms"
 MAX_STALENESS_DIGITS: Final = 12
 BAD_STALENESS: Final = KvError(
@@ -63,7 +63,7 @@ TOO_STALE: Final = KvError(
 )
 
 Query = RangeRequest | TxnRequest
-Read = Query | bytes  # bytes: just a key, which is the most common read
+Read = Query | bytes  # `bytes` is a plain get of that key, which is the most common read
 
 _KEY_TAG: Final = 0x0A
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
@@ -156,7 +156,8 @@ class KvService:
         others: list[Call] = []
         for call in calls:
             raw = call.request
-            # Parsing a request and looking at all its options takes longer than reading a key.
+            # Recognise a plain get from its bytes, since parsing it and checking its options takes longer than the
+            # read.
             end = 2 + raw[1] if len(raw) > 2 and raw[0] == _KEY_TAG and 0 < raw[1] < 128 else -1
             if end == len(raw):
                 newest.append((call, raw[2:]))
@@ -218,7 +219,7 @@ class KvService:
         header = self._server.header(store.current_revision)
         guarded = store.auth.enabled
         since = Histogram.now()
-        together = len(reads)  # how many reads the metrics observe as a batch and not one by one
+        together = len(reads)  # the reads whose latency is recorded once for the whole list
         ahead: dict[bytes, bytes | None] = {}
         upto = large_bytes = 0
         later: list[tuple[Call, Read]] = []
@@ -282,7 +283,10 @@ class KvService:
         self._read_now(at_once, began, False)
 
     def _may_read(self, call: Call, request: Read) -> bool:
-        """Check permissions before waiting for the disk, or a refusal's delay would reveal that the key exists."""
+        """Whether the caller may read the keys.
+
+        This is checked before any wait for the disk, because a delayed refusal would reveal that the key exists.
+        """
         try:
             if self._server.store.auth.enabled:
                 self._check_read(call, request, self._server.store.auth)
@@ -294,7 +298,7 @@ class KvService:
         try:
             await self._server.store.engine.cold.warm(rows)
             self._read_now(reads, began, False)
-        except Exception:  # nothing above would answer the callers
+        except Exception:  # this task has no caller that would fail the calls
             log.exception("read failed")
             for call, _ in reads:
                 call.fail(UNEXPECTED)
@@ -320,7 +324,10 @@ class KvService:
         _measure(request, began, since, good)
 
     async def _read_when_there_is_room(self, call: Call, request: Query) -> None:
-        """Retry one read at a time, so that the retries do not compete for memory again. Raises KvError."""
+        """Retry a read until there is memory for its response. Raises KvError.
+
+        Only one read retries at a time, so that the retries do not compete for the memory again.
+        """
         clock = asyncio.get_running_loop().time
         deadline = clock() + MEMORY_WAIT_SECONDS
         async with self._waiting_reads:
@@ -333,7 +340,7 @@ class KvService:
     async def _read_view(self, call: Call, request: Query) -> bool:
         """Serve the read from a view. Returns False if other responses leave no memory for it. Raises KvError."""
         async with self._long_reads:
-            await asyncio.sleep(0)  # otherwise any number of short reads would run in one turn of the loop
+            await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
             meter = Meter(self._server.store.responses, None, lambda: call.cancelled)
             try:
                 parts = [b""] if call.cancelled else await self._response(call, request, meter)
@@ -369,7 +376,7 @@ def _single_key(request: Read) -> bytes:
 
 
 def _small_response(store: MvccStore, header: bytes, request: Read) -> bytes | None:
-    """Return the response if it can be read in one step."""
+    """Return the response, or None if the read is too large for one step."""
     if isinstance(request, bytes):
         return point_response(header, store.get_unexpired(request))
     found = range_small(store, request) if isinstance(request, RangeRequest) else None
@@ -383,11 +390,11 @@ def _measure(request: Read, began: float, since: float, good: bool) -> None:
         RANGES[good].observe(now - since)
         REQUESTS["RANGE", good].observe(now - began)
     else:
-        REQUESTS["READONLY_TXN", good].observe(now - since)  # as in etcd, without the barrier
+        REQUESTS["READONLY_TXN", good].observe(now - since)  # as in etcd, this excludes the wait for the barrier
 
 
 def _measure_together(answered: int, reads: int, began: float, since: float) -> None:
-    """Record the latency of the `answered` reads of a list that were served immediately."""
+    """Record the latency of the reads in a list that were served immediately. `answered` is their number."""
     if answered:
         now = Histogram.now()
         RANGES[True].observe((now - since) / reads, answered)

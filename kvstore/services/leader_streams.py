@@ -32,7 +32,7 @@ class LeaderStreams:
         self._streams.pop(id(stream), None)
 
     def tick(self, now: float) -> None:
-        """Close the streams if the leader has been missing too long. Call this several times per `seconds_max`."""
+        """Close the streams after `seconds_max` without a leader. Call this several times within that period."""
         if self._server.has_leader:
             self._leaderless_since = None
         elif self._leaderless_since is None:

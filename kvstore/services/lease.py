@@ -42,12 +42,12 @@ from kvstore.state.command import Op
 from kvstore.state.quota import LEASE_BYTES
 from raft.varint import varint
 
-LEASES_MAX: Final = 1_000_000  # so many leases take about 190 MB of memory; further grants are refused
+LEASES_MAX: Final = 1_000_000  # the most leases, which take about 190 MB of memory; further grants are refused
 QUEUED_BYTES_MAX: Final = 4 << 20  # the limit on a stream's unread responses
 CHECKING_MAX: Final = 1000  # lists of keep-alives per stream that may wait for their permission check
 LISTED_MAX: Final = 4000  # leases encoded in one step
 _ID_BYTES: Final = 11  # the largest size of a keep-alive request that has only an id
-UNSIGNED: Final = 1 << 64  # added to a negative id, which is how protobuf encodes it
+UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this number
 
 
 @final
@@ -71,7 +71,8 @@ class LeaseService:
     def grant(self, calls: list[Call]) -> None:
         server = self._server
         if (server.quota.tight or server.alarms.active) and server.store.feature_level >= LEVEL_DELIVERY:
-            # Only workers can drain a full cluster, and a worker cannot start without a lease.
+            # Workers get leases even when the store is full. Only they can free space by completing tasks, and a worker
+            # cannot start without a lease.
             self._grant([call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE], WORKER_LEASE)
             calls = [call for call in calls if call.text(REQUEST_ID) != WORKER_LEASE]
         self._grant(calls, "")
@@ -79,7 +80,7 @@ class LeaseService:
     def _grant(self, calls: list[Call], request_id: str) -> None:
         granted: list[tuple[Call, bytes]] = []
         room = LEASES_MAX - len(self._leases.lessor)
-        good = parsed(calls, LeaseGrantRequest.FromString)  # apply checks them, after the alarms
+        good = parsed(calls, LeaseGrantRequest.FromString)  # apply validates the requests, after the alarms
         if self._server.quota.tight and not request_id:
             good = self._server.quota.admit(good, lambda _: LEASE_BYTES)
         for call, request in good:
@@ -89,7 +90,7 @@ class LeaseService:
             raw = call.request
             ttl_min = self._leases.ttl_min
             if ttl_min > request.TTL:
-                # Done here and not in apply, because the shortest TTL depends on this member's settings.
+                # The TTL is raised here and not in apply, because the minimum depends on this member's settings.
                 request.TTL = ttl_min
                 raw = request.SerializeToString()
             granted.append((call, raw))
@@ -129,7 +130,7 @@ class LeaseService:
 
     async def _time_to_live(self, call: Call, keys: bool) -> bytes:
         body = await self._leases.time_to_live(call.request)
-        if keys:  # the keys come from the leader, so the permissions must be at least as recent
+        if keys:  # the leader has listed the keys, so catch up before checking permissions for them
             await self._server.linearizable()
         if keys and self._server.auth.is_on:
             table, who = self._server.auth.table, self._server.auth.identify(call)
@@ -214,7 +215,7 @@ class KeepAliveHandler:
         self._leases.keep_alive(ids, partial(self._renewed, head, ids))
 
     def _check_first(self, ids: list[int]) -> None:
-        """Renewing a lease keeps its keys alive, so the caller must be allowed to write them."""
+        """Check permissions, then renew. A renewal keeps a lease's keys alive, so it needs write access to them."""
         auth = self._server.auth
         try:
             who = auth.identify(self._stream)

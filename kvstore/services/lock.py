@@ -25,7 +25,7 @@ class LockService(LockServicer):
         self._waiters = waiters
 
     async def Lock(self, request: LockRequest, context: Any) -> LockResponse:
-        """Wait without a time limit until the caller has the lock. A lease that already holds it succeeds at once."""
+        """Wait without a time limit until the caller has the lock. Returns at once if the lease holds it already."""
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             contender, joined = await queue.join(request.lease, b"")

@@ -37,7 +37,7 @@ from kvstore.services.loopback import InnerClient, unknown
 
 log = structlog.get_logger(__name__)
 
-SESSION_TTL: Final = 60  # seconds; the TTL of the lease for a caller without one. As in etcd, nobody renews it
+SESSION_TTL: Final = 60  # seconds, of the lease granted to a caller without a lease; as in etcd, it is never renewed
 # How many Lock and Election calls may wait or observe: per client, and in total. Each has a task and a watch.
 WAITER_SLOTS: Final = (10_000, 12_000)
 TIDY_SECONDS: Final = 1.0  # how long a stopping member spends on deleting the keys of cancelled calls
@@ -72,7 +72,7 @@ async def _quietly(work: Coroutine[Any, Any, Any]) -> None:
         await work
     except KvError as error:
         log.info("the key of an abandoned lock or campaign stays until its lease expires", reason=error.message)
-    except Exception:  # top of a task
+    except Exception:  # this task has no caller that would log the error
         log.exception("could not delete the key of an abandoned lock or campaign")
 
 
@@ -87,11 +87,11 @@ class Contender:
         self.lease = lease
 
     async def put(self, value: bytes) -> TxnResponse:
-        """Change the value. `succeeded` is false if the key is no longer the one that was created."""
+        """Change the contender's value. `succeeded` is false if its key was deleted or recreated meanwhile."""
         return await self._if_same(RequestOp(request_put=PutRequest(key=self.key, value=value, lease=self.lease)))
 
     async def delete(self) -> TxnResponse:
-        """Leave the queue. Does nothing if the key is no longer the one that was created."""
+        """Leave the queue. Does nothing if the contender's key was deleted or recreated meanwhile."""
         return await self._if_same(RequestOp(request_delete_range=DeleteRangeRequest(key=self.key)))
 
     async def get(self) -> RangeResponse:
@@ -112,7 +112,10 @@ class Queue:
         self._prefix = name + b"/"
 
     async def join(self, lease: int, value: bytes) -> tuple[Contender, TxnResponse]:
-        """Create the lease's key (`succeeded`) or find the existing key. The response also has the oldest key."""
+        """Join the queue by creating the lease's key, or find that key if it exists already.
+
+        In the response, `succeeded` says whether the key was created, and the second result is the queue's oldest key.
+        """
         if not lease:
             lease = await new_lease(self._inner)
         contender = Contender(self._inner, b"%b%x" % (self._prefix, lease), 0, lease)
@@ -136,9 +139,9 @@ class Queue:
         return await self._inner.range(self._first())
 
     async def wait_first(self, contender: Contender) -> RangeResponse:
-        """Wait until no key is older, then read the contender's key, whose lease may have expired meanwhile.
+        """Wait until the contender's key is the oldest, then read that key. It is missing if its lease has expired.
 
-        If that fails or is cancelled, the contender's key is deleted.
+        If this call fails or is cancelled, the contender's key is deleted.
         """
         try:
             await self._wait_first(contender.revision)
@@ -193,7 +196,7 @@ class Queue:
         async with aclosing(self._inner.watch(request)) as responses:
             async for response in responses:
                 header, kv = response.header, response.events[0].kv
-                header.revision = kv.mod_revision  # the response may hold later events, too
+                header.revision = kv.mod_revision  # the header's own revision may be that of a later event
                 return header, kv
         return None
 
@@ -217,7 +220,7 @@ def _created(response: TxnResponse) -> int:
 
 
 async def _abandon(contender: Contender, answer: "asyncio.Future[TxnResponse]") -> None:
-    """Delete a key whose creation was in flight when the caller left. A key that existed before is kept."""
+    """Delete the key that `join` was creating when its call was cancelled. A key that existed before is kept."""
     response = await answer
     if response.succeeded:
         contender.revision = _created(response)

@@ -31,18 +31,19 @@ from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalCall, LocalMethods, Origin
 from kvstore.server.auth import Auth
 
-LEADER_WANTED: Final = "hasleader"  # not passed on: only the outer call may fail for lack of a leader
+# Metadata that inner calls omit, so that only the client's call fails without a leader.
+LEADER_WANTED: Final = "hasleader"
 
 
 def unknown(error: KvError) -> KvError:
-    """Convert an error as etcd's Lock and Election do: the errors of Go's client carry no gRPC status."""
+    """Give an error the code Unknown, as etcd's Lock and Election do, whose Go client errors have no gRPC status."""
     return KvError(Code.UNKNOWN, error.message)
 
 
 def origin_of(context: Any) -> Origin:
     """Return the client's metadata and address for the inner calls. `context` is a ServicerContext.
 
-    The outer call's deadline is left out. When it passes, the outer call is cancelled anyway, and the inner calls that
+    The client's deadline is left out. When it expires, the client's call is cancelled anyway, and the inner calls that
     clean up must still work.
     """
     metadata = {str(key).lower(): value for key, value in context.invocation_metadata() or ()}
@@ -58,7 +59,7 @@ class InnerClient:
     def __init__(self, methods: LocalMethods, context: Any, auth: Auth | None = None) -> None:
         self._methods = methods
         self._origin = origin_of(context)  # the only source of identity for inner requests
-        # Delegate the identity, since a call may wait for longer than the client's token is valid.
+        # Inner requests use a delegated token, since a call may wait for longer than the client's token is valid.
         self._delegated = None if auth is None else auth.delegate(LocalCall(b"", self._origin))
         if self._delegated is not None:
             self._origin = replace(self._origin, metadata={**self._origin.metadata, "token": self._delegated[0]})
@@ -82,7 +83,7 @@ class InnerClient:
             raise unknown(error) from None
 
     async def watch(self, request: WatchCreateRequest) -> AsyncGenerator[WatchResponse, None]:
-        """Yield the responses that have events, until the next events are compacted. The caller must close this."""
+        """Yield the watch responses that have events, until a compaction cancels the watch. Close the generator."""
         create = WatchRequest(create_request=request).SerializeToString()
         try:
             async with aclosing(

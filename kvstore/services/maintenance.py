@@ -54,12 +54,12 @@ class MaintenanceService(MaintenanceServicer):
         return pb.HashKVResponse(
             header=header,
             hash=value,
-            compact_revision=compact_revision or -1,  # as in etcd before the first compaction
+            compact_revision=compact_revision or -1,  # as in etcd, -1 means that nothing was compacted yet
             hash_revision=revision,
         )
 
     async def Hash(self, request: pb.HashRequest, context: Any) -> pb.HashResponse:
-        """Hash the keys. etcd hashes its file instead, but here files differ between members."""
+        """Hash the keys. etcd hashes its database file, but kvstore's files differ between members."""
         with await comparable_view(self._server.store) as view:
             with HASHES.time():
                 value, _, _ = await hash_kv(view, 0)

@@ -51,18 +51,18 @@ def may_read_range(table: AuthTable, who: Identity, request: Any) -> KvError | N
 
 
 def is_only_learner(server: KvServer) -> bool:
-    """Whether this member serves only the requests that a learner of etcd serves.
+    """Whether this member is limited to the requests that a learner serves in etcd.
 
-    A former voter, or a learner with --learner-forwards, serves clients as a follower does: it forwards requests to the
-    leader, and responds once it has applied their entries. For that it must have caught up once.
+    A learner is not limited if it is a former voter or has --learner-forwards, provided that it has caught up once. It
+    then serves clients as a follower does: it forwards requests to the leader, and responds after applying them.
     """
     return server.is_learner and not (server.peers.forwards_as_learner and server.published.is_set())
 
 
 async def check_root(server: KvServer, context: Any) -> None:
-    """Check after a read barrier that the caller is root, for a request that apply does not authorize. Raises KvError.
+    """Check that the caller is root, for a request whose permissions apply does not check. Raises KvError.
 
-    Without the barrier, a lagging member might not even know that authentication is enabled.
+    A read barrier comes first, because a lagging member might not even know that authentication is enabled.
     """
     await server.linearizable()
     if server.auth.is_on:
@@ -70,7 +70,7 @@ async def check_root(server: KvServer, context: Any) -> None:
 
 
 async def check_leases(view: ReadView, who: Identity, leases: list[int], *, write: bool) -> None:
-    """Check that the caller may read, or write, all keys of the leases. Works in slices. Raises KvError."""
+    """Check that the caller may read (with `write`: write) all keys of the leases, in slices. Raises KvError."""
     table: AuthTable = view.auth
     check(table.refuse_user(who))
     if not table.enabled or table.is_root(who.user):

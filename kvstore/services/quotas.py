@@ -47,7 +47,7 @@ class QuotaService(QuotasServicer):
         return pb.RemoveQuotaResponse.FromString(await self._propose(pb.QuotaCommand(remove=request), context))
 
     async def _propose(self, command: pb.QuotaCommand, context: Any) -> bytes:
-        """Return the encoded response. Raises KvError."""
+        """Propose the command, and return the encoded response. Raises KvError."""
         who = identify(self._server, context)
         raw = command.SerializeToString()
         tag = idempotency_tag_of(ContextCaller(context), bytes([Op.QUOTA]), raw)
@@ -56,7 +56,10 @@ class QuotaService(QuotasServicer):
 
 
 def _may_see(table: AuthTable, who: Identity, prefix: bytes) -> bool:
-    """Whether the user may read or write the whole prefix. Its usage reveals something about all of its keys."""
+    """Whether the user may see a prefix's quota.
+
+    That needs read or write access to the whole prefix, because the usage reveals something about all of its keys.
+    """
     low, high = prefix_bounds(prefix)
     keys = (low or b"\0", high or b"\0")
     return table.refuse_read(who, *keys) is None or table.refuse_write(who, *keys) is None

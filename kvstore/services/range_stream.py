@@ -14,7 +14,7 @@ from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 from kvstore.state.checks import check_range
 
-READS_MAX: Final = 8  # concurrent reads of chunks; the memory budget counts a chunk only after it is read
+READS_MAX: Final = 8  # chunks that are read at the same time; the memory budget counts a chunk only afterwards
 
 
 @final
@@ -39,11 +39,12 @@ class RangeStreamService:
         async with aclosing(chunks):
             while True:
                 async with self._reads:
-                    await asyncio.sleep(0)  # otherwise any number of short reads would run in one turn of the loop
+                    await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
                     chunk = await anext(chunks)
                 header = self._server.header(chunk.revision) if chunk.last else b""
                 response = field(b"\x0a", range_response(header, chunk.kvs, chunk.count, chunk.more))
-                chunk.kvs.clear()  # free the keys, since the budget counts only the response while the client is slow
+                # Free this copy, which the memory budget does not count, before waiting for the client.
+                chunk.kvs.clear()
                 yield response
                 if chunk.last:
                     return

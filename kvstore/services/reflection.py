@@ -14,7 +14,7 @@ from kvstore.rpc.server.interface import RpcServer
 
 @final
 class _Pools:
-    """Looks for descriptors in our own pool first, and then in the default one, which has those of gRPC's packages."""
+    """Looks up protobuf descriptors in kvstore's own pool, and then in the default pool, which has gRPC's own."""
 
     def __getattr__(self, name: str) -> Any:
         def find(*arguments: Any) -> Any:

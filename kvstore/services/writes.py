@@ -2,8 +2,8 @@
 
     validate --> storage quota --> --max-delete-keys --> measure, if it may read much --> feature level --> propose
 
-The quota, the count and the measurement use this member's current state, which may differ from the one that apply
-meets. They make a request fail early, and change nothing. Apply enforces its own limits (mvcc/entry_cost.py).
+The checks of the quota, of deleted keys and of cost use this member's current state, which may have changed by the time
+of apply. They only make a request fail early. Apply enforces its own limits (mvcc/entry_cost.py).
 """
 
 import asyncio

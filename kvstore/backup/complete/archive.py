@@ -1,6 +1,7 @@
 """A complete backup: the files of a RocksDB checkpoint, one after another, in the format of codec.py.
 
-No row is read or written on its own. So a backup is as fast as a copy, and has every kind of row without knowing it.
+Rows are never read or written one by one. So a backup is as fast as a file copy, and this code need not know which
+kinds of row exist.
 """
 
 import re
@@ -20,8 +21,8 @@ from kvstore.backup.complete.drivers import Stored, is_fault_of_file
 from kvstore.common.fsync import sync_directory
 
 KIND: Final = "backup"
-FILE_NAME: Final = "kvstore-{}-{}.db"  # time, revision
-UNCOPIED: Final = "uncopied-"  # the name prefix of a job's backup that could not be copied to its destination
+FILE_NAME: Final = "kvstore-{}-{}.db"  # the placeholders are the time and the revision
+UNCOPIED: Final = "uncopied-"  # the file name prefix of a backup that a job failed to copy to its destination
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON can express surrogates, but they cannot be printed
 
@@ -33,7 +34,7 @@ class Header:
     """Describes the state in a backup."""
 
     cluster_id: int
-    member: str  # the name of the member that it was taken from
+    member: str  # the name of the member from which the backup was taken
     index: int  # the index of the last applied log entry
     term: int
     revision: int
@@ -41,7 +42,7 @@ class Header:
     time_ns: int  # when the backup was taken
     version: str  # the kvstore version that wrote the backup
     is_current: bool  # whether a majority confirmed that the member had every acknowledged write
-    files: dict[str, int]  # the sizes of the store's files, in the order of the body
+    files: dict[str, int]  # the size of each of the store's files, in the order in which the body holds them
     # Earlier releases do not write the following fields.
     timeline: str = ""  # the name of the cluster's timeline, if it has one (timeline.py)
     lineage: str = ""  # that timeline's encoded lineage (lineage.py)
@@ -62,7 +63,7 @@ class Header:
 
     @classmethod
     def from_json(cls, found: dict[str, Any]) -> Self:
-        """Raises ValueError. Unknown fields, which a newer version may have added, are ignored."""
+        """Parse a header, or raise ValueError. Unknown fields, which a newer version may have added, are ignored."""
         given = [field for field in fields(cls) if field.default is MISSING or found.get(field.name) is not None]
         for field in given:
             kind = {"files": dict, "keys": int}.get(field.name, field.type)
@@ -112,7 +113,7 @@ class Archive:
                 raise BackupError(f"the store in {name} was corrupt when it was backed up: {cause}") from error
 
     def unpack(self, folder: Path, on_progress: OnProgress = lambda _: None) -> None:
-        """Create the store's directory durably. After an error it is incomplete, and the caller must remove it."""
+        """Unpack the store durably into `folder`. After an error, the caller must remove the incomplete folder."""
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         disk.check_room(folder, self.header.store_bytes, "unpack a backup")
         for name, pieces in self._files(on_progress):
@@ -148,22 +149,22 @@ def is_backup(location: str) -> bool:
 class Listed(NamedTuple):
     name: str
     size: int
-    header: Header | None = None  # None for an etcd snapshot, or if there is a problem
+    header: Header | None = None  # None for an etcd snapshot, or for a file that cannot be read
     is_encrypted: bool = False
     problem: str = ""
 
 
 def list_backups(bucket: Bucket) -> list[Listed]:
-    """Read the headers of the backups in a folder, and return them oldest first. Raises BackupError.
+    """Read the headers of the backups in a folder, and return the backups oldest first. Raises BackupError.
 
-    Other files are left out, unless they end in .db. Those without a header come first.
+    A file that is not a backup is listed only if its name ends in .db. Files without a header come first.
     """
     found = [one for name, size in bucket.list() if (one := _listed(bucket, name, size))]
     return sorted(found, key=lambda one: (one.header.time_ns if one.header else 0, one.name))
 
 
 def job_files(bucket: Bucket) -> list[Stored]:
-    """Return the files that are named like the backups of a job, oldest first. Raises BackupError."""
+    """Return the files whose names show that a backup job wrote them, oldest first. Raises BackupError."""
     found = [one for one in bucket.list() if fnmatchcase(one.name.removeprefix(UNCOPIED), FILE_NAME.format("*", "*"))]
     return sorted(found, key=lambda one: one.name.removeprefix(UNCOPIED))
 
@@ -191,5 +192,5 @@ def _listed(bucket: Bucket, name: str, size: int) -> Listed | None:
         return Listed(name, size, problem=str(error))
     if not name.endswith(".db"):
         return None
-    is_bbolt = start[16:20] == b"\xed\xda\x0c\xed"  # the magic number of its first page
+    is_bbolt = start[16:20] == b"\xed\xda\x0c\xed"  # bbolt's magic number, in the file's first page
     return Listed(name, size, problem="" if is_bbolt else f"{bucket.url(name)} is not a backup, or is corrupt")

@@ -1,7 +1,8 @@
 """Files in a folder, or in S3 or another object store. Everything here blocks, and raises BucketError.
 
-Every request has a deadline that follows from its size and from how fast the link has been, and is repeated a few
-times if its failure may pass. So a request that hangs costs seconds, and one on a slow link gets the time it needs.
+Every request has a deadline, which is computed from its size and from the speed of earlier requests. So a request that
+hangs is abandoned within seconds, while a request on a slow link gets the time it needs. A request that fails with a
+transient error is retried a few times.
 """
 
 import io
@@ -35,16 +36,19 @@ T = TypeVar("T")
 ATTEMPTS: Final = 4
 RETRY_SECONDS: Final = 0.1  # the delay before the second attempt; it triples with each further attempt
 TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the lower and upper limit of a small request's timeout
-WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # the upper limit bounds the memory that shipping takes
+WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # limits of Link.window; the upper one bounds the memory of log shipping
 WINDOW_SECONDS: Final = 2.0
-DOWNLOADS: Final = 8  # small files that a reader of many fetches at the same time
+DOWNLOADS: Final = 8  # how many small files are downloaded in parallel
 CHUNK_BYTES_MIN: Final = 5 << 20  # the smallest chunk of a multipart upload that S3 accepts
-CHUNKS_MAX: Final = 5_000  # chunks in one upload; S3 accepts twice as many
+CHUNKS_MAX: Final = 5_000  # the most chunks in one upload; S3 accepts twice as many
 
 
 @final
 class Link:
-    """The speed of an object store, estimated from past requests. Threads may lose each other's updates harmlessly."""
+    """The speed of an object store, estimated from past requests.
+
+    There is no lock, because an update that is lost between threads does no harm.
+    """
 
     def __init__(self) -> None:
         self.window = 1 << 20  # the bytes that can be uploaded in about WINDOW_SECONDS
@@ -87,7 +91,7 @@ class Bucket:
         self._prefix = ""
 
     def sub(self, name: str) -> Self:
-        """Return a subfolder, which shares the connections and what is known about the link."""
+        """Return a Bucket for a subfolder. It shares this Bucket's connections and speed estimate."""
         sub = copy(self)
         sub.location, sub._prefix = self.url(name), self._path(name)
         sub.folder = self.folder and self.folder / name
@@ -99,7 +103,7 @@ class Bucket:
     def put(self, name: str, data: bytes | Iterable[bytes], size: int = 0) -> None:
         """Store a file durably. It becomes visible only when it is complete.
 
-        size: about how many bytes the pieces of `data` have, if that may be gigabytes.
+        size: the approximate total size of `data`. It is needed only if the file may have gigabytes.
         """
         chunk_bytes = max(CHUNK_BYTES_MIN, size // CHUNKS_MAX)
         data = data if isinstance(data, bytes) else _whole_if_below(chunk_bytes, iter(data))
@@ -110,11 +114,12 @@ class Bucket:
         try:
             put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
         except TimedOut:
-            self.link.timed_out(max(chunk_bytes, self.link.window))  # small requests would reset a longer timeout
+            # Shrink the window rather than raise the timeout, which the next small request would reset.
+            self.link.timed_out(max(chunk_bytes, self.link.window))
             raise
 
     def upload(self, name: str, source: Path) -> None:
-        """Copy a local file. Also raises OSError."""
+        """Copy a local file into the bucket. Raises OSError as well as BucketError."""
 
         def put() -> None:
             with source.open("rb") as file:
@@ -122,12 +127,12 @@ class Bucket:
 
         try:
             put()
-        except Transient:  # the first attempt has adapted the deadline and the headers to the store
+        except Transient:  # retry with the deadline and the headers that the failed attempt has adjusted
             put()
 
     @contextmanager
     def open(self, name: str) -> Iterator[IO[bytes]]:
-        """Open a file for reading from start to end. A download that is interrupted resumes where it was."""
+        """Open a file for reading from start to end. An interrupted download resumes where it stopped."""
         with closing(self._downloaded(name)) as pieces:
             yield io.BufferedReader(PieceFile(pieces))
 
@@ -136,9 +141,9 @@ class Bucket:
         return sorted(self._request(partial(self._driver.folders, self._path(folder))))
 
     def list(self, folder: str = "", after: str = "") -> list[Stored]:
-        """Return the complete files directly in a subfolder, sorted by name. A missing folder has none.
+        """Return the complete files directly in a subfolder, sorted by name. A missing folder has no files.
 
-        after: leave out the files whose own names sort before it, without the cost of listing them.
+        after: files whose names (without the folder) sort before this text are skipped, and cost nothing to list.
         """
         found = self._request(partial(self._driver.files, self._path(folder), after))
         return sorted(Stored(f"{folder}/{name}" if folder else name, size) for name, size in found)
@@ -186,7 +191,7 @@ class Bucket:
 
 
 def _whole_if_below(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[bytes]:
-    """Join the pieces of a small file, which then takes a single request that can be repeated."""
+    """Join the pieces if they have at most `limit` bytes, so that a small file is sent in one repeatable request."""
     start: list[bytes] = []
     for piece in pieces:
         start.append(piece)

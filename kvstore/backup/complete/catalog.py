@@ -1,7 +1,8 @@
-"""The timelines in a destination, and the choice of the one to restore. Reading blocks, and raises BackupError.
+"""Lists the timelines in a backup destination, and chooses the timeline to restore.
 
-A timeline is chosen automatically only if its lineage (lineage.py) accounts for all entries of the other timelines and
-of the backup files. The newest timeline is not preferred, since members that restart on empty disks ship one too.
+A timeline is chosen automatically only if its lineage (lineage.py) shows that all entries of the other timelines and of
+the backup files were restored or deliberately discarded. The newest timeline is not preferred, because members that
+restart on empty disks also begin a new timeline. Reading blocks, and raises BackupError.
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,7 +34,7 @@ _ADVICE: Final = (
     "restart on empty disks."
 )
 _FILES_MAX: Final = 100  # how many of the newest backup files are compared with the timelines
-_HEADERS_MAX: Final = 3  # how many of the newest files are tried for one that can be read
+_HEADERS_MAX: Final = 3  # how many of the newest base backups are tried in search of a readable header
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +79,7 @@ class Summary:
 
 
 class File(NamedTuple):
-    """A backup file beside the timelines. It may be newer than they are, if shipping has stopped."""
+    """A backup file outside the timelines' folders. It may be newer than the timelines, if shipping has stopped."""
 
     name: str  # its path or URL
     header: Header
@@ -95,8 +96,8 @@ class File(NamedTuple):
     def is_covered_by(self, one: Summary) -> bool:
         header = self.header
         if not header.timeline and header.time_ns < started_at(one.name):
-            # An earlier release wrote this file before the timeline began. If the timeline's cluster began empty, its
-            # first base backup has a lower index and revision than the file.
+            # An earlier release wrote this file before the timeline began, and recorded no timeline in it. If the
+            # timeline's cluster began empty, the first base backup has a lower index and revision than the file.
             if any(base.last >= header.index and base.revision >= header.revision for base in one.bases[:1]):
                 return True
             return one.lineage.settles(self.source, self.end)
@@ -109,12 +110,12 @@ class Catalog:
     location: str  # the path or URL of the destination
     timelines: list[Summary]  # the oldest first
     files: list[File]  # the oldest first
-    named: str = ""  # the timeline whose own folder was given
+    named: str = ""  # the timeline's name, if the user gave the folder of one timeline as the location
 
     def choose(self, name: str = "", time: int | None = None) -> Summary:
-        """Return the timeline whose name is or ends with `name`, or else the one that accounts for all writes.
+        """Return the timeline whose name is or ends with `name`. Without a name, choose one automatically.
 
-        time: the moment to restore, if it is not the latest. Timelines that began after it do not count.
+        time: the moment to restore, or None for the latest. Timelines that began after that moment are ignored.
         """
         if name := name.rstrip("/") or self.named:
             found = [one for one in self.timelines if one.name.endswith(name)]
@@ -140,7 +141,7 @@ class Catalog:
         return [one for one in self.files if not one.is_covered_by(chosen)]
 
     def _complete(self, time: int | None) -> Summary | None:
-        """Return the timeline whose lineage settles all others, if there is one."""
+        """Return the timeline that has restored or deliberately discarded all writes of the others, or None."""
         begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
         for one in reversed(begun):
             if all(other is one or one.lineage.settles(other.name, other.end) for other in begun):
@@ -148,13 +149,13 @@ class Catalog:
         return None
 
     def ends(self) -> dict[str, Position]:
-        """Return how far each timeline and the backup files of each cluster go."""
+        """Return the position of the last entry of each timeline, and of each cluster's backup files."""
         ends = [(one.name, one.end) for one in self.timelines] + [(one.source, one.end) for one in self.files]
         return dict(sorted(ends))
 
 
 def read_catalog(location: str) -> Catalog:
-    """List the timelines in a destination, which may also be given as the folder of one of them."""
+    """List the timelines in a destination. `location` may also be the folder of one timeline in the destination."""
     root = Bucket(location)
     parent, _, name = root.location.rpartition("/")
     if is_name(name) and parent.rpartition("/")[2] == FOLDER:
@@ -188,7 +189,7 @@ def _summary(timeline: Timeline) -> Summary | None:
 
 @contextmanager
 def _unless_transient() -> Iterator[None]:
-    """Skip a header that cannot be read. A restore or a verification that needs the file will name it."""
+    """Ignore a header that cannot be read. A restore or a verification that needs the file will report the error."""
     try:
         yield
     except Transient:

@@ -26,14 +26,14 @@ _VERSION: Final = 1
 _FIRST_LINE: Final = re.compile(rb"kvstore ([a-z]+) ([0-9]+)\n")
 _BLOCK_HEAD: Final = Struct(">IQ")
 _LEVEL: Final = -1  # the best Zstandard level without entropy coding, which would halve the speed
-_COPY_LEVEL: Final = -100_000  # hardly looks for matches
+_COPY_LEVEL: Final = -100_000  # a Zstandard level that hardly looks for matches, and so is nearly a plain copy
 KEYS_MAX: Final = 100  # the most keys in a key file
 _SAMPLE_BYTES: Final = 16 << 10
-_SAVING_MIN: Final = 0.15  # data whose sample shrinks by less is only copied
+_SAVING_MIN: Final = 0.15  # data is compressed only if a sample of it shrinks by this fraction
 
 
 class BackupError(Exception):
-    """The message is one line that names the file and the cause."""
+    """A backup operation failed. The message is one line that names the file and the cause."""
 
 
 class KeyNeeded(BackupError):
@@ -41,7 +41,7 @@ class KeyNeeded(BackupError):
 
 
 def missing_key(location: str) -> BackupError:
-    """The error of a member that would add plaintext to an encrypted destination."""
+    """Return the error for a member that has no key and would add plaintext to an encrypted destination."""
     return BackupError(
         f"{location} is encrypted, but this member has no --backup-key-file; "
         "to stop encrypting, use another destination"
@@ -49,7 +49,7 @@ def missing_key(location: str) -> BackupError:
 
 
 def read_keys(path: Path | None) -> list[bytes]:
-    """Read a key file, which has a key on each line: the first one encrypts, and all decrypt. Raises BackupError."""
+    """Read a key file with one key per line. The first key encrypts, and any key may decrypt. Raises BackupError."""
     if path is None:
         return []
     try:
@@ -67,7 +67,7 @@ def read_keys(path: Path | None) -> list[bytes]:
 
 
 def read_key(path: Path | None) -> bytes | None:
-    """Read the key that encrypts. Raises BackupError."""
+    """Read the key file's first key, which is used for encryption. Raises BackupError."""
     return next(iter(read_keys(path)), None)
 
 
@@ -77,7 +77,7 @@ def is_encoded(start: bytes) -> bool:
 
 
 def encode(kind: str, header: dict[str, Any], pieces: Iterable[bytes], key: bytes | None = None) -> Iterator[bytes]:
-    """Yield a file whose body is the concatenation of `pieces`. The first item holds the header."""
+    """Yield the bytes of a file whose body is the concatenation of `pieces`. The first item holds the header."""
     from zstandard import ZstdCompressor
 
     encoder = Encoder(kind, header, key)
@@ -91,7 +91,7 @@ def encode(kind: str, header: dict[str, Any], pieces: Iterable[bytes], key: byte
 
 
 def _joined(pieces: Iterable[bytes]) -> Iterator[memoryview]:
-    """Join small pieces, because each is compressed on its own."""
+    """Join small pieces into larger ones, because each piece is compressed separately."""
     waiting: list[bytes] = []
     size = 0
     for piece in pieces:
@@ -106,7 +106,7 @@ def _joined(pieces: Iterable[bytes]) -> Iterator[memoryview]:
 
 @final
 class _Chain:
-    """The checksums of a file's blocks, in order."""
+    """Computes the checksums of a file's blocks, each seeded with the checksum before it."""
 
     def __init__(self, first_line: bytes) -> None:
         from xxhash import xxh3_64_intdigest
@@ -121,7 +121,7 @@ class _Chain:
 
 @final
 class Encoder:
-    """Wraps a compressed body. The file is `start`, the results of `add`, and the result of `finish`."""
+    """Encodes a file around a compressed body. Write `start`, then each result of `add`, then that of `finish`."""
 
     def __init__(self, kind: str, header: dict[str, Any], key: bytes | None) -> None:
         first_line = f"kvstore {kind} {_VERSION}\n".encode()
@@ -176,7 +176,7 @@ class Decoder:
             raise self.corrupt("its header is invalid") from error
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield the body in pieces of at most PIECE_BYTES. The file is known to be whole only after the last one."""
+        """Yield the body in pieces of at most PIECE_BYTES. Truncation is ruled out only after the last piece."""
         from zstandard import ZstdDecompressor, ZstdError
 
         source = PieceFile(self._decrypted() if self.is_encrypted else self.blocks())
@@ -208,7 +208,7 @@ class Decoder:
 
         if not self._keys:
             raise KeyNeeded(f"{self.name} is encrypted; give its key with --key-file")
-        # The message begins with a commitment to its key, so the wrong keys drop out before any data is decrypted.
+        # The encrypted body begins with a key commitment, so wrong keys are rejected before any data is decrypted.
         decryptors = {key: Cobblestone256Decryptor(key, self._context) for key in self._keys}
         for block in chain(self.blocks(), [b""]):
             for key, decryptor in list(decryptors.items()):
@@ -226,7 +226,7 @@ class Decoder:
             yield data
 
     def next_block(self) -> bytes:
-        """Read and check one block. An empty one is the end."""
+        """Read one block and verify its checksum. An empty block marks the end of the file."""
         start = self.offset
         size, checksum = _BLOCK_HEAD.unpack(self._read(_BLOCK_HEAD.size))
         if size > BLOCK_BYTES_MAX or self._chain.next(data := self._read(size)) != checksum:
@@ -243,7 +243,10 @@ class Decoder:
 
 @final
 class Recoder:
-    """Checks an unencrypted file that arrives in the parts that `encode` yields, and encrypts it if there is a key."""
+    """Verifies an unencrypted file while it arrives, and encrypts the file if there is a key.
+
+    The input must be split into the same parts that `encode` yields.
+    """
 
     def __init__(self, first_part: bytes, name: str, kind: str, key: bytes | None) -> None:
         self._decoder = Decoder(io.BytesIO(first_part), name, kind)
@@ -266,7 +269,7 @@ class Recoder:
 
 @final
 class PieceFile(io.RawIOBase):
-    """A readable file that consists of `pieces`. A read ends where the current piece does."""
+    """A readable file that consists of `pieces`. One read never goes past the end of the current piece."""
 
     def __init__(self, pieces: Iterable[Any]) -> None:
         self._pieces = iter(pieces)

@@ -39,7 +39,7 @@ def make_folder(path: Path) -> None:
 
 @contextmanager
 def replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Yield PATH.part, which durably replaces PATH when the block exits, or is deleted if the block fails."""
+    """Open PATH.part for a `with` block. On success the file durably replaces PATH; on an error it is deleted."""
     if path.is_dir():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
     part = path.with_name(path.name + PART)

@@ -1,6 +1,6 @@
-"""The requests that a Bucket makes of a folder or an object store. Everything here blocks, and raises BucketError.
+"""The requests that a Bucket sends to a folder or an object store. Everything here blocks, and raises BucketError.
 
-A driver makes each request once and names the cause of a failure. bucket.py chooses the deadlines and retries.
+A driver makes each request once and reports the cause of a failure. Deadlines and retries are left to bucket.py.
 """
 
 import math
@@ -28,7 +28,7 @@ _DOWNLOAD_PIECE_BYTES: Final = 256 << 10
 _STATUS: Final = re.compile(r"status code: (\d{3})")
 _BAD_CREDENTIALS: Final = re.compile("SignatureDoesNotMatch|InvalidAccessKeyId|ExpiredToken|InvalidToken|TimeTooSkewed")
 _WANTS_CHECKSUM: Final = re.compile("checksum|content-?md5", re.IGNORECASE)
-_ADVICE: Final = {  # for errors that only a setting can fix
+_ADVICE: Final = {  # advice for errors that only a setting can fix, keyed by a pattern in the error text
     "NoSuchBucket": "create the bucket, or correct its name",
     "incorrectly configured region|AuthorizationHeaderMalformed": "set AWS_REGION to the region of the bucket",
     "builder error": "check AWS_ENDPOINT, and set AWS_ALLOW_HTTP=true if it has no TLS",
@@ -37,7 +37,7 @@ _ADVICE: Final = {  # for errors that only a setting can fix
 
 
 class BucketError(BackupError):
-    """The message names the path or URL and the cause."""
+    """A request to a bucket failed. The message names the path or URL and the cause."""
 
     def __init__(self, message: str) -> None:
         super().__init__(redact_urls(message))
@@ -64,7 +64,7 @@ class TimedOut(Transient):
 
 
 def is_fault_of_file(error: BackupError) -> bool:
-    """Whether the file is corrupt, missing or archived, so that other files of the same store may still be read."""
+    """Whether the error concerns only one file (corrupt, missing or archived), so that other files may be readable."""
     return not isinstance(error, BucketError) or isinstance(error, Missing | Archived)
 
 
@@ -74,13 +74,13 @@ class Stored(NamedTuple):
 
 
 class Driver(Protocol):
-    """Paths are relative and have no final slash. `seconds` is the deadline of each request."""
+    """Access to one kind of storage. Paths are relative and have no final slash. `seconds` is a request's timeout."""
 
     def put(self, path: str, pieces: bytes | Iterable[bytes], chunk_bytes: int, seconds: float) -> None:
         """Store a file durably. It becomes visible only when it is complete."""
 
     def get(self, path: str, offset: int, seconds: float) -> Iterator[Any]:
-        """Yield a file in buffers, from `offset` on. Here the deadline is for a pause in the data."""
+        """Yield a file in buffers, from `offset` on. Here `seconds` limits each pause in the data."""
 
     def files(self, folder: str, after: str, seconds: float) -> list[Stored]:
         """Return the files directly in a folder whose names sort after `after`. A missing folder has none."""
@@ -93,7 +93,7 @@ class Driver(Protocol):
 
 @final
 class FolderDriver:
-    """A file system has no deadlines, so a caller that must not hang uses a thread."""
+    """The driver for a local folder. It ignores timeouts, so a caller that must not hang calls it in a thread."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -106,7 +106,8 @@ class FolderDriver:
                 for piece in [pieces] if isinstance(pieces, bytes) else pieces:
                     disk.check_room(target.parent, len(piece))
                     file.write(piece)
-                    if file.tell() - synced >= PIECE_BYTES:  # one large fsync would hold up those of a member's log
+                    # Sync in steps, because one large fsync would delay the fsyncs of a member's log.
+                    if file.tell() - synced >= PIECE_BYTES:
                         disk.sync(file)
                         synced = file.tell()
 
@@ -151,18 +152,18 @@ def _entries(folder: Path) -> list[os.DirEntry[str]]:
 
 @final
 class ObjectDriver:
-    """Credentials and the region come from the usual environment variables, such as AWS_ACCESS_KEY_ID."""
+    """The driver for object stores. Credentials and region come from the usual variables, such as AWS_ACCESS_KEY_ID."""
 
     def __init__(self, url: str) -> None:
         self._url = url
-        self._sends_checksums = False  # a bucket with Object Lock demands them, and some other stores reject them
+        self._sends_checksums = False  # a bucket with Object Lock needs checksums; some other stores reject them
         self._clients: dict[tuple[object, ...], ObjectStore] = {}
 
     def put(self, path: str, pieces: bytes | Iterable[bytes], chunk_bytes: int, seconds: float) -> None:
         with self._errors("s3:PutObject"):
             if isinstance(pieces, bytes):
                 self._client(seconds).put(path, pieces, use_multipart=False)
-            else:  # only obstore can retry a single chunk
+            else:  # obstore does the retries here, because only obstore can retry a single chunk
                 client = self._client(seconds, retries=_CHUNK_RETRIES)
                 client.put(path, iter(pieces), chunk_size=chunk_bytes, max_concurrency=CHUNKS_AT_ONCE)
 
@@ -192,14 +193,14 @@ class ObjectDriver:
             self._client(seconds).delete(path)
 
     def _client(self, seconds: float, *, retries: int = 0, is_download: bool = False) -> "ObjectStore":
-        """Return a cached client. Each has one timeout and its own connections, so timeouts are rounded up."""
+        """Return a cached client. Each timeout needs a client with its own connections, so timeouts are rounded up."""
         from obstore.store import from_url
 
         timeout = timedelta(seconds=2 ** math.ceil(math.log2(seconds)))
         key = (timeout, retries, is_download, self._sends_checksums)
         if key not in self._clients:
             _check_environment()
-            # Explicit client options replace those in the environment.
+            # Explicit client options override the environment, so AWS_ALLOW_HTTP has to be passed on by hand.
             allows_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
             options: ClientConfig = {"timeout": timeout, "connect_timeout": timeout, "allow_http": allows_http}
             if is_download:
@@ -211,7 +212,7 @@ class ObjectDriver:
     def _s3_options(self) -> dict[str, Any]:
         if not re.match(r"(?i)s3a?://|https://[^/]*\.(amazonaws|r2\.cloudflarestorage)\.com", self._url):
             return {}
-        # Files are deleted one by one, and not every store has the request that deletes many.
+        # Not every store supports bulk deletion, and files are deleted one by one anyway.
         return {"disable_bulk_delete": True} | ({"checksum_algorithm": "SHA256"} if self._sends_checksums else {})
 
     @contextmanager
@@ -225,13 +226,13 @@ class ObjectDriver:
             yield
         except (OSError, BaseError, ValueError) as error:
             cause, _, details = str(error).partition("\n\nDebug source")
-            text = f"{self._url}: {' '.join(cause.split())}"  # an object store's errors name the file
+            text = f"{self._url}: {' '.join(cause.split())}"  # `cause` already names the file
             if permission == "s3:PutObject" and not sent_checksums and _WANTS_CHECKSUM.search(cause):
                 self._sends_checksums = True
                 raise Transient(text) from error
             raise _classified(error, text, details, permission) from error
         except BaseException as error:
-            # obstore's panic class cannot be imported, and a panic would end a thread silently.
+            # Convert a panic in obstore, which would end the thread silently. Its class cannot be imported.
             if type(error).__name__ != "PanicException":
                 raise
             raise BucketError(f"{self._url}: cannot make a request; check the variables AWS_*") from error

@@ -1,8 +1,8 @@
-"""What a restored or forced cluster knows about the timelines before its own.
+"""The lineage: what a cluster that was restored or forced into a new cluster knows about earlier timelines.
 
-The lineage is a row of the store that only a restore writes, and every base backup has it in its header. With it, a
-later restore can tell whether another timeline has writes that were neither restored nor deliberately discarded
-(catalog.py).
+The lineage is a row of the store, and only a restore writes that row. Every base backup has the lineage in its header.
+A later restore uses it to tell whether another timeline has writes that were neither restored nor deliberately
+discarded (catalog.py).
 """
 
 import json
@@ -12,7 +12,7 @@ from typing import NamedTuple, Self
 
 
 class Position(NamedTuple):
-    """An entry of a timeline."""
+    """Identifies a log entry of a timeline."""
 
     entry: int  # its index
     term: int
@@ -27,13 +27,16 @@ class Lineage:
     def settles(self, name: str, end: Position) -> bool:
         """Whether all writes of the timeline `name`, which ends at `end`, were restored or deliberately discarded.
 
-        The term matters because a forced cluster may have kept entries that a later leader had replaced.
+        Terms are compared too, because a new cluster that was forced from one member's data may have kept entries that
+        a later leader had replaced.
         """
         known = self.settled.get(name)
         return known is not None and end.entry <= known.entry and end.term <= known.term
 
     def branch(self, parent: str, at: Position, left_behind: Mapping[str, Position]) -> "Lineage":
-        """Return the lineage of a cluster that continues `parent`, which is "" if it never shipped its log."""
+        """Return the lineage of a cluster that continues the timeline `parent` ("" if the old cluster shipped
+        no log).
+        """
         settled = dict(self.settled)
         for name, end in [*left_behind.items(), *([(parent, at)] if parent else [])]:
             known = settled.get(name, end)
@@ -45,7 +48,9 @@ class Lineage:
 
     @classmethod
     def decode(cls, text: str) -> Self:
-        """Decode a lineage. A missing or invalid one is taken as empty, so at worst an operator has to choose."""
+        """Decode a lineage. A missing or invalid one counts as empty; at worst, an operator must choose the
+        timeline.
+        """
         try:
             found = json.loads(text)
             settled = {name: Position(int(entry), int(term)) for name, (entry, term) in found["settled"].items()}

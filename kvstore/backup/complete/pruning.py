@@ -1,9 +1,9 @@
 """Deletes a cluster's old backups, and keeps a backup folder from filling its disk. Everything here blocks.
 
-A cluster deletes only what it has written itself: the files of its timeline, and the backup files that name it.
-
-Of a timeline, the oldest base backups are deleted first, and then the parts that no later one needs. So whatever is
-left can be restored, also if the process exits in between or another member prunes at the same time.
+A cluster deletes only what it has written itself: the files of its timeline, and the backup files whose headers name
+the cluster. Within a timeline, the oldest base backups are deleted first, and then the log parts that no remaining base
+backup needs. So whatever is left can be restored, even if the process exits midway or another member prunes at the same
+time.
 """
 
 import shutil
@@ -19,7 +19,9 @@ from kvstore.backup.complete.archive import UNCOPIED, Header, describe, job_file
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.timeline import Base, Part, Timeline, started_at
 
-BASES_MIN: Final = 2  # so that one corrupt base backup loses nothing; a lack of disk space or an erasure leaves fewer
+# The number of base backups that are kept, so that no data is lost if one is corrupt. Fewer are kept after an erasure,
+# or if disk space is short.
+BASES_MIN: Final = 2
 DISK_SHARE: Final = 4  # a timeline takes at most a quarter of the space that would be free without it
 RESERVE_BYTES_MAX: Final = 2 << 30
 ABANDONED_SECONDS: Final = 600.0
@@ -36,10 +38,11 @@ def reserve_bytes(folder: Path, store_bytes: int) -> int:
 def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool = False) -> None:
     """Delete this cluster's backup files, except for those of the last `keep` jobs. Raises BackupError.
 
-    The uncopied files of failed jobs are counted apart, and a job that has failed deletes only those. Files that are
-    dated after `newest` are kept and do not count, so that a wrong clock cannot push the real ones out.
+    A job that fails to copy its backup to the destination leaves a file with the prefix UNCOPIED. Such files are
+    counted separately, and with `has_failed` only such files are deleted. Files dated after `newest` are kept and not
+    counted, so that files dated by a wrong clock cannot displace the really newest backups.
     """
-    later, kept = newest, Counter([has_failed])  # counts files by whether their job has failed
+    later, kept = newest, Counter([has_failed])  # `kept` counts the kept files, keyed by whether their job failed
     for name, _ in reversed(job_files(bucket)):
         is_uncopied = name.startswith(UNCOPIED)
         if name.removeprefix(UNCOPIED) >= newest.file_name or (has_failed and not is_uncopied):
@@ -56,7 +59,7 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
 
 
 def _is_same_cluster(header: Header, own: Header) -> bool:
-    """Whether two backups are of one cluster. The id is not enough: members that restart on empty disks reuse it."""
+    """Whether two backups come from one cluster. Ids cannot tell: members that restart on empty disks reuse the id."""
     if not own.timeline or header.timeline:
         return bool(own.timeline) and header.timeline == own.timeline
     # Earlier releases do not write the timeline into the header.
@@ -64,9 +67,10 @@ def _is_same_cluster(header: Header, own: Header) -> bool:
 
 
 def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Container[str] = ()) -> Base | None:
-    """Delete what no restore to cluster time `since` or later needs, and more if disk space is short.
+    """Delete the files that no restore to cluster time `since` or later needs, and more if disk space is short.
 
-    Returns the oldest base backup that is left if a lack of space has cost others. Raises BackupError, OSError.
+    If a lack of space forced the deletion of more base backups, returns the oldest remaining one, and otherwise None.
+    Raises BackupError, OSError.
     """
     bases, parts = timeline.bases(), timeline.parts()
     usable = [base for base in bases if base.size and base.name not in unusable]

@@ -59,7 +59,10 @@ class Part(NamedTuple):
 
 
 class PartHeader(NamedTuple):
-    """The header of a part. An entry's fingerprint is TERM/TIME; it reveals diverged histories, such as a clone's."""
+    """The header of a part, which is a file of consecutive log entries.
+
+    An entry's fingerprint is TERM/TIME. Fingerprints reveal that histories have diverged, as a cloned cluster's does.
+    """
 
     timeline: str
     previous: str  # the fingerprint of the entry before the first one, or "" if the member did not know it
@@ -68,7 +71,7 @@ class PartHeader(NamedTuple):
 
 
 class Span(NamedTuple):
-    """Every moment from a base backup to the last entry of `end` can be restored."""
+    """A period in which every moment can be restored: from the backup `base` to the last entry of the file `end`."""
 
     base: Base
     end: Base | Part
@@ -117,7 +120,7 @@ def chain_after(index: int, parts: Iterable[Part]) -> list[Part]:
 
 
 def spans(bases: Sequence[Base], parts: Sequence[Part]) -> list[Span]:
-    """Return what these files can restore, the oldest first. Entries are missing between two spans."""
+    """Return the periods that these files can restore, oldest first. Log entries are missing between the periods."""
     found: list[Span] = []
     for base in sorted(bases):
         if not found or found[-1].end.last < base.last:
@@ -180,7 +183,7 @@ class Timeline:
 
 
 def body_of(part: Part, decoder: codec.Decoder) -> bytes:
-    """Read a part's entries. A few compressed bytes can stand for gigabytes, so its name limits what is read."""
+    """Read a part's entries, up to the size in its file name: a few compressed bytes can expand to gigabytes."""
     left = part.data_bytes + ENTRY_HEAD.size * (part.last - part.first + 1)
     pieces = []
     for piece in decoder.pieces():

@@ -1,4 +1,4 @@
-"""Reads every file of a destination, and says what can be restored. Everything here blocks."""
+"""Reads every file of a backup destination, and reports what can be restored. Everything here blocks."""
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +17,7 @@ from kvstore.common.times import shown_ns
 
 T = TypeVar("T")
 
-_BATCH: Final = 256  # parts that are read together; it bounds how long an error or Ctrl-C waits
+_BATCH: Final = 256  # log parts that are read as one batch; an error or Ctrl-C waits for at most one batch
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class Verifier:
             self._checked(read, listed.size)
 
     def timeline(self, summary: Summary) -> list[Span]:
-        """Return what the intact files of a timeline can restore."""
+        """Verify the files of a timeline, and return the periods that the intact files can restore."""
         bases = [base for base in summary.bases if self._checked(partial(self._read_base, summary, base), base.size)]
         parts = list(self._intact_parts(summary))
         found, where = spans(bases, parts), summary.timeline.bucket.location
@@ -111,7 +111,7 @@ class Verifier:
             return header
 
     def _can_decode(self, decoder: Decoder) -> bool:
-        """Whether the body can be decoded. Without the key of an encrypted file, verify only its checksums."""
+        """Whether the body can be decoded. If it is encrypted and there is no key, this verifies its checksums."""
         if self._keys and not decoder.is_encrypted:
             self._warn("some files are not encrypted, so the key does not prove who wrote them")
         if self._keys or not decoder.is_encrypted:

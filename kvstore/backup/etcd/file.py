@@ -83,7 +83,7 @@ def unusable(path: Path, error: BboltError) -> SnapshotFileError:
 
 
 def status(path: Path, on_progress: OnProgress) -> SnapshotStatus:
-    """Reads the whole file. Raises SnapshotFileError, OSError."""
+    """Read the whole file and summarise it. Raises SnapshotFileError, OSError."""
     value = revision = total = 0
     with open_database(path) as reader:
         try:

@@ -1,10 +1,10 @@
 """Builds the initial state of a new cluster from a snapshot file of etcd or kvstore.
 
-Every member of the new cluster loads the same file and gets the same rows. They did not come through a log, so the
-state is given an applied index and term, INDEX and TERM, after which all logs of the new cluster begin.
+Every member of the new cluster loads the same file and gets the same rows. These rows did not come from log entries, so
+the state is given a fixed applied index and term (INDEX and TERM). Every member's log begins after that index.
 
-The file is read once, in the order of revisions, so that later rows of a key replace earlier ones. Everything in it is
-checked like a client's request and encoded again, because later the store is trusted.
+The file is read once, in the order of revisions, so that later rows of a key replace earlier ones. Everything in the
+file is validated like a client's request and encoded again, because the member later trusts its store.
 """
 
 from collections.abc import Iterator
@@ -53,14 +53,15 @@ class Loaded:
     compact_revision: int
     keys: int
     leases: int
-    has_more_keys: bool = False  # whether counting stopped at `keys`
+    has_more_keys: bool = False  # whether counting stopped early, so that `keys` is a lower bound
 
 
 def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgress) -> Loaded:
-    """Fill an empty store. Blocks. The caller must flush it.
+    """Fill an empty store from a snapshot file. This blocks, and the caller must flush the store afterwards.
 
     bump: by how much to raise the revision. If not 0, everything up to the new revision is marked as compacted.
-    Raises BboltError, StoreError, OSError: then the store is useless.
+
+    Raises BboltError, StoreError or OSError, after which the store is unusable.
     """
     return _Loading(reader, store, on_progress).run(bump)
 
@@ -85,7 +86,8 @@ class _Loading:
         self._leases: set[int] = set()
         self._format = rows.FORMAT_INITIAL
         self._revision = 1
-        self._base_bytes = self._written = 0  # the size of keys up to the compact revision, and of rows after it
+        # For the quota: the bytes of the keys as of the compact revision, and the bytes written after that revision.
+        self._base_bytes = self._written = 0
 
     def run(self, bump: int) -> Loaded:
         self._load_auth()
@@ -109,10 +111,11 @@ class _Loading:
         if revision > rows.RESTORED_REVISION_MAX:
             raise BboltError(f"revision {revision} is too large")
         self._put_live(keys_bytes + ttls_bytes, revision, is_compacted=bump > 0)
-        # This record tells the history that the authors and times of these revisions are unknown.
+        # This row tells readers of the history that the authors and times of the loaded revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
         self._batch.put(rows.record_row(revision), record.SerializeToString(deterministic=True))
-        if self._format >= rows.FORMAT_TRANSACTIONS:  # otherwise the entry that raises the level writes this row
+        # In an older format, this row is written later, by the log entry that raises the feature level.
+        if self._format >= rows.FORMAT_TRANSACTIONS:
             self._batch.put(rows.TTLS_UNRECORDED, rows.pack_u64(revision))
         self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact))
         return Loaded(revision, compact, keys, len(self._leases))
@@ -146,7 +149,7 @@ class _Loading:
         self._put(rows.AUTH + STATE_ROW, table.state_row())
 
     def _load_alarms(self) -> None:
-        """As at etcd, alarms survive a restore."""
+        """Load the alarms, which survive a restore as they do in etcd."""
         for row, _ in self._rows(schema.ALARM):
             alarm = _parsed(AlarmMember, row, row)
             if alarm.alarm not in (AlarmType.NOSPACE, AlarmType.CORRUPT):
@@ -183,7 +186,7 @@ class _Loading:
             self._write()
             tasks = TaskRows(self._store)
             try:
-                ledger = Ledger(tasks)  # a member would not start with rows that it cannot read
+                ledger = Ledger(tasks)  # reading the rows validates them: a member would not start with invalid ones
                 totals = count_totals(tasks, ledger.totals.number)
             except (AssertionError, DecodeError, KeyError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the rows of tasks are invalid: {error}") from error
@@ -232,7 +235,9 @@ class _Loading:
     def _load_messages(self, meta: dict[bytes, bytes], compact: int) -> None:
         """Add the compacted messages to the history."""
         if meta.get(schema.MESSAGES_COMPACTION) != schema.pack_u64(compact):
-            return  # etcd has compacted since, and may have dropped deletions that follow these messages
+            # Since the messages were written, etcd has compacted the file's database, and may have dropped later
+            # deletions of their keys. So the messages are not loaded.
+            return
         for row, value in self._rows(schema.MESSAGES):
             revision, sub, is_tombstone = schema.split_revision(row)
             if revision > compact:
@@ -251,14 +256,14 @@ class _Loading:
                 self._written += 2 * len(row) + len(value) + _ROW_BYTES
             elif not is_tombstone:
                 self._base_bytes += len(value) + KEY_BYTES
-            # For --bump-revision, etcdutl writes a row with an empty value and compacts it.
+            # Skip the row with an empty value that etcdutl writes and compacts for --bump-revision.
             if value or revision > compact:
                 self._load_event(row, value, revision, sub, is_tombstone, is_latest=True)
 
     def _load_event(
         self, row: bytes, value: bytes, revision: int, sub: int, is_tombstone: bool, *, is_latest: bool
     ) -> None:
-        """is_latest: whether the event is the key's newest one so far, or only part of its history."""
+        """Store one event. With `is_latest` it also becomes the key's current state, and not only its history."""
         kv = _parsed(KeyValue, row, value)
         if not kv.key:
             raise BboltError(f"revision {revision}.{sub} has no key")
@@ -279,7 +284,7 @@ class _Loading:
             self._raise_format(rows.FORMAT_LARGE_VALUES)
 
     def _bind_leases(self) -> tuple[int, int]:
-        """Write the rows that lead from leases to live keys. Returns the number of live keys and their size."""
+        """Write the index from each lease to its keys. Returns the number of live keys and their size."""
         count = size = 0
         scan = self._store.scan(*rows.latest_rows(b"", None))
         while found := scan.rows(_CHUNK):
@@ -293,12 +298,13 @@ class _Loading:
 
     def _put(self, row: bytes, value: bytes) -> None:
         self._batch.put(row, value)
-        self._batch_bytes += len(row) + len(value)  # asking the batch for its size takes longer the larger it is
+        self._batch_bytes += len(row) + len(value)  # counted here, since querying a large batch's size is slow
         if self._batch_bytes >= _BATCH_BYTES:
             self._write()
 
     def _write(self) -> None:
-        # Blocks while RocksDB flushes, which limits the memory. There is no event loop here that this could hold up.
+        # This write blocks while RocksDB flushes, which bounds memory use. No event loop runs here, so blocking is
+        # safe.
         self._store.write(self._batch)
         self._batch = self._store.engine.batch()
         self._batch_bytes = 0

@@ -1,9 +1,10 @@
 """Selects the compacted events that a snapshot file keeps because they are messages.
 
 These are all retained messages of topics, which a new subscription can still read, and the changes of other keys that a
-subscription has yet to process. etcd's bucket `key` must not have them, so they get a bucket of their own.
+subscription has yet to process. etcd's bucket `key` must not hold them, so they get a bucket of their own.
 
-If a change of a key is kept, so are all later ones. Otherwise a put whose deletion is missing would revive the key.
+If one change of a key is kept, all later changes are kept too. Keeping a put without its later deletion would bring the
+deleted key back.
 """
 
 from collections import deque
@@ -30,7 +31,7 @@ from kvstore.state.topics.offsets import offset_of
 _CHUNK: Final = 256
 _QUEUES: Final = b"q"  # the prefix of the queues' rows among the rows of tasks
 
-Needed = tuple[bytes, bytes | None, int]  # the keys [low, high), and the first revision that is needed of them
+Needed = tuple[bytes, bytes | None, int]  # a key range [low, high), and the first revision needed in that range
 
 
 @final
@@ -51,7 +52,7 @@ class Messages:
         async for needed in self._needed():
             if needed[2] < self._end and not _is_in_topics(*needed[:2]):
                 depths.append(self._depth_of(*needed))
-        while len(depths) > 1:  # merging them one by one into the result would take quadratic time
+        while len(depths) > 1:  # merge in pairs, because merging one by one into the result takes quadratic time
             depths.append(depths.popleft().raised(depths.popleft()))
             await self._budget.pause_if_spent()
         keys, self._depth = depths[0].keys, depths[0]
@@ -62,8 +63,8 @@ class Messages:
                         self._revisions.add(revision)
 
     def intervals(self) -> Iterable[tuple[int, int]]:
-        """Return intervals [low, high) of revisions that together have all messages."""
-        # Before `indexed_revision`, an earlier version has deleted the rows that `find` reads.
+        """Return intervals [low, high) of revisions that together contain all messages."""
+        # An earlier release has deleted the index rows before `indexed_revision`, so `find` misses those revisions.
         is_indexed = self._view.indexed_revision <= self._view.first_revision
         return self._revisions.intervals() if is_indexed else [(0, self._end)]
 
@@ -82,14 +83,14 @@ class Messages:
             if queue.HasField("source"):
                 registered.add(queue.source.name.encode())
                 yield *range_bounds(queue.source.key, queue.source.range_end), self._first_unread(queue.source)
-        # Older clients store only the offset of an ordered subscription, so it may read any key.
+        # Older clients store an ordered subscription's offset but not its key range, so assume that it reads all keys.
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
             if hides(self._view.ended, value):
                 continue
             kv = KeyValue.FromString(value)
             if (offset := decode_offset(kv.value)) and kv.key.removeprefix(SUBSCRIPTION_KEYS) not in registered:
                 yield b"", None, offset[0]
-        # Messages that wait in a queue or are dead-lettered lie before their subscription's offset.
+        # Waiting and dead-lettered messages are still needed, although their subscription's offset has passed them.
         for kind in (DELIVERIES, UNSUCCESSFUL):
             async for row, _ in self._task_rows(kind):
                 offset = message_offset(row.decode(errors="replace"))

@@ -10,7 +10,7 @@ from kvstore.pb.quota_pb2 import ListQuotasResponse
 
 
 def encode_quotas(table: QuotaTable) -> bytes:
-    """Return b"" if there are no quotas."""
+    """Encode the limits of all quotas. Return b"" if there are no quotas."""
     saved = ListQuotasResponse(users=[table.users[user] for user in sorted(table.users)])
     for prefix, quota in sorted(table.prefixes.items()):
         saved.prefixes.add(prefix=prefix, max_bytes=quota.max_bytes, max_keys=quota.max_keys)

@@ -1,10 +1,10 @@
 """Selects the events that belong in a snapshot file: those that survive compaction.
 
-Of each key these are the newest change at or before the compact revision C, if it is a put, and all changes after C. A
-deletion at C itself belongs to them too, because a watch from C on has to see it (etcd #19179).
+Let C be the compact revision. For each key, all changes after C survive, and so does the newest change at or before C
+if it is a put. A deletion at exactly C survives too, because a watch that starts at C must see it (etcd #19179).
 
-The rows of `versions` are in the order of keys, but the file needs the order of revisions, and there may be too many
-rows to sort. So a set of revisions is built first, with one bit for each.
+The store's `versions` rows are ordered by key, but the file must be ordered by revision, and there may be too many rows
+to sort. So the surviving revisions are first collected in a set that takes one bit per revision.
 """
 
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ _GAP: Final = 64  # reading through a gap of up to this many revisions is cheape
 
 @final
 class RevisionSet:
-    """A sparse set of revisions: one bitmap for each block of _BLOCK revisions that has any."""
+    """A sparse set of revisions, stored as bitmaps of _BLOCK revisions each. Empty bitmaps are not stored."""
 
     def __init__(self) -> None:
         self._blocks: dict[int, bytearray] = {}
@@ -66,11 +66,11 @@ class Survivors:
         self._reader = reader
         self._compact = reader.compact_revision
         self._first = RevisionSet()  # revisions whose first change survives
-        self._later = RevisionSet()  # revisions in which a later change survives
+        self._later = RevisionSet()  # revisions in which a change other than the first survives
         self.revisions = RevisionSet()  # revisions in which some change may survive
 
     async def find(self, budget: Budget) -> None:
-        """Fill the sets, by a walk over all keys."""
+        """Scan all keys to find the revisions that have surviving changes."""
         if not self._compact:
             return
         versions = Versions(self._reader, b"", None, self._compact, self._compact)

@@ -1,14 +1,14 @@
 """Makes a snapshot file of a member's state and sends it to a client (Maintenance.Snapshot).
 
-The first message already says how much will follow, and the beginning of a bbolt file depends on its end. So the whole
-file is made first, in the data directory. It has no name, so nothing is left of it however this process ends.
+The first message must state the file's size, and a bbolt file's first pages can only be written last. So the whole
+file is made first, in the data directory. The file has no name, so it disappears even if this process is killed.
 
-    pin      take a view and the numbers that belong to it, in one step of the event loop
+    pin      take a view of the store with its indexes and revisions, in one step of the event loop
     spool    read rows in slices, and write pages to the disk in a thread
     send     32 KiB at a time, then the SHA-256 of everything
 
-In memory there are only a page of each level, the piece that is being written, and a bit for each compacted revision
-(revisions.py). Files are made one at a time, and if too many are being made or sent, a request is refused.
+Memory holds only one page per level of the bbolt tree, the piece being written, and one bit per compacted revision
+(revisions.py). Files are made one at a time. A request is refused if too many files are being made or sent.
 """
 
 import asyncio
@@ -45,12 +45,12 @@ from kvstore.state.cluster.versions import long, read_versions
 
 log = structlog.get_logger(__name__)
 
-BLOB_BYTES: Final = 32 << 10  # as at etcd
+BLOB_BYTES: Final = 32 << 10  # the bytes in each message to the client, as in etcd
 FILES_MAX: Final = 4  # limits the files that are being made or sent at the same time
-FILE_PREFIX: Final = "snapshot-file-"  # some file systems need a name, which is removed at once
+FILE_PREFIX: Final = "snapshot-file-"  # on some file systems the temporary file has a name for a moment
 ROOM_BYTES: Final = DISK_RESERVE_BYTES
 _PIECE_BYTES: Final = 1 << 20  # bytes that are read or written at once
-_CHUNK: Final = 256  # rows
+_CHUNK: Final = 256  # rows that are read from the store at once
 
 
 @final
@@ -67,7 +67,7 @@ class SpooledFile:
         require_disk("create a snapshot", self._folder, needed, reserve=ROOM_BYTES)
 
     def write(self, data: bytes, at: int) -> None:
-        """Blocks. Raises KvError, OSError."""
+        """Write `data` at the offset `at`. Blocks, and raises KvError or OSError."""
         self.check_room(len(data))
         descriptor, left = self._file.fileno(), memoryview(data)
         while left:
@@ -76,7 +76,7 @@ class SpooledFile:
         self.size = max(self.size, at)
 
     def read(self, at: int) -> bytes:
-        """The piece that begins at `at`. Blocks."""
+        """Read the piece that begins at the offset `at`. Blocks."""
         data = os.pread(self._file.fileno(), _PIECE_BYTES, at)
         if not data:
             raise OSError("the temporary file of a snapshot has become shorter")
@@ -88,7 +88,9 @@ class SpooledFile:
 
 @final
 class Pinned:
-    """A view of the state at the moment of construction, with its rows in etcd's format. Close it after use."""
+    """A fixed view of the store as of this object's creation, which yields rows in etcd's format. Close it
+    after use.
+    """
 
     def __init__(self, store: MvccStore, cluster: ClusterTable) -> None:
         self.view = store.view()
@@ -146,7 +148,7 @@ class Pinned:
         if self.has_messages:
             found[schema.MESSAGES_COMPACTION] = schema.pack_u64(state.compact_revision)
         if state.compact_revision:
-            # The compaction is marked as finished too, because the file has nothing that it would still remove.
+            # The compaction is also marked as finished, because the file has no rows left for it to remove.
             compacted = schema.revision_row(state.compact_revision, 0)
             found |= {schema.SCHEDULED_COMPACTION: compacted, schema.FINISHED_COMPACTION: compacted}
         return found
@@ -186,7 +188,7 @@ class Pinned:
         return self._event_rows(chain(self._survivors.revisions.intervals(), [newer]), self._survivors.holds)
 
     def message_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
-        """The messages that `key_rows` lacks, in the order of revisions."""
+        """Yield the compacted messages, which `key_rows` omits, in the order of revisions."""
 
         def holds(key: bytes, revision: int, sub: int, is_gone: bool) -> bool:
             return self._messages.holds(key, revision) and not self._survivors.holds(key, revision, sub, is_gone)
@@ -196,7 +198,7 @@ class Pinned:
     async def _event_rows(
         self, intervals: Iterable[tuple[int, int]], holds: Callable[[bytes, int, int, bool], bool]
     ) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
-        """The events of the intervals [low, high). `holds` selects among those up to the compact revision."""
+        """Yield the events in the revision intervals [low, high). `holds` filters those up to the compact revision."""
         compact = self.view.compact_revision
         for low, high in intervals:
             scan = self.view.scan(rows.event_from(low), rows.event_from(high))
@@ -220,14 +222,14 @@ def _by_name(messages: Mapping[str, Message]) -> dict[bytes, bytes]:
 
 @final
 class SnapshotFiles:
-    """Makes the snapshot files of a member. Only for the thread of its event loop."""
+    """Makes the snapshot files of a member. Use it only on the thread of the member's event loop."""
 
     def __init__(self, store: MvccStore, cluster: ClusterTable, folder: Path) -> None:
         """folder: where to make the files."""
         self._store = store
         self._cluster = cluster
         self._folder = folder
-        self.open: set[str] = set()  # labels of the files that are being made or sent, which have no names on the disk
+        self.open: set[str] = set()  # labels that stand for the unnamed files being made or sent
         self._numbers = count(1)
         self._making = asyncio.Lock()
 
@@ -286,14 +288,14 @@ class SnapshotFiles:
 
 
 async def _append(writer: BboltWriter, spooled: SpooledFile, at: int) -> int:
-    """Write the pages that are ready. Returns where the file then ends."""
+    """Append the writer's finished pages at the offset `at`, and return the file's new size."""
     data = writer.take()
     await in_thread(lambda: spooled.write(data, at))
     return at + len(data)
 
 
 async def blobs(spooled: SpooledFile) -> AsyncGenerator[tuple[bytes, int], None]:
-    """The file as pairs of a blob and the number of bytes still to come. The last blob is the SHA-256 of the others."""
+    """Yield the file in blobs, each with the number of bytes still to come. The last blob is the file's SHA-256."""
     digest = hashlib.sha256()
     sent = 0
     while sent < spooled.size:

@@ -82,7 +82,7 @@ def split_revision(row: bytes) -> tuple[int, int, bool]:
 
 
 def split_u64(name: bytes, row: bytes) -> int:
-    """Raises BboltError."""
+    """Decode a 64-bit number. Raises BboltError, whose message calls the number `name`."""
     if len(row) != _U64.size:
         raise BboltError(f"{name.decode()} is {row[:64]!r}")
     value: int = _U64.unpack(row)[0]

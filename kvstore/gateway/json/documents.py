@@ -28,9 +28,9 @@ class Documents:
         self._in_text = False
 
     def feed(self, piece: bytes) -> list[bytes]:
-        """Add bytes and return the documents that they complete. Raises KvError if one is too long.
+        """Add bytes and return the documents that they complete. Raises KvError if a document is too long.
 
-        Text that begins with neither a brace nor a bracket has no visible end, and is left to `rest`.
+        The end of text that begins with neither a brace nor a bracket cannot be detected, so only `rest` returns it.
         """
         self._held += piece
         found: list[bytes] = []
@@ -47,7 +47,7 @@ class Documents:
         return len(self._held)
 
     def discard(self) -> None:
-        """Free the incomplete document. Nothing may be fed after this."""
+        """Free the incomplete document. Do not call `feed` afterwards."""
         self._held.clear()
 
     def rest(self) -> bytes:

@@ -22,9 +22,11 @@ from google.protobuf.message import Message
 
 from kvstore.pb.kv_pb2 import KeyValue
 
-IN_PLACE_BYTES: Final = 16 * 1024  # a document of this size takes about a millisecond
-_STANDARD: Final = str.maketrans("-_", "+/", "\r\n")  # many tools break base64 into lines, and it has two alphabets
-# Advice for fields that belong to another route. Names are in lower case without underscores, to match both spellings.
+IN_PLACE_BYTES: Final = 16 * 1024  # smaller documents are converted on the event loop, in up to about 1 ms
+# Converts URL-safe base64 to standard base64, and removes the line breaks that many tools insert.
+_STANDARD: Final = str.maketrans("-_", "+/", "\r\n")
+# Advice for a client that sends a field to the wrong route. The field names are in lower case without underscores, so
+# that they match both snake_case and camelCase.
 _ELSEWHERE: Final = {
     **dict.fromkeys(
         ("ttlms", "keepttl", "requestincrement", "requestexpire", "requesttimetolive"),
@@ -38,7 +40,7 @@ M = TypeVar("M", bound=Message)
 
 
 class MappingError(ValueError):
-    """The document does not describe the message. The text is sent to the client."""
+    """The JSON document is not a valid form of the protobuf message. The error text is sent to the client."""
 
 
 async def message_of(kind: type[M], document: bytes) -> M:
@@ -74,7 +76,7 @@ def _no_number(name: str) -> NoReturn:
 
 
 def _number(text: str) -> float:
-    """A whole number may be written as 2.0 or 2e0."""
+    """Parse a JSON number. A whole number written as 2.0 or 2e0 becomes an int."""
     number = float(text)
     return int(number) if number.is_integer() else number
 
@@ -106,7 +108,7 @@ def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
 
 @cache
 def _fields(kind: Any) -> dict[str, Any]:
-    """Return the fields by their .proto and JSON names. The library's own tables fail on a lone surrogate."""
+    """Return the fields by their .proto and JSON names. protobuf's own lookup fails on a name with a lone surrogate."""
     return {name: found for found in kind.fields for name in (found.name, found.json_name)}
 
 
@@ -146,7 +148,8 @@ def json_of(message: Any, envelope: str = "") -> bytes:
     """Return the JSON of a message, inside {envelope: ...} if one is named. Modifies the message."""
     kvs = []
     if "kvs" in message.DESCRIPTOR.fields_by_name:
-        # The library is too slow for thousands of keys. It converts only the first, which fixes the order of fields.
+        # protobuf's converter is too slow for thousands of keys, so they are converted here. The first key stays in the
+        # message, so that `kvs` keeps its place among the fields.
         kvs = [_key_value(kv) for kv in message.kvs]
         del message.kvs[1:]
     value = MessageToDict(message, preserving_proto_field_name=True)

@@ -14,9 +14,10 @@ from kvstore.gateway.json.mapping import IN_PLACE_BYTES, json_of
 from kvstore.mvcc.slices import in_thread
 
 PIECE_BYTES: Final = 128 << 10  # a body is sent in pieces, because what the HTTP server buffers cannot be freed
-_COPIES: Final = 6  # the parsed message, base64 strings, the JSON text and its bytes
-_ITEM_BYTES: Final = 1024  # the dictionary and the strings of one key or event
-_UNRESERVED_FRACTION: Final = 8  # conversions run one at a time, so up to 1/8 of the budget needs no reservation
+_COPIES: Final = 6  # memory per byte of a response, for the parsed message, base64 strings, JSON text and its bytes
+_ITEM_BYTES: Final = 1024  # memory for the dictionary and the strings of one key or event
+# A conversion that needs at most 1/8 of the budget reserves no memory, since conversions run one at a time.
+_UNRESERVED_FRACTION: Final = 8
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
@@ -37,7 +38,7 @@ class Converter:
             return json_of(kind.FromString(encoded), envelope)
         memory = Reservation(self._budget)
         try:
-            if not envelope:  # a stream has already reserved its message, until the next one is requested
+            if not envelope:  # a stream's message (it has an envelope) stays reserved until the next is requested
                 memory.add(len(encoded))
             async with self._turn:
                 message, items = await in_thread(partial(_parsed, kind, encoded))
@@ -68,7 +69,7 @@ def _count_items(message: Message) -> int:
 
 
 async def send_counted(budget: ResponseBudget, send: Send, message: dict[str, Any]) -> None:
-    """Send an ASGI message, and count it as a backlog while the client keeps it waiting. Raises Dropped."""
+    """Send an ASGI message, whose size counts against the budget until the client has read it. Raises Dropped."""
     body = message.get("body", b"")
     size = len(body or message.get("text", ""))
     if size <= SMALL_BYTES:
@@ -111,7 +112,7 @@ async def next_chunk(
             try:
                 upload.hold(held_bytes)
                 chunk = await anext(chunks, None)
-                if upload.size:  # a chunk may arrive between the drop and the timeout
+                if upload.size:  # 0 if the budget has dropped the upload and a chunk arrived before the timeout fired
                     return chunk
             finally:
                 upload.close()

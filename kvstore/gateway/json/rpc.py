@@ -33,12 +33,13 @@ Scope = MutableMapping[str, Any]
 Receive = Any
 Send = Any
 
-BODY_FACTOR: Final = 2  # JSON is a third longer than the message, or more with escapes and spaces
+# A body may be this many times the message limit. Base64 adds a third, and escapes and spaces add more.
+BODY_FACTOR: Final = 2
 TIMEOUT_UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 TIMEOUT_DIGITS: Final = 8
 METADATA_PREFIX: Final = "grpc-metadata-"
 TRACE_HEADERS: Final = ("traceparent", "tracestate")  # W3C Trace Context; gRPC metadata has the same names
-ACCEPT: Final = "grpcgateway-accept"  # metadata that tells etcd that a call came through its gateway
+ACCEPT: Final = "grpcgateway-accept"  # the metadata by which etcd recognises a call from its JSON gateway
 
 HTTP_STATUS: Final = {
     Code.OK: 200,
@@ -84,7 +85,7 @@ class Gateway:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             await self._serve(scope, receive, partial(send_counted, self._budget, send))
-        except Dropped as error:  # the server closes a connection whose response is incomplete
+        except Dropped as error:  # the response stays incomplete, so the HTTP server closes the connection
             _free_frames(error)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -133,7 +134,7 @@ class Gateway:
             await send({"type": "http.response.start", "status": status, "headers": [JSON, *more]})
         await send({"type": "http.response.body", "body": last})
 
-    # For POST and WebSocket
+    # RPC calls that POST and WebSocket share.
 
     async def call_unary(self, route: Route, document: bytes, origin: Origin) -> bytes:
         """Call a unary RPC and return its response as JSON. Raises KvError."""
@@ -238,7 +239,7 @@ class _Body:
         return b"".join(parts)
 
     async def disconnect(self) -> None:
-        """Wait until the client disconnects. This starts to receive only after the body has been read."""
+        """Wait until the client disconnects. To leave the body alone, this receives nothing until it has been read."""
         await self._at_end.wait()
         while not self._is_gone and (await self._receive())["type"] != "http.disconnect":
             pass
@@ -338,7 +339,7 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
         metadata["authorization"] = metadata["token"] = token
     metadata[ACCEPT] = headers.get("accept", "")
     metadata |= {name: headers[name] for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY) if name in headers}
-    if metadata.get(IDEMPOTENCY_KEY) == "":  # an empty key would be ignored, so each retry would be applied again
+    if metadata.get(IDEMPOTENCY_KEY) == "":  # refused, because ignoring an empty key would apply each retry again
         raise BAD_KEY.fresh()
     client = scope.get("client")
     timeout = headers.get("grpc-timeout")
@@ -373,7 +374,7 @@ def stream_error_document(error: KvError) -> bytes:
 
 
 def _json(value: Mapping[str, Any]) -> bytes:
-    # An error may quote the request, in which JSON allows half of a surrogate pair.
+    # An error may quote a request with a lone surrogate, which JSON allows but UTF-8 cannot encode.
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")
 
 

@@ -77,7 +77,7 @@ class Metrics(Collector):
         return with_short_counters(generate_latest(self._registry))
 
     def describe(self) -> Iterable[Metric]:
-        return []  # called at registration, when there may be no state yet
+        return []  # Prometheus calls this at registration, when the member may have no state to collect yet
 
     def collect(self) -> Iterable[Metric]:
         yield from self._raft()
@@ -120,7 +120,7 @@ class Metrics(Collector):
         )
 
     def _idempotency(self) -> Iterable[Metric]:
-        """Every member applies every request, so these values should not be summed over members."""
+        """Yield the metrics of idempotency keys. Do not sum them over members, since each applies every request."""
         receipts, stored_bytes = self._server.receipts, self._server.store.receipt_bytes
         yield gauge("kvstore_idempotency_bytes", "Size of the remembered idempotency keys and responses.", stored_bytes)
         yield counter(
@@ -198,7 +198,7 @@ class Metrics(Collector):
 
     def _sizes(self) -> Iterable[Metric]:
         server, store = self._server, self._server.store
-        # Freed space is reused immediately, so both sizes are always the same.
+        # Freed space is reused immediately, so etcd's two sizes (total and in use) are always equal here.
         for name in ("size", "size_in_use"):
             yield gauge(
                 f"etcd_mvcc_db_total_{name}_in_bytes",
@@ -419,7 +419,7 @@ class Metrics(Collector):
         )
 
     def _process(self) -> Iterable[Metric]:
-        with contextlib.suppress(OSError):  # on a system without /proc
+        with contextlib.suppress(OSError):  # some systems have no /proc
             yield gauge("os_fd_used", "The number of used file descriptors.", len(os.listdir("/proc/self/fd")))
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         yield gauge("os_fd_limit", "The file descriptor limit.", limit)
@@ -509,7 +509,7 @@ def _word(value: bool) -> str:
 
 
 def _valid_until(config: ServerConfig) -> dict[tuple[str], float]:
-    """Return a Unix time for each file: when the member's certificate expires, or the last one in a CA file.
+    """Return the Unix time at which each certificate file expires. For a CA file, this is the latest expiry in it.
 
     An unreadable file is omitted, because the member keeps using the certificates that it loaded earlier.
     """
@@ -524,7 +524,7 @@ def _valid_until(config: ServerConfig) -> dict[tuple[str], float]:
 
 
 def _expiry_times(path: Path) -> list[float]:
-    from cryptography import x509  # takes 8 MB, which only a member with certificates needs
+    from cryptography import x509  # imported late: it takes 8 MB, and only a member with certificates needs it
 
     try:
         certificates = x509.load_pem_x509_certificates(path.read_bytes())

@@ -36,7 +36,10 @@ def _filled(family: GaugeMetricFamily | CounterMetricFamily, samples: Mapping[La
 
 
 def short_counter(name: str, text: str, value: float) -> Metric:
-    """Build a counter without the suffix _total. The library would add it, so `with_short_counters` sets the type."""
+    """Build a counter whose name lacks the suffix _total.
+
+    prometheus_client would add the suffix to a counter. So the metric is untyped until `with_short_counters` fixes it.
+    """
     return short_counters(name, text, (), {(): value})
 
 
@@ -48,7 +51,7 @@ def short_counters(name: str, text: str, labels: Sequence[str], samples: Mapping
 
 
 def with_short_counters(text: bytes) -> bytes:
-    """Declare the untyped families in an exposition as counters."""
+    """Change the type of all untyped metrics in the text of /metrics to counter."""
     return text.replace(b" untyped\n", b" counter\n")
 
 

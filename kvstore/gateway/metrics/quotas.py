@@ -32,7 +32,7 @@ def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
 
 def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
     usage = quotas.usage()
-    # A series that begins at 0 lets `rate` see the first refusals.
+    # Each user's series starts at 0, so that Prometheus's rate() sees the first refusals.
     unrefused = {"" if quota.user == EVERYONE else quota.user: 0 for quota in usage}
     limits: dict[tuple[str, str], float] = {}
     for quota in usage:

@@ -77,7 +77,7 @@ def _clients(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
         ("sent", "The total number of bytes sent to grpc clients.", counts.sent_bytes()),
     ):
         yield counter(f"etcd_network_client_grpc_{name}_bytes_total", text, value)
-    # etcd counts these inside the server; here they are the requests that this member has served.
+    # etcd counts ranges inside its store. Here the count is of the Range requests that this member has served.
     for prefix in ("etcd", "etcd_debugging"):
         yield counter(
             f"{prefix}_mvcc_range_total", "Total number of ranges seen by this member.", _succeeded(served, "KV/Range")

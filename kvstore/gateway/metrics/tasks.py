@@ -11,7 +11,7 @@ from kvstore.state.tasks.timer_rows import SECOND
 
 
 def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
-    """Yield the queue metrics. The gauges are replicated state; a counter covers what this member has applied."""
+    """Yield the queue metrics. Gauges show replicated state, and counters count what this member has applied."""
     queues = ledger.queues
     tasks: dict[tuple[str, str], float] = {}
     for name, queue in queues.items():

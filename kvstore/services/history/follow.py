@@ -36,8 +36,8 @@ async def follow(hub: WatchHub, request: FollowRequest) -> AsyncGenerator[Follow
 async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
     """Yield the spans of revisions in which a range may have changed, from revision `first` on, until cancelled.
 
-    The first span covers all existing revisions. An empty span means that nothing has changed up to its end. Raises
-    KvError for an empty range.
+    The first span covers all existing revisions. An empty span (first > last) means that nothing has changed up to its
+    last revision. Raises KvError if the key range is empty.
     """
     done = max(first - 1, 0)  # the last revision that a yielded span has covered
     while True:
@@ -67,14 +67,17 @@ async def _changes(
         async for changes in lists:
             if waiting.changes:
                 yield waiting
-            # The next list may have more changes of this list's last revision.
+            # Report progress only up to the previous revision: the next list may have more changes of the last one.
             waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1)
     waiting.revision = last
     yield waiting
 
 
 async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
-    """Yield spans from a watch until it is compacted or needs too much memory. The caller then reads the history."""
+    """Yield the spans that a watch reports, until the watch is cancelled by a compaction or for lack of memory.
+
+    The caller then catches up from the history.
+    """
     done = first - 1
     mailbox = Mailbox(hub.store.responses)
     stream = hub.open_stream(mailbox)
@@ -94,10 +97,10 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
                 return
             revisions = [message.events[at].kv.mod_revision for at in (0, -1)] if message.events else []
             progress = 0 if revisions or message.created else message.header.revision
-            del message  # the message holds values, and thousands of readers may be waiting here
+            del message  # free the values, since thousands of readers may be paused at the yields below
             if revisions and revisions[-1] > done:
-                # Cover all existing revisions, or a reader that is slower than the writers would fall ever further
-                # behind.
+                # Extend the span to the current revision. A reader that is slower than the writers would otherwise fall
+                # ever further behind.
                 begin, done = max(revisions[0], done + 1), hub.store.current_revision
                 yield begin, done
             elif progress:
@@ -110,7 +113,9 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
 
 @final
 class Mailbox:
-    """A WatchSink for one reader. If the memory budget drops its messages, the reader finds its watch cancelled."""
+    """Queues the watch messages of one reader (a WatchSink). If the memory budget drops them, the watch is
+    cancelled.
+    """
 
     def __init__(self, budget: ResponseBudget) -> None:
         self._messages: asyncio.Queue[bytes] = asyncio.Queue()

@@ -1,7 +1,7 @@
 """kvstore.v1.History: past changes and past states, including those before the compact revision.
 
-No response holds a view for the lifetime of its stream, since a slow client would pin it. None needs to, because an
-event changes only when its value is erased.
+No stream keeps a view of the store open while it runs, since a slow client would pin that view. A view is not needed
+for consistency, because a past event changes only when its value is erased.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 HEARTBEAT_SECONDS: Final = 1.0  # the longest time between two responses of a stream
 DIGEST_SLOTS: Final = (16, 32)  # concurrent digests: per client, and in total
-ERASURES_MAX: Final = 100  # in one response
+ERASURES_MAX: Final = 100  # the most erasures in one response
 ERASE_KEY_BYTES_MAX: Final = 4096  # bounded, because the record of an erasure is kept for ever
 
 
@@ -155,7 +155,7 @@ class HistoryService(HistoryServicer):
         if not 0 < request.from_revision <= request.to_revision:
             raise _bad(f"there are no revisions from {request.from_revision} to {request.to_revision}")
         if server.leader_id or request.to_revision > store.current_revision:
-            await server.linearizable()  # the other members may have applied more revisions, or an erasure
+            await server.linearizable()  # catch up, since other members may have applied more revisions or an erasure
         if request.to_revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
         with self._digests.take(client_of(server.auth, ContextCaller(context))):
@@ -234,7 +234,10 @@ def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revisi
 
 
 async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
-    """Yield up to `limit` items (0: all) in lists, each with whether items were cut off. Empty lists are heartbeats."""
+    """Yield lists of up to `limit` items in total (0: no limit), each with whether the limit has cut off items.
+
+    An empty list is a heartbeat.
+    """
     left = limit
     async with aclosing(with_heartbeats(lists)) as found:
         async for items in found:

@@ -17,13 +17,14 @@ from raft.varint import varint
 
 @final
 class AttemptEncoder:
-    """Share one encoder among attempts that are sent together, since their messages share history records."""
+    """Encodes attempts. Use one encoder for attempts that are sent together, since it caches their history records."""
 
     def __init__(self, store: MvccStore, tasks: Tasks) -> None:
         self._store = store
         self._tasks = tasks
         self._records: Records | None = None
-        self._about: dict[tuple[int, int, int, str, str, int], bytes] = {}  # encoded Changes without their events
+        # A cache of encoded Change messages, without their `event` field.
+        self._about: dict[tuple[int, int, int, str, str, int], bytes] = {}
 
     def encode(self, delivery: Delivery) -> bytes:
         """Return an encoded item of TaskWorkResponse.attempts."""

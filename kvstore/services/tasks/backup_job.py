@@ -1,7 +1,7 @@
 """The built-in job `backup`: writes a complete backup to --backup-dir, copies it to --backup-url, and prunes both.
 
-A failed job deletes no finished backup, and adds no backup that would displace a good one later. If only the copy has
-failed, the local file stays under another name, and such files are pruned separately.
+A failed job deletes no finished backup, and leaves no file that would later displace a good backup. If only the copy to
+--backup-url has failed, the local file keeps the name prefix UNCOPIED, and such files are pruned separately.
 """
 
 import asyncio
@@ -32,7 +32,9 @@ from kvstore.server.server import KvServer
 log = structlog.get_logger(__name__)
 
 BACKUPS_KEPT: Final = 7
-TRIAL_PREFIX: Final = "snapshot-file-trial"  # a member removes such folders at startup, and an erasure waits for them
+# The name prefix of a trial restore's folder. A member removes such folders at startup, and an erasure waits until they
+# are gone.
+TRIAL_PREFIX: Final = "snapshot-file-trial"
 
 
 @final
@@ -71,9 +73,9 @@ class BackupJob:
         return made
 
     async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
-        """Write the backup under the name that it keeps until it has been copied."""
+        """Write the backup with the name prefix UNCOPIED, which is removed once the file has been copied."""
         server = self._server
-        # The name is fixed, so that each job removes what a killed job has left.
+        # The staging folder has a fixed name, so that each job removes the files that a killed job has left.
         staging = folder / f".unfinished-{server.member_id:x}"
         clear = partial(shutil.rmtree, staging, ignore_errors=True)
         await in_daemon_thread(clear)
@@ -84,7 +86,8 @@ class BackupJob:
                 await in_daemon_thread(partial(disk.check_room, folder, header.store_bytes))
                 await in_daemon_thread(partial(Bucket(staging).put, name, checkpoint.encoded(key)))
             if try_restore:
-                # The trial writes plaintext, so with a key it runs in the data directory, which has the same values.
+                # A trial restore writes plaintext. For an encrypted backup it therefore runs in the data directory,
+                # which holds the same values in plaintext anyway.
                 await _try_restore(
                     staging / name, server.config.backup_key_file, server.config.data_dir if key else staging
                 )
@@ -96,7 +99,7 @@ class BackupJob:
 
 
 def _refuse_if_encrypted(bucket: Bucket, timeline: str) -> None:
-    """Keep a member that lacks the key from adding plaintext to the encrypted backups of the others."""
+    """Raise BackupError if the newest backups are encrypted, so that a member without the key adds no plaintext."""
     with suppress(Forbidden):  # with write-only credentials, a member cannot check this
         newest = [(bucket, name) for name, _ in job_files(bucket)[-1:]]
         if timeline:
@@ -112,7 +115,7 @@ def _move(source: Path, target: Path) -> None:
 
 
 async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:
-    """Delete old backups. A failure becomes a warning in the job's result, since a retry would write another backup."""
+    """Delete old backups. A failure is only a warning in the result, because a retried job would add another backup."""
     try:
         if keep:
             await in_daemon_thread(partial(prune_files, bucket, newest, keep, has_failed=has_failed))
@@ -125,7 +128,7 @@ async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool)
 async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None:
     """Restore a backup and read all its rows, in a subfolder of `scratch`. Raises RuntimeError.
 
-    This runs the commands that an operator would use, so it does not slow down the member's event loop.
+    This runs an operator's commands in subprocesses, so it does not slow down the member's event loop.
     """
     key = [f"--key-file={key_file}"] if key_file else []
     await _run_trial(

@@ -38,13 +38,13 @@ from kvstore.state.tasks.submission import unknown_tasks
 
 DEFAULT_QUEUE: Final = "default"
 NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id and a unique key
-ANY_ID_BYTES_MAX: Final = 256  # for references to tasks, since the ids that the cluster generates are longer
+ANY_ID_BYTES_MAX: Final = 256  # for ids of existing tasks, which are longer if the cluster generated them
 FUNCTION_BYTES_MAX: Final = 1024  # for Task.name
 GROUP_MAX: Final = 100_000  # tasks in one group
-SCHEDULE_NAME_BYTES_MAX: Final = 100  # shorter, because the ids of a schedule's tasks also contain a time
-QUEUES_MAX: Final = 64  # per worker
+SCHEDULE_NAME_BYTES_MAX: Final = 100  # below NAME_BYTES_MAX, since its tasks' ids are the name plus a time
+QUEUES_MAX: Final = 64  # queues that one worker may serve
 CAPACITY_MAX: Final = 1000  # tasks that one worker holds at a time
-RATE_MIN: Final = 0.001  # starts per second
+RATE_MIN: Final = 0.001  # the lowest rate limit of a queue, in task starts per second
 RATE_MAX: Final = 1_000_000
 FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
 
@@ -77,7 +77,9 @@ def check_id(id_: str) -> None:
 
 
 def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
-    """Make the checks that apply lacks at lower feature levels, on this member's state. Raises KvError."""
+    """Check a command against this member's state, where apply omits checks at a lower feature level. Raises
+    KvError.
+    """
     if store.feature_level < schema.LEVEL_TRANSACTIONS and (field := _newest_field(command)):
         raise KvError(
             Code.FAILED_PRECONDITION,
@@ -108,7 +110,10 @@ def _newest_field(command: TaskCommand) -> str:
 
 
 def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
-    """Refuse new tasks after a known first id. Below LEVEL_DELIVERY, apply would drop them as part of a retry."""
+    """Refuse a batch whose first task exists already but which also has new tasks.
+
+    Below LEVEL_DELIVERY, apply would take the batch for a repeated request and drop the new tasks.
+    """
     is_repeated = len(tasks) > 1 and queue_of(rows, tasks[0].id) == tasks[0].queue
     new = unknown_tasks(lambda task: queue_of(rows, task.id) is not None, tasks) if is_repeated else []
     if any(not task.unique_key for task in new):
@@ -275,6 +280,6 @@ def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:
 
 
 def txns_of(request: Any) -> list[AnyTxn]:
-    """Return the transactions that change keys together with the tasks."""
+    """Return the transactions on keys that a task request carries."""
     is_batch = isinstance(request, TaskCompleteManyRequest) and not request.is_ack
     return [txn for txn in map(txn_of, request.attempts if is_batch else [request]) if txn is not None]

@@ -1,7 +1,8 @@
-"""Pagination cursors for task lists that do not reveal the IDs of tasks which the caller may not see.
+"""Pagination cursors for task lists. A cursor never reveals the ID of a task that the caller may not see.
 
-Such a cursor holds the last ID that the caller may know, and a random handle under which this member remembers the real
-position. The separator sorts before every character of an ID, so any other member continues right after the known ID.
+A cursor holds the last ID that the caller may know, and a random handle under which this member remembers the real
+position. Any other member does not know the handle, and continues right after the ID. That works because the separator
+before the handle sorts before every character of an ID.
 """
 
 import secrets
@@ -14,7 +15,7 @@ _SEPARATOR: Final = "\x01"
 @final
 class Cursors:
     def __init__(self) -> None:
-        self._positions: dict[str, str] = {}  # by handle, the oldest first
+        self._positions: dict[str, str] = {}  # the real positions, keyed by handle, oldest first
 
     def make(self, seen: str, position: str) -> str:
         """Return the cursor for `position`. `seen` is the last id up to that position that the caller may know."""

@@ -59,13 +59,14 @@ from kvstore.state.tasks.timer_rows import MILLISECOND
 from raft.varint import varint
 
 WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
-LISTED_MAX: Final = 1000  # tasks on a page
+LISTED_MAX: Final = 1000  # the most tasks in one List response
 PAGE_TASKS: Final = 100  # tasks that are read in one step
-LOOKED_MAX: Final = 20_000  # tasks that one List request examines
+LOOKED_MAX: Final = 20_000  # the most tasks that one List request examines
 WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again
 TICK_SECONDS: Final = 0.5
 
-# The field tag of each command in a TaskCommand, by name. Building that message would copy the request twice.
+# The protobuf tag of each field of TaskCommand, by name. The message is encoded by hand, because building it with
+# protobuf would copy the request twice.
 _TAGS: Final = {one.name: varint(one.number << 3 | 2) for one in pb.TaskCommand.DESCRIPTOR.fields}
 _ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
@@ -171,7 +172,8 @@ class TaskService:
             raw = field(_TAGS[name], request.SerializeToString())
             tag = idempotency_tag_of(call, name.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, tag)]
-        # The commands cannot share one idempotency tag, but their fencing tokens make them safe to repeat.
+        # Each attempt is a separate command, and they cannot share one idempotency tag. They need none, because their
+        # fencing tokens make them safe to repeat.
         arm, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
         return [
             Proposal(
@@ -201,7 +203,7 @@ class TaskService:
         rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
     def _may_list_all(self, call: Call) -> Identity:
-        """Check that the caller may see all queues but those of subscriptions and jobs. Raises KvError."""
+        """Check that the caller may see all queues, apart from those of subscriptions and jobs. Raises KvError."""
         who = self.identify(call)
         check(self._server.store.auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)))
         return who
@@ -237,7 +239,8 @@ class TaskService:
         wanted = min(request.limit or 100, LISTED_MAX)
         found: list[pb.TaskStatus] = []
         seen, after = self._cursors.read(request.after)
-        # With another member's cursor, a page must pass all hidden tasks, or the client might never advance.
+        # `after` is None if another member made the cursor. The page must then not end among tasks that are hidden from
+        # the caller, or a client that keeps changing members might never get past them.
         may_end_hidden = after is not None
         after, looked, size = after or seen, 0, 0
         budget, is_full, auth = store.budget(), False, store.auth
@@ -256,12 +259,13 @@ class TaskService:
                 is_full = len(found) == wanted or size >= PAGE_BYTES or has_looked
                 if is_full:
                     break
-            # The next page is read before the pause, so that a short list shows one consistent state.
+            # The next page is read before yielding to the event loop, so that a short list shows one consistent state.
             page = following(after, 1 if is_full else PAGE_TASKS)
             if page and not is_full:
                 await budget.pause_if_spent()
             if store.auth is not auth:
-                raise AUTH_OLD_REVISION.fresh()  # the tasks found so far may be forbidden by now; clients retry
+                # Permissions have changed and may forbid the tasks found; clients retry.
+                raise AUTH_OLD_REVISION.fresh()
         cursor = self._cursors.make(seen, after) if page else seen
         self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=cursor))
 
@@ -309,7 +313,10 @@ class TaskService:
                     self._respond_to(self._waiting.pop(id_), read_status(self._server.store, id_))
 
     def _respond_to(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
-        """Respond to waiting calls. Permissions are checked again, since they or the id's task may have changed."""
+        """Respond to calls that wait for a task.
+
+        Permissions are checked again, because they may have changed, or the id may belong to another task by now.
+        """
         if status is None:
             _refuse([one.call for one in waiters], NO_TASK)
             return
@@ -324,8 +331,9 @@ class TaskService:
                 call.reply(response)
 
     def _swapped(self) -> None:
-        """Respond to the calls whose tasks have finished in a snapshot that replaced the state, which sends
-        no events.
+        """After a snapshot has replaced the state, respond to the calls whose tasks have finished in it.
+
+        Installing a snapshot produces no task events.
         """
         for id_ in list(self._waiting):
             status = read_status(self._server.store, id_)

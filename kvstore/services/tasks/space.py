@@ -1,8 +1,8 @@
-"""Admits task requests against the quota.
+"""Admits task requests against the storage quota.
 
-Whatever adds work is refused when the store is full: new tasks, follow-up tasks, writes and larger schedules. A result
-counts once it is stored but is never refused, so that workers can drain a full cluster. Nor is a repeated completion
-refused, since it adds nothing.
+When the store is full, everything that adds work is refused: new tasks, follow-up tasks, writes and larger schedules. A
+task's result is never refused, so that workers can empty the queues of a full cluster, but it counts towards the quota
+once it is stored. A repeated completion is not refused either, since it adds nothing.
 """
 
 from collections.abc import Callable
@@ -31,8 +31,9 @@ def admit(
     def cost(request: Any) -> int:
         return sum([_cost(server, command) for command in commands(request)])
 
-    # Apply knows only `task_cost`, so the alarm is obeyed here too. A call with an idempotency key may be a repeat, so
-    # it is left to apply if apply would refuse it otherwise.
+    # During a NOSPACE alarm, apply refuses only commands that have a `task_cost`, so costs are checked here too. A call
+    # with an idempotency key may repeat a write that has succeeded. If all its commands have a `task_cost`, it is
+    # passed on: apply either recognises the repeat or refuses the call.
     if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
         free = []
         for call, request in calls:
@@ -54,6 +55,9 @@ def _cost(server: KvServer, command: TaskCommand) -> int:
 
 
 def _growth(server: KvServer, wanted: TaskSchedule) -> int:
-    """Return how much a schedule grows. Setting it again at a start, or pausing it, must work in a full store."""
+    """Return the bytes by which a schedule grows.
+
+    Only growth counts, so that a program can set the same schedule at startup, or pause it, even in a full store.
+    """
     stored = read_schedule(TaskRows(server.store), wanted.name)
     return wanted.ByteSize() if stored is None else max(0, wanted.task.ByteSize() - stored.task.ByteSize())

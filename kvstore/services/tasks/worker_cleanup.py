@@ -34,19 +34,20 @@ class WorkerCleanup:
         self._checked: AuthTable | None = None  # the users and roles against which the leader last checked all workers
 
     def closed(self, worker: int, stream: int) -> None:
-        """Assign nothing more to the worker. Unless it reconnects soon, its attempts are lost."""
+        """Stop assigning tasks to a worker whose stream has closed. Its attempts are lost unless it reconnects soon."""
         later = partial(asyncio.get_running_loop().call_later, GONE_SECONDS, self._gone, worker, stream)
         self._propose_for_stream(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), later)
 
     def denied(self, worker: int, stream: int) -> None:
-        """Assign nothing more to the worker, and release its tasks without counting their attempts."""
+        """Stop assigning tasks to a worker that has lost access, and release its tasks without using up retries."""
         self._propose_for_stream(
             pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), partial(self._release, worker, stream)
         )
 
     def check_all(self) -> None:
-        """On the leader, deny workers that have lost access. A worker's own member does so sooner, unless it
-        is down.
+        """On the leader, call `denied` for each worker that has lost access.
+
+        The member that the worker is connected to does this sooner, but that member may be down.
         """
         table, ledger = self._server.store.auth, self._server.tasks.ledger
         before, self._checked = self._checked, table if self._server.leads else None
@@ -86,7 +87,10 @@ class WorkerCleanup:
         )
 
     def _repeat(self, command: pb.TaskCommand, is_needed: Callable[[], bool], then: Callable[[], object]) -> None:
-        """Propose a command until it is applied, or a worker that renews its lease would keep its tasks for ever."""
+        """Propose a command again and again until it is applied.
+
+        If the command were lost, a worker that still renews its lease would keep its tasks for ever.
+        """
 
         def done(result: Result) -> None:
             if not isinstance(result, KvError):

@@ -36,7 +36,7 @@ from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
 
 PROGRESS_LENGTH_MAX: Final = 128
-MESSAGE_BYTES: Final = 1 << 20  # a response is full at this size, and no more are sent while this much is unread
+MESSAGE_BYTES: Final = 1 << 20  # a response is full at this size; sending pauses while this much is unread
 QUEUED_BYTES_MAX: Final = 16 << 20  # a stream with more unread bytes is closed
 PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are written to the log
 
@@ -45,7 +45,7 @@ PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are writt
 class Workers:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._streams: dict[int, WorkerStream] = {}  # by lease; the newest stream of each
+        self._streams: dict[int, WorkerStream] = {}  # each worker's newest stream, keyed by its lease id
         self.cleanup = WorkerCleanup(server)
         server.auth.on_change.append(self._check_again)
         server.tasks.on_assigned.append(self._on_assigned)
@@ -110,17 +110,18 @@ class WorkerStream:
         self._worker = 0
         self._is_proposed = False  # whether the stream's registration may be in the log
         self._is_dropped = False  # whether sending has stopped and the cleanup has begun
-        self._unsent: deque[int] = deque()  # tokens of attempts that wait until the worker has read the earlier ones
+        # The fencing tokens of attempts that are held back until the worker has read the earlier attempts.
+        self._unsent: deque[int] = deque()
         self._is_leaving = False
-        self._is_told = False  # whether the worker has been sent the tasks that it already holds
-        self._beats: dict[int, float] = {}  # by token: the time of the last heartbeat
-        self._progress: dict[int, str] = {}  # by token: progress that is not in the log yet
+        self._is_told = False  # whether the registration is confirmed and the worker was sent its current tasks
+        self._beats: dict[int, float] = {}  # the time of each attempt's last heartbeat, by fencing token
+        self._progress: dict[int, str] = {}  # progress reports that are not in the log yet, by fencing token
         self._progress_at = 0.0
-        self._proposing: set[int] = set()  # tokens of attempts whose start or stall is being proposed
+        self._proposing: set[int] = set()  # fencing tokens of attempts whose start or stall is being proposed
         self._groups: set[str] = set()  # the worker's queues that had a subscription at the last check
-        self._is_paused: bool | None = None  # what the worker was last told about its ordered subscription
+        self._is_paused: bool | None = None  # whether the worker was last told that its ordered subscription is paused
         self._wanted = pb.TaskWorkRequest()  # the worker's last registration
-        self._is_limited = False  # whether one of the worker's queues had a limit at that registration
+        self._is_limited = False  # whether a queue had a rate or concurrency limit at the last registration
 
     # From the worker
 
@@ -141,7 +142,7 @@ class WorkerStream:
                 self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
 
     def _start(self, tokens: list[int]) -> None:
-        """Store the start of attempts, and then confirm it. A worker repeats the request if it gets no response."""
+        """Record in the log that attempts start, and then confirm that. A worker that gets no response retries."""
 
         def confirm(_: Result | None = None) -> None:
             self._proposing.difference_update(proposed)
@@ -179,9 +180,9 @@ class WorkerStream:
         self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
 
     def _cancel_ended(self, tokens: list[int]) -> None:
-        """Send cancellations for attempts that have ended, which the worker may have missed while disconnected."""
+        """Cancel those of the attempts that have ended. The worker may have missed their end while disconnected."""
         holder = self._workers.cleanup.holder(self._worker, self._number)
-        # A replaced stream does not know which attempts are held
+        # `holder` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
         if holder is not None and self._is_told and not self._is_dropped:
             self.cancel([token for token in tokens if token not in holder.held])
 
@@ -205,8 +206,9 @@ class WorkerStream:
         self._server.features.when_enabled(TASKS, lambda: self._propose_registration(request), self._registered)
 
     def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
-        """Whether a queue limits its rate or concurrency. Prefetched tasks would start in bursts or use up
-        the limit.
+        """Whether one of the worker's queues limits its rate or concurrency.
+
+        Such a worker must not prefetch, because prefetched tasks would start in bursts or use up the limit.
         """
         ledger = self._server.tasks.ledger
         names = request.queues or (ledger.workers[self._worker].queues if self._worker in ledger.workers else ())
@@ -262,7 +264,7 @@ class WorkerStream:
         try:
             who = self._login.identity()
         except KvError:
-            # A worker that logs in again keeps its tasks, unless its user is gone.
+            # The login is no longer valid. The worker may log in again and keep its tasks, unless its user was deleted.
             self._close(LOGGED_OUT, is_denied=bool(self._login.user) and self._login.user not in table.users)
             return
         holder = self._workers.cleanup.holder(self._worker, self._number)
@@ -272,7 +274,7 @@ class WorkerStream:
     def _may_have(self, who: Identity, delivery: Delivery) -> bool:
         store = self._server.store
         if refuse_work_guarded(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
-            return False  # the subscription covers more keys now, so apply would refuse this user's completion
+            return False  # the subscription has gained keys, and apply would refuse this user's completion
         return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
 
     # To the worker
@@ -281,11 +283,11 @@ class WorkerStream:
         self._unsent.extend([delivery.number for delivery in deliveries])
         if len(self._unsent) > 2 * CAPACITY_MAX:  # the worker is not reading, and most of these attempts have ended
             self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
-        self._report_deleted_groups()  # a group may deliver and be deleted between two ticks
+        self._report_deleted_groups()  # a consumer group may deliver messages and be deleted between two ticks
         self._send_unsent(encoder)
 
     def _send_unsent(self, encoder: AttemptEncoder | None = None) -> None:
-        """Send at most one response. If attempts remain, that response was full, so `drained` will be called."""
+        """Send at most one response. If attempts remain, the stream is full, and `drained` will send more later."""
         if self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
             self._send_some(encoder or AttemptEncoder(self._server.store, self._server.tasks))
         if self._is_leaving and not self._unsent:
@@ -323,8 +325,9 @@ class WorkerStream:
         self._send(pb.TaskWorkResponse(cancelled=tokens))
 
     def _report_deleted_groups(self) -> None:
-        """Report deleted subscriptions in a response. Older clients would take a NOT_FOUND error for an
-        expired lease.
+        """Tell the worker if one of its subscriptions was deleted.
+
+        This is a response and not a NOT_FOUND error, which older clients would mistake for an expired lease.
         """
         holder, sources = self._workers.cleanup.holder(self._worker, self._number), self._server.tasks.ledger.sources
         if not (sources or self._groups):
@@ -334,7 +337,7 @@ class WorkerStream:
             self._send(pb.TaskWorkResponse(is_deleted=True))
 
     def _report_pause(self) -> None:
-        """Report a pause to an ordered subscriber. It reads the history itself, so the cluster cannot pause it."""
+        """Tell an ordered subscriber whether it is paused. It reads the history itself, so it must stop by itself."""
         ledger = self._server.tasks.ledger
         for name in self._groups:
             if ledger.sources[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:
@@ -351,7 +354,7 @@ class WorkerStream:
 
     def tick(self, now: float) -> None:
         """Fail the attempts whose heartbeats have timed out, and propose the progress of the other attempts."""
-        self.check_again()  # a subscription may have other keys by now
+        self.check_again()  # a subscription's key range may have changed, and with it the permissions needed
         if self._workers.cleanup.holder(self._worker, self._number) is None:
             self._close(None)  # the worker's lease has expired, or the worker has connected to another member
         if self._is_dropped:
@@ -398,7 +401,7 @@ class WorkerStream:
         self._drop(is_denied=False)
 
     def _close(self, error: KvError | None, *, is_denied: bool = False) -> None:
-        """Close the stream and clean up at once, since the client may never read the stream's end."""
+        """Close the stream. Clean up at once, because the client may never read far enough to see the close."""
         self._drop(is_denied=is_denied)
         self.stream.close(error)
 

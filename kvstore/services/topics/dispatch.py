@@ -1,7 +1,8 @@
 """Dispatch for consumer groups: the leader follows the changes of their keys and proposes them as tasks.
 
-At most `WINDOW` changes of a subscription are in its queue, so its backlog costs nothing. If two members believe that
-they lead, or a response was lost, apply accepts one batch (TasksFeed) from each offset and refuses the others.
+At most `WINDOW` changes of a subscription are in its queue (the *window*); the rest stay in the history at no extra
+cost. A batch (TasksFeed) may be proposed twice, if two members believe that they lead or a response was lost. Apply
+accepts only one batch from each offset.
 
 Messages with the same key are delivered one at a time, so a failing or slow key can fill the window while consumers are
 idle. Such a key is *deferred*: it gets an offset of its own, and its messages no longer count for the window.
@@ -10,7 +11,8 @@ idle. Such a key is *deferred*: it gets an offset of its own, and its messages n
                      ^ the offset of a       ^ the offset of the group, which skips a
 
 A deferred key gets its next batch when it has finished the previous one. It rejoins the group once it has caught up.
-If more keys are stuck than can be deferred, the window grows instead, by the messages that wait behind another one.
+If more keys are stuck than can be deferred, the window grows instead, by the number of messages that wait behind an
+earlier message of their key.
 """
 
 import asyncio
@@ -37,26 +39,27 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.topics.gaps import row_after
 from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
 
-WINDOW: Final = 1000  # messages in a group's queue; it is refilled when half of them have finished
+WINDOW: Final = 1000  # the most messages in a group's queue; it is refilled when half of them have finished
 FED_MAX: Final = 500  # messages in one log entry
-DEFERRED_MAX: Final = 64  # deferred keys per group; their offsets are written whenever the group's queue changes
+DEFERRED_MAX: Final = 64  # the most deferred keys per group; each change of its queue rewrites their offsets
 KEY_BYTES_MAX: Final = 1024  # a task stores at most this much of its message's key, which bounds a log entry
-PASSED_MAX: Final = 10_000  # the offset is moved after this many revisions without a wanted change
+PASSED_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
 READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
-CALM_POLLS: Final = 8  # polls that a stalled dispatcher skips after it found no key to defer
+CALM_POLLS: Final = 8  # polls that a stalled dispatcher skips after finding no key to defer
 
 Bounds = tuple[bytes, bytes | None]
 
 
 @final
 class Shared:
-    """What the dispatchers of one member have in common."""
+    """The state that the dispatchers of one member share."""
 
     def __init__(self, server: KvServer) -> None:
         self.server = server
         self.count = 0  # the number of running dispatchers
         self.full: dict[str, Dispatcher] = {}  # by queue: the dispatchers that wait for room in their windows
-        self.tails: dict[str, asyncio.Event] = {}  # by task id: set when this last message of a deferred key finishes
+        # For each deferred key, an event that is set when its last queued message finishes. Keyed by that task's id.
+        self.tails: dict[str, asyncio.Event] = {}
         self.reads = asyncio.Semaphore(READS_MAX)
 
 
@@ -74,12 +77,12 @@ class Dispatcher:
         self._bounds: Bounds = range_bounds(source.key, source.range_end)
         self._tasks = asyncio.TaskGroup()
         self._proposing = asyncio.Lock()  # the offsets and the deferred keys change only under this lock
-        self._shares: dict[bytes, int] = {}  # by deferred key: at least the number of its messages in the queue
+        self._shares: dict[bytes, int] = {}  # for each deferred key, an upper bound on its messages in the queue
         self._wake = asyncio.Event()
-        self._polled = 0  # the messages in the full queue at the last poll
-        self._drained = 0  # how much that number had fallen since the poll before
-        self._calm = 0  # polls to skip
-        self._overflow = 0  # how many messages may wait behind another one without counting for the window
+        self._polled = 0  # how many messages the full queue had at the last poll
+        self._drained = 0  # how many messages left the queue between the last two polls
+        self._calm = 0  # polls still to skip before looking for keys to defer again
+        self._overflow = 0  # how many messages that wait behind one of the same key do not count towards the window
 
     async def run(self) -> None:
         """Dispatch until an error occurs, which is raised in an ExceptionGroup."""
@@ -97,14 +100,17 @@ class Dispatcher:
             async for first, last in spans:
                 if first <= last:
                     await self._read(first, last)
-                if last - source.place.revision >= PASSED_MAX:  # the next leader need not read these revisions again
+                # Store the progress, so that the next leader need not read these revisions again.
+                if last - source.place.revision >= PASSED_MAX:
                     async with self._proposing:
                         await self._propose(_end_of(last))
 
     async def _read(self, first: int, last: int) -> None:
         """Propose the changes of these revisions that the subscription wants."""
-        begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)  # 0: whatever is known
-        is_urgent = self._shared.count <= READS_MAX  # an urgent read skips its pause, to be in time for the next entry
+        # From revision 1, start at row 0, which means at the oldest event that the history still has.
+        begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)
+        # An urgent read does not yield to the event loop first, so that its messages make it into the next log entry.
+        is_urgent = self._shared.count <= READS_MAX
         while begin < end:
             found, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
             is_urgent = False
@@ -123,10 +129,10 @@ class Dispatcher:
     async def _find(
         self, bounds: Bounds, after: Place, begin: bytes, end: bytes, *, is_urgent: bool = False
     ) -> tuple[list[Fed], bytes]:
-        """Return the wanted changes among the next events, and where to continue. No value is kept."""
+        """Read one batch of events. Return the wanted changes, without values, and the row to continue at."""
         async with self._shared.reads:
             if not is_urgent:
-                await asyncio.sleep(0)  # otherwise all subscriptions would read in one turn of the loop
+                await asyncio.sleep(0)  # yield, so that the subscriptions do not all read in one turn of the loop
             if after.revision:  # retention may have moved the offset, and pruned the revisions before it
                 begin = max(begin, row_after(after))
             async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
@@ -144,7 +150,7 @@ class Dispatcher:
     async def _propose(
         self, place: Place, changes: Sequence[Fed] = (), deferred: Sequence[DeferredKey] | None = None
     ) -> None:
-        """Propose changes and the group's new offset. Raises KvError, and the proposal may still be applied then."""
+        """Propose changes and the group's new offset. Raises KvError, even if the proposal may still be applied."""
         source = self._source
         self._check_unchanged()
         feed = TasksFeed(
@@ -160,7 +166,7 @@ class Dispatcher:
         self._expected = feed.id, self._expected[1], feed.deferrals + (deferred is not None)
 
     def _check_unchanged(self) -> None:
-        """Raise KvError after a seek, a gap, or a late proposal of an earlier dispatcher."""
+        """Raise KvError if a seek, a gap or an earlier dispatcher's late proposal has changed the subscription."""
         if self._expected != (self._source.id, self._source.gaps, self._source.deferrals):
             raise OFFSET_ADVANCED.fresh()
 
@@ -192,7 +198,7 @@ class Dispatcher:
                     if self._room() > 0:
                         return
         finally:
-            if self._shared.full.get(self._queue) is self:  # a restarted dispatcher may be waiting already
+            if self._shared.full.get(self._queue) is self:  # do not remove the entry of a newer dispatcher
                 del self._shared.full[self._queue]
 
     def wake_if_room(self) -> None:
@@ -211,7 +217,10 @@ class Dispatcher:
             self._wake.set()
 
     def _grow_if_stuck(self) -> None:
-        """Let other keys pass the stuck ones that could not be deferred. Doubling keeps the number of rounds small."""
+        """Widen the window, so that other keys get past the stuck keys that could not be deferred.
+
+        The allowance is doubled each time, so that few rounds are needed.
+        """
         if self._calm and self._drained < _busy_min() and self._room() < WINDOW // 2:
             self._overflow = 2 * self._behind()
             if self._room() > 0:
@@ -220,9 +229,9 @@ class Dispatcher:
     # Deferred keys
 
     async def _defer_busy_keys(self) -> None:
-        """Defer the keys that have more messages in the queue than the whole group finishes between two polls.
+        """Defer each key that has more messages in the queue than the whole group finishes between two polls.
 
-        Each deferred key reads the log once more, so this rule spares the groups that are fast.
+        Each deferred key costs one more pass over the history. The threshold saves fast groups that cost.
         """
         store, features = self._server.store, self._server.features
         await features.prefer_level()
@@ -255,7 +264,8 @@ class Dispatcher:
             if found:
                 bounds = _narrowed(self._bounds, found[0].key)
             async with self._proposing:
-                # The group's offset may have moved during the search; the lock now holds it still
+                # The group's offset may have advanced during the search, so search the rest. It cannot move while the
+                # lock is held.
                 if len(found) < FED_MAX:
                     found += (await self._find_of_key(order, bounds, reached))[0]
                 is_behind, found = len(found) >= FED_MAX, found[:FED_MAX]
@@ -279,7 +289,10 @@ class Dispatcher:
                     del self._shared.tails[tail]
 
     async def _find_of_key(self, order: bytes, bounds: Bounds, after: Place) -> tuple[list[Fed], Place]:
-        """Return a key's messages after `after`, and the group's offset. The search stops there or at FED_MAX."""
+        """Return a deferred key's messages after `after`, and the group's current offset.
+
+        The search stops at that offset, or once it has found FED_MAX messages.
+        """
         head = Place(revision=self._source.place.revision, sub=self._source.place.sub)
         found: list[Fed] = []
         begin, end = row_after(after), row_after(head)
@@ -298,7 +311,7 @@ def fed(ledger: Ledger, queue: str) -> int:
 
 
 def _busy_min() -> int:
-    """Return the fewest messages in the window for which a key is deferred."""
+    """Return how many messages a key must at least have in the queue to be deferred."""
     return max(WINDOW // DEFERRED_MAX, 2)
 
 
@@ -307,21 +320,22 @@ def _end_of(revision: int) -> Place:
 
 
 def _narrowed(bounds: Bounds, key: bytes) -> Bounds:
-    """Return a part of `bounds` that has all keys with the same ordering key as `key`, which may be truncated."""
+    """Narrow `bounds` to the keys with the same ordering key as `key`. If `key` may be truncated, keep `bounds`."""
     order = order_of(key)
     if len(key) == KEY_BYTES_MAX:
         return bounds
-    high = schema.after(order) if order.endswith(b"/") else order + b"\0"  # the events of a stream share its prefix
+    # The keys of an event stream all begin with its ordering key, which ends in a slash.
+    high = schema.after(order) if order.endswith(b"/") else order + b"\0"
     return max(bounds[0], order), high if bounds[1] is None else min(bounds[1], high)
 
 
 def _fed(queue: str, key: bytes) -> bytes:
-    """Return an encoded Fed without its offset."""
+    """Encode the Fed message that describes a change of this key, without the change's offset."""
     return Fed(key=key[:KEY_BYTES_MAX], order=order_digest(queue, key)).SerializeToString()
 
 
 def order_digest(queue: str, key: bytes) -> bytes:
-    """Return the `order` of the tasks for this key's changes."""
+    """Return the digest of a key's ordering key, which its tasks carry as `order`, or b"" if it has no ordering."""
     order = order_of(key)
     return blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest() if order else b""
 

@@ -15,7 +15,7 @@ from kvstore.state.topics.gaps import row_after
 
 log = structlog.get_logger(__name__)
 
-POLL_SECONDS: Final = 0.25  # how often to check for a change of leadership, and for stalled windows
+POLL_SECONDS: Final = 0.25  # how often to check for a change of leadership, and for stalled dispatchers
 RETRY_SECONDS: Final = 0.2
 RETRY_SECONDS_MAX: Final = 10.0  # the backoff's limit, for lasting failures such as an alarm
 
@@ -28,7 +28,8 @@ class Dispatchers:
         self._server = server
         self._shared = Shared(server)
         self._leads = False  # whether this member was the leader at the last `_update`
-        self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by queue, with the subscription's id
+        # By queue: the subscription's id and the task.
+        self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}
         self._background = background
         server.tasks.on_events.append(self._on_events)
 
@@ -81,7 +82,7 @@ class Dispatchers:
             except* KvError as errors:
                 reason = str(errors.exceptions[0])
                 log.info("restarting the dispatcher of a subscription", subscription=queue, reason=reason)
-            except* Exception:  # top of a task
+            except* Exception:  # this task has no caller that would log the error
                 log.exception("could not dispatch the changes of a subscription", subscription=queue)
             wait = min(2 * wait, RETRY_SECONDS_MAX) if _progress(source) == before else RETRY_SECONDS
             await asyncio.sleep(wait)

@@ -1,7 +1,7 @@
 """Measures how far each subscription lags, for the list of subscriptions and for the metrics.
 
-Unread changes have to be counted in the history. A measurement therefore has a time limit, and the next one continues
-where it stopped, so a count may be too low for a while.
+Counting unread changes means reading the history. A measurement therefore has a time limit, and the next measurement
+continues where the previous one stopped. So a count may be too low for a while.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ CONSUMER_LENGTH_MAX: Final = 128
 
 @dataclass(slots=True)
 class _Count:
-    of: tuple[object, ...]  # what must stay the same for the count to be continued
+    of: tuple[object, ...]  # the subscription's id, deferrals and offsets; if they change, counting restarts
     next_row: bytes
     unread: int = 0
     time: float = 0.0  # when the count was last continued
@@ -118,7 +118,10 @@ class LagMeter:
 def _unread_among(
     events: list[StoredEvent], records: Records, source: Subscription, head: bytes, deferred: dict[bytes, bytes]
 ) -> int:
-    """Count the wanted events from the row `head` on. `deferred` has the first row of each deferred key, by digest."""
+    """Count the events that the subscription wants and has not read: those from the row `head` on.
+
+    A deferred key has a first unread row of its own, which `deferred` holds under the key's `order_digest`.
+    """
     pattern, queue = pattern_of(source), SUBSCRIPTION_QUEUE + source.name
     if pattern is not None:
         events = [one for one in events if not is_reclaimed(records, *one)]

@@ -43,9 +43,9 @@ from kvstore.state.topics.subscriptions import NO_KEYS
 SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # the name is part of a queue's name
 KEY_BYTES_MAX: Final = 4096  # bounded, because every member has all subscriptions in memory
 PAGE: Final = 500  # subscriptions in a response, and tasks that are cancelled at a time
-SKEW_SECONDS: Final = 2  # how far a start may lie in the future, because the client's clock may be ahead
+SKEW_SECONDS: Final = 2  # how far a start time may lie in the future, since the client's clock may be ahead
 CLEARING_POLL_SECONDS: Final = 0.05
-CLEARING_POLLS: Final = 40  # how many polls a response waits for the old messages to be removed
+CLEARING_POLLS: Final = 40  # the most polls that a response waits for a subscription's old messages to be removed
 
 _ORDERED: Final = "ordered subscriptions"
 # The fields that a client may set
@@ -100,7 +100,8 @@ class SubscriptionService:
             await server.linearizable()
             self._check_against_store(call, request)
         if not self._has_level:
-            if wanted.is_ordered and request.keep:  # the subscriber works unregistered until all members are upgraded
+            # Succeed without registering. Until all members are upgraded, the subscriber runs unregistered.
+            if wanted.is_ordered and request.keep:
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
                 return
             if wanted.is_ordered or (not request.keep and self._is_unregistered(wanted.name)):
@@ -114,7 +115,7 @@ class SubscriptionService:
         call.reply(server.header(result.revision) + result.body + (self._pause_of(wanted.name) if result.body else b""))
 
     def _pause_of(self, name: str) -> bytes:
-        """Return the part of a response that keeps a new subscriber from starting while its queue is paused."""
+        """Return the encoded response field that tells a new subscriber that its queue is paused, or b""."""
         queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
         if queue is None or not queue.row.paused:
             return b""
@@ -132,9 +133,9 @@ class SubscriptionService:
         return self._known(name) is None and stored_offset(self._server.store, name) is not None
 
     def _check_against_store(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
-        """Check the pattern and the start, and convert a time to a revision. Raises KvError."""
+        """Check the pattern and the start position, and convert a start time to a revision. Raises KvError."""
         store, wanted, ledger = self._server.store, request.subscription, self._server.tasks.ledger
-        if store.auth.enabled:  # first, because the errors below reveal something about the keys
+        if store.auth.enabled:  # check permissions first, because the errors below reveal something about the keys
             command = TaskCommand(set_subscription=request)
             check(refuse(store.auth, command, self._tasks.identify(call), TaskRows(store), ledger))
         known, has_offset = self._known(wanted.name), stored_offset(store, wanted.name) is not None
@@ -142,7 +143,7 @@ class SubscriptionService:
         if is_new_pattern and (error := foreign_syntax(wanted.pattern)) and not self._has_topic(wanted):
             raise bad_request(error)
         if request.keep and (has_offset if wanted.is_ordered else known is not None):
-            # The subscription has started already, and its start may be pruned by now
+            # Ignore the requested start position: the subscription exists, and that position may be pruned by now.
             request.ClearField("from_revision")
             request.from_time = 0
         if request.from_time:
@@ -162,7 +163,8 @@ class SubscriptionService:
         if not wanted.key.endswith(wanted.pattern.encode() + b"/"):
             return False
         scan = self._server.store.scan_latest(wanted.key, wanted.range_end)
-        return bool(scan.rows(1)) or not scan.done  # keys that were just revoked also show that the name is no mistake
+        # An unfinished scan has met keys of a just-revoked lease, which also prove that the topic exists.
+        return bool(scan.rows(1)) or not scan.done
 
     def _revision_since(self, time: int) -> int:
         ahead = (time - (self._server.log_time() - read_offset(self._server.store))) / SECOND
@@ -171,7 +173,7 @@ class SubscriptionService:
         return revision_since(self._server.store, time)
 
     def _complete_for_older_members(self, request: pb.TaskSetSubscriptionRequest) -> None:
-        """Below LEVEL_DELIVERY, apply replaces the whole subscription, so add what the request does not name."""
+        """Add the subscription's current values to the request, since apply replaces them all below LEVEL_DELIVERY."""
         source = updated(self._known(request.subscription.name), request.subscription)
         if not source.key:
             raise NO_KEYS.fresh()
@@ -180,7 +182,7 @@ class SubscriptionService:
         request.request_id = 0
 
     async def _wait_cleared(self, name: str) -> None:
-        """Wait briefly, so that a list right after a seek does not show the old messages."""
+        """Wait briefly until old messages are removed, so that a list right after a seek does not show them."""
         for _ in range(CLEARING_POLLS):
             queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
             if queue is None or not queue.row.clearing:
@@ -192,8 +194,8 @@ class SubscriptionService:
         await self._server.features.require(CONSUMER_GROUPS)
         if self._is_unregistered(request.name):
             await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
-        # From LEVEL_DELIVERY on, only dead letters are cancelled here: apply removes the unfinished messages, and a new
-        # subscription may soon add its own.
+        # From LEVEL_DELIVERY on, only dead letters are cancelled here. Apply removes the unfinished messages itself,
+        # and unfinished messages found later may belong to a new subscription of the same name.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
         await self._propose(call, TaskCommand(delete_subscription=request))
         store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
@@ -259,7 +261,7 @@ class SubscriptionService:
 def fill_in(wanted: Subscription) -> None:
     """Validate a client's subscription, and derive the keys of its topics. Raises KvError."""
     check_name("the name of a subscription", wanted.name)
-    has_slash = "/" in wanted.name and not wanted.is_ordered  # ordered subscriptions have always allowed it
+    has_slash = "/" in wanted.name and not wanted.is_ordered  # an ordered subscription's name may have slashes
     if has_slash or len(wanted.name.encode()) > SUBSCRIPTION_NAME_BYTES_MAX:
         raise bad_request(
             f"a subscription name can have at most {SUBSCRIPTION_NAME_BYTES_MAX} bytes and no slash: {wanted.name!r}"

@@ -23,7 +23,7 @@ PAGE: Final = Struct("<QHHI")
 LEAF_ELEMENT: Final = Struct("<IIII")
 BRANCH_ELEMENT: Final = Struct("<IIQ")
 BUCKET: Final = Struct("<QQ")
-# magic, version, page size, flags, root, sequence of the root, freelist, pages, txid; then the checksum
+# A meta page, before its checksum: magic, version, page size, flags, root, root's sequence, freelist, pages, txid.
 META: Final = Struct("<IIIIQQQQQ")
 CHECKSUM: Final = Struct("<Q")
 

@@ -1,10 +1,10 @@
 """Reads the rows of a bbolt file, which may be corrupt or malicious.
 
-Every page is checked before it is used: its position, its kind, and that its elements are within it and do not overlap.
-The keys of a bucket must ascend, and only a root may be empty. So no leaf is read twice, and pages that refer to each
-other in a circle are soon noticed. Only one page is in memory at a time.
+Every page is checked before it is used: its position, its kind, and that its elements lie within the page and do not
+overlap. The keys of a bucket must ascend, and only a root page may be empty. These rules ensure that no leaf is read
+twice, and that a cycle of pages is soon detected. Only one page is in memory at a time.
 
-The file is not mapped into memory, because then the process would be killed if the file became shorter.
+The file is not mapped into memory, because a process is killed if its mapped file becomes shorter.
 """
 
 import os
@@ -47,9 +47,9 @@ class _Page:
 
 @final
 class BboltReader:
-    """Use it as a context manager. All methods block, and raise BboltError or OSError.
+    """Reads a bbolt file. Use the reader as a context manager. All methods block, and raise BboltError or OSError.
 
-    size: how many bytes of the file belong to the database; None: all.
+    size: how many bytes of the file belong to the database, or None if all do.
     """
 
     def __init__(self, path: Path, size: int | None = None) -> None:
@@ -160,7 +160,7 @@ class BboltReader:
     def _leaves(self, root: int) -> Iterator[list[tuple[int, bytes, bytes]]]:
         """The elements of each leaf of a tree, as (flags, key, value). No list is empty."""
         last = b""
-        waiting = [(root, 0)]  # pages to read and their depth, the next one last
+        waiting = [(root, 0)]  # a stack of the pages that are still to be read, with their depths
         while waiting:
             id_, depth = waiting.pop()
             if depth > DEPTH_MAX:
@@ -192,7 +192,7 @@ class BboltReader:
         return children
 
     def _inline(self, bucket: bytes, value: bytes) -> Iterator[list[tuple[int, bytes, bytes]]]:
-        """The rows of a small bucket, whose only page is in the value."""
+        """Yield the rows of an inline bucket: a small bucket whose only page is stored inside `value`."""
         data = value[fmt.BUCKET.size :]
         if len(data) < PAGE.size:
             raise BboltError(f"bucket {bucket!r} has no page")
@@ -219,9 +219,9 @@ def _slice(page: _Page, start: int, size: int) -> bytes:
 
 
 def _leaf(page: _Page, last: bytes) -> list[tuple[int, bytes, bytes]]:
-    """The elements of a leaf. Their keys must ascend from above `last`."""
+    """Return the elements of a leaf. Their keys must ascend, and be greater than `last`."""
     found: list[tuple[int, bytes, bytes]] = []
-    left = len(page.data)  # without this limit, elements that overlap could fill the memory
+    left = len(page.data)  # bytes left for keys and values; without a limit, overlapping elements could fill the memory
     for at, (flags, pos, ksize, vsize) in _heads(page, LEAF_ELEMENT):
         left -= ksize + vsize
         if left < 0:

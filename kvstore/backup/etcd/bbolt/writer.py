@@ -1,7 +1,7 @@
-"""Writes a bbolt file from rows in key order, without going back.
+"""Writes a bbolt file from rows in key order, in a single pass.
 
 Trees grow from the leaves up: a full leaf becomes a page at once, and its first key goes into the branch above it, and
-so on. So in memory there are only one page of each level and the pages that were not taken yet. Pages 0 to 2 are
+so on. Memory holds only one page per level, and the pages that `take` has not returned yet. Pages 0 to 2 are
 written last, because they say where the root is. They are the beginning of the file, so it must be seekable.
 
     writer = BboltWriter()
@@ -15,7 +15,7 @@ from typing import Final, final
 from kvstore.backup.etcd.bbolt import format as fmt
 from kvstore.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PAGE_BYTES, PageKind
 
-HEAD_BYTES: Final = 3 * PAGE_BYTES  # two metas and the freelist
+HEAD_BYTES: Final = 3 * PAGE_BYTES  # two meta pages and the freelist page
 _FREELIST: Final = 2
 _ROOM: Final = PAGE_BYTES - PAGE.size
 
@@ -40,8 +40,8 @@ class BboltWriter:
         self._ready: list[bytes] = []
         self._roots: dict[bytes, int] = {}
         self._bucket: bytes | None = None
-        self._levels = [_Level()]  # leaves first
-        self._last = b""  # the last key
+        self._levels = [_Level()]  # one for each level of the tree, beginning with the leaves
+        self._last = b""  # the key that was added last
         self.ready_bytes = 0  # the size of what `take` would return
 
     @property
@@ -74,7 +74,7 @@ class BboltWriter:
         leaves.size += size
 
     def _flush(self, number: int) -> None:
-        """Write the page of a level, which is full, and add it to the level above."""
+        """Write the full page of level `number`, and add a reference to that page to the level above."""
         level = self._levels[number]
         page = self._write(level, leaf=number == 0)
         first = level.items[0][0]
@@ -118,7 +118,7 @@ class BboltWriter:
             self._bucket = None
 
     def _end_tree(self) -> int:
-        """Write what is left of the tree. Returns the page of its root."""
+        """Write the unfinished page of each level, and return the id of the root page."""
         number = 0
         while number + 1 < len(self._levels):
             self._flush(number)  # this may add a level
@@ -136,7 +136,7 @@ class BboltWriter:
         return ready
 
     def finish(self) -> bytes:
-        """End the file. Returns its first HEAD_BYTES; `take` returns the last pages."""
+        """Finish the file and return its first HEAD_BYTES. Call `take` once more for the last pages."""
         self._end_bucket()
         for name, page in sorted(self._roots.items()):
             self._add(name, fmt.BUCKET.pack(page, 0), fmt.IS_BUCKET)
