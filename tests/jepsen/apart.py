@@ -16,7 +16,7 @@ from tests.jepsen.guard import ROOT
 
 DOCUMENT = ROOT / "docs/internals/fault-injection.md"
 RECORDED = ROOT / "tests" / "jepsen" / "recorded"
-CHECK_SECONDS = 900.0  # allowed in addition to the time under faults
+CHECK_SECONDS = 900.0  # the time that a run may take in addition to its time under faults
 END_SECONDS = 60.0  # how long an interrupted run may take to clean up
 
 

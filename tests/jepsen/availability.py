@@ -21,7 +21,7 @@ RESULTS = RECORDED / "availability.json"
 FOLDER = ROOT / "build" / "jepsen" / "availability"
 FAULTS = ("kill-leader", "isolate-leader", "pause-leader")
 FAULT_SECONDS = "4,6"
-SEED_FIRST = 1000  # so that no round repeats a seed of the matrix
+SEED_FIRST = 1000  # the first round's seed; high, so that no round repeats a seed of matrix.py
 
 Gaps = dict[str, dict[str, list[float]]]  # "server commit" -> fault -> outages in seconds
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from tests.jepsen.faults import NEMESES, Fault, System, Told
 from tests.jepsen.record import Writer
 
-QUIET_SECONDS = (0.5, 2.0)  # between two rounds
+QUIET_SECONDS = (0.5, 2.0)  # the pause between two rounds of faults
 FAULT_SECONDS = (1.0, 5.0)
-APART_SECONDS = (0.2, 1.5)  # between the starts, or the ends, of two faults in one round
+APART_SECONDS = (0.2, 1.5)  # the delay between the starts, or the ends, of two faults in one round
 TOGETHER = 0.35  # the share of rounds with two faults, if faults of different layers are available
 
 

@@ -8,7 +8,8 @@ from tests.jepsen.probe import NETNS, missing, probe
 def require(needed: tuple[str, ...], found: dict[str, str]) -> None:
     """Skip the test unless the machine has these capabilities.
 
-    A missing program that CI should install is not reported as a machine limit, so that the skip fails in CI.
+    CI accepts a skip whose reason is a "machine limit". A missing program that CI should install is not labelled so,
+    and therefore fails in CI.
     """
     if why := missing(needed, found):
         lacks_tool = any(f"no {program} on the PATH" in why for program in ("ip", "iptables", "strace"))

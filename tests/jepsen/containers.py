@@ -97,7 +97,8 @@ class ContainerMember(Member):
     def command(self) -> list[str]:
         if self.program == PROGRAM:
             inside = [IMAGE]
-        else:  # etcd runs in the base image, since it rejects flags that the kvstore image sets as variables
+        # Run etcd in the base image, since it rejects flags that kvstore's image also sets as environment variables.
+        else:
             program = (f"--volume={self.program[0]}:/program:ro", "--entrypoint=/program")
             inside = [*program, f"--user={USER}", BASE, *self.program[1:]]
         return [

@@ -60,7 +60,7 @@ class Disk:
         run("umount", str(self.mountpoint))
 
     def revive(self) -> None:
-        """Mount the disk again after `shut_down`, with only the data that had reached the image."""
+        """Mount the disk again after `shut_down`. It has only the data that had reached the image file."""
         self.unmount()
         # Copy the image, because a mount namespace created meanwhile may still hold the old, shut-down file system.
         dead, self._life = self.image, self._life + 1
@@ -97,7 +97,7 @@ class Disk:
         self._filler.unlink(missing_ok=True)
 
     def freeze(self) -> None:
-        """Freeze the file system. Any process that writes blocks, and cannot be killed, until `thaw`."""
+        """Freeze the file system. Until `thaw`, a process that writes to it is blocked and cannot be killed."""
         run("fsfreeze", "-f", str(self.mountpoint))
 
     def thaw(self) -> None:

@@ -61,7 +61,7 @@ def lacking() -> str:
 
 
 class Engine:
-    """Runs `docker` commands on the running engine, or on a private one that `start` creates under a guarded prefix."""
+    """Runs `docker` commands on the machine's running engine, or else on a private engine that `start` creates."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -102,7 +102,7 @@ class Engine:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                pass_fds=[lock.fileno()],  # held for as long as the daemon lives
+                pass_fds=[lock.fileno()],  # the daemon inherits the lock, and holds it until it exits
             )
         deadline = time.monotonic() + START_SECONDS
         while not _answers(self.environment):

@@ -76,7 +76,7 @@ def containers(prefix: str = "") -> dict[str, str]:
 
 
 def networks(prefix: str = "") -> list[str]:
-    """Return the names of the harnesses' Docker networks. Each name is a harness's prefix."""
+    """Return the names of the harnesses' Docker networks. Each network is named with its harness's prefix."""
     label = f"{LABEL}={prefix}" if prefix else LABEL
     return _docker("network", "ls", "--filter", f"label={label}", "--format", "{{.Name}}")
 
@@ -146,7 +146,7 @@ def clean(prefix: str) -> None:
     inodes = {os.fstat(one).st_ino for one in held} - {os.stat("/proc/self/ns/net").st_ino}
     for name in names:
         subprocess.run(["ip", "netns", "del", name], check=False, stderr=subprocess.DEVNULL)
-    for target in mounts(prefix):  # a process that is blocked on a frozen disk cannot be killed
+    for target in mounts(prefix):  # thaw first: a process that is blocked on a frozen disk cannot be killed
         subprocess.run(["fsfreeze", "-u", target], check=False, stderr=subprocess.DEVNULL)
     while pids := {*processes_in(inodes), *processes_of(cgroups(prefix))}:
         for pid in pids:

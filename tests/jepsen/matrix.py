@@ -35,7 +35,7 @@ from tests.jepsen.workloads import WORKLOADS
 
 RESULTS = RECORDED / "matrix.json"
 FOLDER = ROOT / "build" / "jepsen" / "matrix"
-TURNS = 2  # the minimum injections of each fault per run; a run with all faults is limited only by time
+TURNS = 2  # the minimum injections of each fault per run; it does not apply to runs with all faults
 AROUND_SECONDS = 55.0  # the assumed overhead per run, until some runs are recorded
 LOST_MAX = 5  # give up after this many harness failures in a row
 HARNESS_FAILED, CANNOT, STOPPED = 2, 3, 130
@@ -55,7 +55,7 @@ class Cell:
     gaps: dict[str, list[float]]  # seconds without an acknowledged write, by kind of fault
     failed: list[str]  # the verdicts that did not pass
     took: float = 0.0  # the total duration in seconds
-    build: str = "plain"  # as the members logged it
+    build: str = "plain"  # "plain" or "compiled", as the members logged it
     injected: dict[str, int] = field(default_factory=dict)  # injections of each fault, including overlapping ones
 
     @property
@@ -98,7 +98,7 @@ def cell_of(report: dict[str, Any], job: Job, took: float) -> Cell:
 
 
 def expected_minutes(jobs: list[Job], cells: list[Cell]) -> int:
-    """Estimate the minutes that the jobs will take, including the average overhead of the recorded runs."""
+    """Estimate the minutes that the jobs will take, adding to each the average overhead of the recorded runs."""
     around = sum(cell.took - cell.seconds for cell in cells) / len(cells) if cells else AROUND_SECONDS
     return round(sum(job.seconds + around for job in jobs) / 60)
 
@@ -205,7 +205,7 @@ class Matrix:
         self.build = build
         self.at = commit()
         self.lost = 0  # consecutive harness failures
-        self.lacking: list[Job] = []  # the jobs at which the harness failed
+        self.lacking: list[Job] = []  # the jobs that have no result because the harness failed
 
     @property
     def cells(self) -> list[Cell]:

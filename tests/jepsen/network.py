@@ -136,7 +136,7 @@ class Network(Guarded):
             by_receiver.setdefault(receiver, []).append(self.address[sender])
         chance = [] if loss == 1.0 else ["-m", "statistic", "--mode", "random", "--probability", str(loss)]
         if target == "REJECT":
-            chance += ["!", "-p", "icmp"]  # let the rejections through, even if both directions are cut
+            chance += ["!", "-p", "icmp"]  # let the ICMP rejections through, even if both directions are cut
         for receiver, senders in by_receiver.items():
             rule = ["-A", "INPUT", "-s", ",".join(senders), *chance, "-j", target]
             run(*self.enter(receiver), "iptables", "-w", *rule)
@@ -148,7 +148,7 @@ class Network(Guarded):
     # Measuring connectivity
 
     def inside(self, node: str, action: Callable[[], T]) -> T:
-        """Run `action` in a thread inside the node's namespace and return its result. Its sockets stay in there."""
+        """Run `action` in the node's namespace, and return its result. Sockets that it opens stay in that namespace."""
         results: list[T] = []
 
         def enter() -> None:

@@ -246,7 +246,7 @@ def flights(network: Network, pairs: list[Pair], count: int, size: int, seconds:
             for sender, receiver in pairs:
                 stamped = struct.pack("=Id", number, time.monotonic()).ljust(size, b"?")
                 sockets[sender].sendto(stamped, (network.address[receiver], sockets[receiver].getsockname()[1]))
-            while receive(0):  # read as we go, or the sending time would inflate the latencies
+            while receive(0):  # read between sends, so that the time spent sending does not count as latency
                 pass
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline and any(len(set(one.numbers)) < count for one in found.values()):

@@ -1,6 +1,6 @@
 """Renders a run as one self-contained HTML file without scripts.
 
-The result, the failed verdicts and the command to repeat the run come first, followed by a shared timeline.
+The result, the failed verdicts and the command to repeat the run come first. Plots on a common time axis follow.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ LANE = 18
 BINS = 160  # time buckets per plot
 SHOWN = 4  # violations shown per verdict
 GAP_SECONDS = 1.0  # a longer time without an acknowledged write is highlighted
-UNKNOWN_MAX = 1500  # the most operations with an unknown outcome that are drawn
+UNKNOWN_MAX = 1500  # at most this many operations with an unknown outcome are drawn
 
 OK, FAILED, INFO, QUIET = "#2e7d32", "#c98a00", "#c62828", "#e4e7ea"
 TERMS = ("#1565c0", "#6a1b9a", "#00838f", "#ad1457", "#4e6b12", "#b75a00")

@@ -1,8 +1,8 @@
-"""The runs that make up the matrix. There are two plans, and both run each fault with two workloads.
+"""The runs of the matrix, which combines faults with workloads.
 
-The faults are distributed over the workloads in two rounds. The short plan has one run for each workload and round,
-with all of its faults. The long plan has a run for each of those faults, and then runs every workload under all faults
-at random.
+The faults are distributed over the workloads twice (two rounds), so each fault runs with two workloads. The short plan
+has one run for each workload and round, with all the faults assigned there. The long plan has a separate run for each
+of those faults, and then runs every workload under all faults at random.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 ROUNDS = 2
 EVERYTHING = "all"
-RUN_SECONDS, RANDOM_SECONDS = 90.0, 450.0  # minimum durations
-# A workload is not assigned the faults under which one of its checks is skipped.
+RUN_SECONDS, RANDOM_SECONDS = 90.0, 450.0  # minimum durations: a run with assigned faults, and one with all faults
+# By workload, the name prefix of the faults that disable one of its checks. The workload is not assigned those faults.
 UNCHECKED = {"ttl": "clock-", "lock": "clock-speed"}
 
 
@@ -25,7 +25,10 @@ class Job(NamedTuple):
 
 
 def deal(workloads: Sequence[str], nemeses: Sequence[str]) -> list[tuple[str, list[str]]]:
-    """Distribute the faults over the workloads in each round. Related faults are adjacent, so they get spread out."""
+    """Distribute the faults over the workloads in each round.
+
+    Related faults are adjacent in `nemeses`, so they go to different workloads.
+    """
     hands: list[tuple[str, list[str]]] = []
     pairs: set[tuple[str, str]] = set()
     for number in range(ROUNDS):

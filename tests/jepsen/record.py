@@ -144,7 +144,7 @@ def history(found: list[Call]) -> History:
         elif call.f == "cas" and not refused:
             expected, new = call.asked
             operation.wrote = {key: new.encode()}
-            # A successful one reports the key's full previous state. Otherwise only the expected value is known.
+            # A successful cas reports the key's full previous state. For any other, only the expected value is known.
             operation.saw = {key: _state(call.saw) if call.ok else KeyState(expected.encode())}
         elif call.f == "delete":
             operation.saw = {key: _state(call.saw)} if call.ok else {}
@@ -152,7 +152,7 @@ def history(found: list[Call]) -> History:
         elif call.f in ("keepalive", "unlock", "submit", "filler"):
             operation.stale = True  # a member that forwards a keep-alive puts its own revision in the header
         elif call.f in ("stale", "at"):
-            operation.stale = True  # valid for some revision, not necessarily the latest
+            operation.stale = True  # the read is valid for some revision, not necessarily the latest
             operation.revision = call.asked if call.f == "at" else call.revision
             operation.saw = {key: _state(call.saw)}
         elif call.f == "cas" or (call.f == "read" and key.startswith(LOW)):

@@ -17,9 +17,9 @@ from typing import Any
 from tests.jepsen.guard import ROOT
 from tests.jepsen.record import Call, calls, read
 
-AFTER_SECONDS = 5.0  # recovery time that counts toward a fault's outage, unless another fault begins
+AFTER_SECONDS = 5.0  # how long after a fault's end an outage still counts toward it, unless another fault begins
 TOGETHER = "two at once"
-# The code that results are attributed to
+# Results are recorded under the last commit that changed these paths.
 SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclude)*.md")
 
 

@@ -45,7 +45,7 @@ from tests.support.consistency.history import CALL_SECONDS
 
 WORKER_SECONDS_MAX = 90.0  # the time allowed for the clients' final reads
 FINISHED = "clients.finished"  # the file that the clients create when they have done all their operations
-RECOVERY_SECONDS = 2.0  # the wait after the last fault, like the pause between faults
+RECOVERY_SECONDS = 2.0  # the wait after the last fault, as long as the longest pause between faults
 FLAGS = [  # these make flushes, new log segments and snapshot transfers frequent
     "--snapshot-count=200",
     "--snapshot-catchup-entries=200",
@@ -75,7 +75,7 @@ class Options:
     code: str = ""  # the directory whose code the members run; empty for this checkout
     server: str = "kvstore"
     fault_seconds: tuple[float, float] = FAULT_SECONDS
-    operations: int = 0  # the run ends after this many, all of which must be acknowledged; 0: no limit
+    operations: int = 0  # if not 0, the run ends after this many operations, and all must be acknowledged
     turns: int = 0  # the run goes on until each fault was injected this often
     tested: tuple[str, ...] = ()  # faults that an earlier run has shown to take effect and to heal
 
@@ -173,7 +173,7 @@ def show(fault: Fault) -> list[str]:
     what = fault.begin()
     try:
         blunt = fault.bites()
-    except AssertionError as error:  # a timeout here is the fault's failure, not the members'
+    except AssertionError as error:  # a timeout here means that the fault had no effect, not that a member failed
         blunt = str(error)
     finally:
         fault.end()
@@ -325,10 +325,13 @@ class Run:
         breaking.run(able, self.options.seconds, (self.path / FINISHED).exists)
 
     def _prepare(self, system: System) -> dict[str, Use]:
-        """Fill the tables and set up the workload. Return the members' resource use before the clients connect."""
+        """Create a user and a role, so that the auth tables have content to compare, and set up the workload.
+
+        Return the members' resource use before the clients connect.
+        """
         fill_tables(system.cluster.members[0])
         stub = tasks_pb2_grpc.TasksStub(system.cluster.members[0].channel)
-        # The first call needs all members
+        # Retry, because the first call to the Tasks service succeeds only once all members are reachable.
         ask = Retrying(stop=stop_after_delay(30), wait=wait_fixed(0.2), reraise=True)
         if self.options.workload == "topics":
             shared = Subscription(name="shared", pattern="*", retries=100_000, backoff_ms=100, backoff_max_ms=1000)

@@ -67,7 +67,8 @@ GOOD_SETS = [
     [add(1, 0, 1), read([1], 2, 3)],
     [add(1, 0, 5), read([], 2, 3), read([1], 6, 7)],  # a concurrent read may miss the element
     [add(1, 0, 5), read([1], 2, 3), read([1], 6, 7)],
-    [add(1, 0, 0, "info"), read([], 2, 3), read([1], 4, 5), read([1], 6, 7)],  # an unknown add may take effect late
+    # An add with an unknown outcome may take effect late
+    [add(1, 0, 0, "info"), read([], 2, 3), read([1], 4, 5), read([1], 6, 7)],
     [add(1, 0, 1, "fail"), read([], 2, 3)],
 ]
 BAD_SETS = [
@@ -126,7 +127,7 @@ BAD_LISTS = [
     ([txn("r x; a y 1", 0, 9), txn("r y; a x 2", 0, 9), txn("r x 2; r y 1", 10, 11)], "cycle"),
     # Lost update: both transactions read the same list and then append to it.
     ([txn("r x; a x 1", 0, 9), txn("r x; a x 2", 0, 9), txn("r x 1,2", 10, 11)], "cycle"),
-    # An append is ordered before another that had already completed.
+    # The list has the appends in the wrong order: 1 had completed before 2 began.
     ([txn("a x 1", 0, 1), txn("a x 2", 2, 3), txn("r x 2,1", 4, 5)], "cycle"),
     # A read sees only half of a transaction.
     ([txn("a x 1; a y 1", 0, 9), txn("r x 1; r y", 0, 9), txn("r x 1; r y 1", 10, 11)], "cycle"),

@@ -170,7 +170,7 @@ def test_drop_times_out_and_reject_refuses_a_connection(netns: dict[str, str], t
 
 
 def left(prefix: str, pids: Collection[int]) -> list[str]:
-    """Return the resources that still have the prefix, and those of the PIDs that are still running."""
+    """Return the remaining resources that are named with the prefix, and those of `pids` that are still running."""
     links = [path.name for path in Path("/sys/class/net").iterdir() if path.name == prefix]
     mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if prefix in line]
     named = [*guard.namespaces(prefix), *guard.cgroups(prefix), *guard.containers(prefix), *links, *mounts]
@@ -189,7 +189,8 @@ INTERRUPTED = [
     *(("netns", number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGKILL)),
     *(("docker", number) for number in (signal.SIGINT, signal.SIGKILL)),
 ]
-# Three members and the clients. Docker adds the private engine, the namespace holders and all their shims.
+# The fewest processes of a run: three members and the clients. Docker adds the private engine, the containers that hold
+# the namespaces, and a shim for each container.
 PROCESSES_MIN = {"netns": 4, "docker": 12}
 
 

@@ -48,8 +48,8 @@ def count(value: int, begin: int, end: int) -> Call:
         ([add(2, 2, 0, 0, "info"), count(0, 1, 2), count(2, 3, 4), count(2, 5, 6)], ""),
         ([add(2, 2, 0, 1), count(0, 2, 3)], "not in 2..2"),  # a lost increment
         ([add(2, 2, 0, 1, "fail"), count(2, 2, 3)], "not in 0..0"),  # a failed increment is applied
-        ([count(2, 0, 1), add(2, 2, 2, 3)], "not in 0..0"),  # visible before it was sent
-        ([add(2, 2, 0, 1), count(4, 2, 3)], "not in 2..2"),  # applied twice
+        ([count(2, 0, 1), add(2, 2, 2, 3)], "not in 0..0"),  # an increment is visible before it was sent
+        ([add(2, 2, 0, 1), count(4, 2, 3)], "not in 2..2"),  # an increment is applied twice
         ([add(2, 2, 0, 9), count(2, 1, 2), count(0, 3, 4)], "had been told before"),
         ([add(2, 2, 0, 9), add(3, 3, 0, 9)], "two additions to 0"),
     ],
@@ -189,7 +189,7 @@ FILTERED = {"filters": [rpc_pb2.WatchCreateRequest.NODELETE]}
         ({}, [response(5, ONE, GONE, LAST)], 0, "the truth is"),  # an event is missing
         ({}, [response(5, TWO, GONE, LAST)], 0, "the truth is"),  # the first event is missing
         ({}, [response(5, ONE, TWO), response(5, TWO, GONE, LAST)], 0, "after 3"),  # an event is duplicated
-        ({}, [response(5, TWO, ONE, GONE, LAST)], 0, "the truth is"),  # out of order
+        ({}, [response(5, TWO, ONE, GONE, LAST)], 0, "the truth is"),  # the events are out of order
         ({"prev_kv": True}, [response(5, ONE, with_previous(TWO, ONE))], 0, ""),
         ({"prev_kv": True}, [response(5, ONE, TWO)], 0, "the truth is"),
         ({"prev_kv": True}, [response(5, ONE, TWO)], 3, ""),

@@ -89,7 +89,7 @@ def test_availability_limit_depends_on_the_kind_of_fault() -> None:
     assert after("isolate", LATE_SECONDS - 0.1).result == "pass"
     assert after("isolate", LATE_SECONDS + 0.1).result == "FAIL"
     assert after("clock-speed-all", LATE_SECONDS + 0.1).result == "pass"  # slow clocks extend the limit
-    assert after("kill-all", LATE_SECONDS + 0.1).result == "pass"  # no majority is left
+    assert after("kill-all", LATE_SECONDS + 0.1).result == "pass"  # no limit applies if no majority is left
     assert after("fp-stall-leader", LATE_SECONDS + 0.1).result == "FAIL"  # a stalled leader must be replaced quickly
 
 

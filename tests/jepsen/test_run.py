@@ -23,7 +23,7 @@ SLICES = {
 }
 
 
-# For the random test in every test run: total seconds under faults, then the seconds and faults per workload.
+# Settings of the random test: its total seconds under faults, and the seconds and number of faults per workload.
 CI_SECONDS = float(os.environ.get("JEPSEN_SECONDS", "20"))
 WORKLOAD_SECONDS, CI_FAULTS = 30.0, 3
 

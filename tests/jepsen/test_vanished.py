@@ -13,7 +13,9 @@ from tests.kvstore.rpc.raw import PING, PREFACE, SETTINGS, frame
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
-GIVEN_UP_SECONDS = 60.0  # a member needs about 20 s; without its probes, the kernel would take 15 minutes or forever
+# The time allowed for a member to close the connection. It needs about 20 s. Without the member's probes, the kernel
+# would keep the connection for 15 minutes or forever.
+GIVEN_UP_SECONDS = 60.0
 
 
 def connected(network: Network, member: Member) -> socket.socket:
@@ -32,7 +34,10 @@ def connected(network: Network, member: Member) -> socket.socket:
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("owed", [False, True], ids=["idle", "owed an answer"])
 def test_member_closes_the_connection_of_a_vanished_client(netns: dict[str, str], tmp_path: Path, owed: bool) -> None:
-    """Otherwise such a connection could stay open for 2 hours. The `set` workload with `clients-cut` exposes this."""
+    """If the member did not close it, the connection could stay open for 2 hours.
+
+    The `set` workload with the fault `clients-cut` also exposes such a leak.
+    """
     with Network(["m1", "clients"]) as network, make_system(network, 1, tmp_path) as system:
         [member] = system.cluster.members
         member.wait_ready()

@@ -1,4 +1,4 @@
-"""Partitions a zone under load while members are replaced. Votes must move to reachable members without loss."""
+"""Partitions a zone under load. Reachable members must replace its voters, and no write may be lost."""
 
 from pathlib import Path
 from typing import Any

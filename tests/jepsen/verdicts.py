@@ -35,11 +35,11 @@ PASS, FAIL, UNDECIDED = "pass", "FAIL", "UNDECIDED"
 SHOWN = 5
 COMPACTING = ("compact", "maintenance", "s-")  # name prefixes of the faults that may compact
 ELECTION_SECONDS = ServerConfig().election_timeout / 1000  # the default, which no run overrides
-# The expected outage after a fault that leaves a majority: a follower waits one to two election timeouts, and a client
-# whose member is gone retries after its call times out.
+# The expected outage after a fault that leaves a majority. A follower waits one to two election timeouts before it
+# campaigns. A client whose member is gone retries only after its call times out.
 RESUMED_SECONDS = 2 * ELECTION_SECONDS + CALL_SECONDS
-# The limit allows one more election, since a vote may split or an isolated leader may step down before the others start
-# waiting. One more second allows for a busy machine.
+# The longest acceptable outage. It allows for a second election, since a vote may split, or an isolated leader may step
+# down before the others' election timers start. One more second allows for a busy machine.
 LATE_SECONDS = RESUMED_SECONDS + 2 * ELECTION_SECONDS + 1.0
 
 
@@ -74,7 +74,7 @@ class Evidence:
     calls: list[Call]
     lines: list[dict[str, Any]]  # every line of the history
     told: History
-    truth: Truth | None = None  # the members' own history; None if it was not or could not be read
+    truth: Truth | None = None  # the history that the members have stored; None if it was not read
 
     @property
     def fastest(self) -> float:
@@ -204,5 +204,5 @@ def availability_verdict(faults: list[dict[str, Any]]) -> Verdict:
 
 
 def late_after(nemesis: str) -> float:
-    """Return the longest acceptable write outage, in seconds, after this fault, which leaves a majority."""
+    """Return the longest acceptable write outage, in seconds, after a fault that leaves a majority."""
     return LATE_SECONDS / (min(SPEEDS) if nemesis.startswith("clock-speed") else 1.0)

@@ -111,7 +111,7 @@ async def test_operation_has_the_same_effect_in_every_kind_of_request(tmp_path, 
 
 
 async def test_keys_txn_of_a_task_is_ignored_below_feature_level_4(tmp_path):
-    """Older members ignore that field, and all members must reach the same state."""
+    """Older members ignore the field `keys_txn`, and all members must reach the same state."""
     state = State(tmp_path)
     await state.apply(FeatureLevel(level=schema.LEVEL_WRITES))
     request = in_submission(txn.increment("a"), [])

@@ -1,4 +1,4 @@
-"""Runs some seeds of the gossip simulation, and checks that it finds known bugs. `make mutants` tries all of those."""
+"""Runs some seeds of the gossip simulation, and checks that it finds two known bugs. `make mutants` tries them all."""
 
 import pytest
 

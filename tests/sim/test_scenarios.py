@@ -21,9 +21,7 @@ def quiet(seed: int, voters: int, **changed: object) -> Options:
 
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_partial_partition_causes_no_elections(seed: int) -> None:
-    """Scenario S-04: two nodes cannot reach each other, but all others reach both. The leader stays, and terms do not
-    grow.
-    """
+    """Scenario S-04: two nodes cannot reach each other, but all others reach both. No new term may begin."""
     options = quiet(seed, 5)
     world = World(options)
     world.schedule(draw_requests(options))

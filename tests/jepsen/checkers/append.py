@@ -17,7 +17,7 @@ from tests.jepsen.record import Call
 
 @dataclass(eq=False)
 class _Txn:
-    """The reads and appends of a transaction that are relevant to other transactions."""
+    """A transaction's appends, and what it read of other transactions' appends."""
 
     call: Call
     reads: dict[str, tuple[int, ...]] = field(default_factory=dict)  # each list as read before this txn's own appends

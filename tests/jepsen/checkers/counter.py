@@ -1,7 +1,7 @@
 """Checks the counter workload.
 
-A read is at least the sum acknowledged before it, and at most the sum attempted by then. A counter never decreases, and
-no two additions start from the same value.
+A read returns at least the sum of the additions acknowledged before it began, and at most the sum of those attempted
+before it returned. A counter never decreases, and no two additions start from the same value.
 """
 
 from __future__ import annotations

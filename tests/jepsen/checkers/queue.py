@@ -1,6 +1,7 @@
 """Checks the queue workload.
 
-Each element is dequeued at most once and in order, is dequeued or found in the final drain, and was enqueued before.
+Only elements that were enqueued are dequeued, in order and at most once. Every acknowledged element is dequeued, at the
+latest when the queue is drained at the end of the run.
 """
 
 from __future__ import annotations
@@ -42,11 +43,11 @@ def _order(calls: list[Call]) -> list[str]:
     coming = sorted(
         ((call.returned, call.revision, call.asked) for call in calls if call.f == "enqueue" and call.ok), reverse=True
     )
-    there: list[tuple[int, int]] = []  # (create_revision, element), a heap
+    there: list[tuple[int, int]] = []  # a heap of the queued elements, as (create_revision, element)
     for look in sorted((call for call in calls if call.f == "peek" and call.ok), key=lambda call: call.invoked):
         while coming and coming[-1][0] < look.invoked:
             heappush(there, coming.pop()[1:])
-        aside = []  # elements that this peek may miss, but a later peek may not
+        aside = []  # elements dequeued during this peek; an overlapping peek may still have to see them
         while there and ends.get(there[0][1], NEVER) <= look.returned:
             oldest = heappop(there)
             if ends[oldest[1]] > look.invoked:

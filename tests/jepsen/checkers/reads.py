@@ -1,7 +1,7 @@
 """Checks that reads at a past revision are rejected only for a reason.
 
-`compacted` requires that a compaction was requested, and `future` that no client had seen the revision yet.
-tests.support.consistency.checkers.check_revisions checks the content of successful reads.
+The error `compacted` is valid only if a compaction was requested. The error `future` is valid only if no client had
+seen the revision yet. tests.support.consistency.checkers.check_revisions checks the content of successful reads.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ def check_reads(calls: list[Call], others: int = NEVER) -> list[str]:
     """Return the violations. `others` is the time (ns) at which a fault began compacting up to the newest revision."""
     complaints: list[str] = []
     compactions = [call for call in calls if call.f == "compact"]
-    # The faults' self-tests may have compacted anything before this revision. Serializable reads are ignored, because a
-    # member that was just replaced starts at revision 1.
+    # `first` is the lowest revision that a client saw. The faults' self-tests may have compacted anything before it.
+    # Serializable reads are ignored, because a member that was just replaced starts at revision 1.
     first = min((call.revision for call in calls if call.ok and call.f != "stale"), default=0)
     newest = sorted((call.returned, call.revision) for call in calls if call.ok)
     for call in calls:

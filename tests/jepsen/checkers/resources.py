@@ -11,7 +11,7 @@ from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
 SETTLED_SECONDS = 15.0
-SLACK = 4  # the tolerance for short-lived asyncio tasks or sockets
+SLACK = 4  # how many extra asyncio tasks or sockets are tolerated, since some are short-lived
 MEMORY_MAX = 600 << 20  # bytes per process; an idle member uses about 70 MiB, and a run is short
 
 
@@ -36,7 +36,7 @@ def uses(cluster: Cluster) -> dict[str, Use]:
 
 
 def compare(before: dict[str, Use], after: dict[str, Use]) -> list[str]:
-    """Compare each member with the largest use of any member before, since a new member has no baseline of its own."""
+    """Compare each member's use with the highest use of any member before the run, as a new member has no baseline."""
     tasks = max(use.tasks for use in before.values()) + SLACK
     sockets = max(use.sockets for use in before.values()) + SLACK
     complaints = []

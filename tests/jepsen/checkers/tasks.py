@@ -1,7 +1,8 @@
 """Checks the tasks workload.
 
-Each acknowledged task completes exactly once, its result and its key come from the same attempt, and no task exists
-that was not submitted. A task that is meant to fail is dead-lettered, and exactly one failure handler runs for it.
+Each task whose submission was acknowledged completes exactly once. Its result and the key that it writes come from the
+same attempt. No task exists that was not submitted. A task that is meant to fail is dead-lettered, and exactly one
+failure handler runs for it.
 """
 
 from __future__ import annotations

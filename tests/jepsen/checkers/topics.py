@@ -1,7 +1,8 @@
 """Checks the topics workload.
 
-The writes for each acknowledged message commit exactly once per subscription: in key order in a consumer group, and in
-topic order otherwise. No two messages of a key are assigned to consumers at once.
+For each published message, the consumer's writes commit exactly once per subscription. A consumer group keeps the order
+within each key, and an ordered subscription keeps the order of the whole topic. No two messages with the same key are
+assigned to consumers at once.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from tests.jepsen.checkers.increments import errors_of
 from tests.jepsen.checkers.lease import SECOND
 from tests.jepsen.record import Call
 
-EARLY_SECONDS = 0.01  # times are rounded to milliseconds
-LATE_SECONDS = 1.0  # the documented bound
+EARLY_SECONDS = 0.01  # the tolerance for early expiry, since times are rounded to milliseconds
+LATE_SECONDS = 1.0  # the documented limit on how long an expired key may still be returned
 
 
 def check_ttl(calls: list[Call]) -> list[str]:

@@ -33,7 +33,7 @@ def check_votes(voters: list[Voter]) -> list[str]:
     complaints: list[str] = []
     leaders: dict[int, set[str]] = defaultdict(set)
     for voter in voters:
-        votes: dict[tuple[str, int], str] = {}  # (voter, term) -> its binding vote
+        votes: dict[tuple[str, int], str] = {}  # (voter, term) -> the vote that the voter may no longer change
         node = ""
         for line in voter.trace:
             if not line:
@@ -48,7 +48,7 @@ def check_votes(voters: list[Voter]) -> list[str]:
                 first = votes.setdefault((node, term), vote)
                 if vote != first:
                     complaints.append(f"{voter.name} voted in term {term} for {first} and {vote}")
-        if voter.log is not None:  # the log belongs to the last node ID; a replaced member gets a new one
+        if voter.log is not None:  # check only the member's last node ID, since a replaced member has a new ID and log
             complaints += _forgotten(voter.name, votes.get((node, voter.log.last_term)), voter.log)
     for term, nodes in sorted(leaders.items()):
         if len(nodes) > 1:

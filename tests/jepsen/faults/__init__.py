@@ -28,4 +28,5 @@ FAULTS: dict[str, type[Fault]] = {
     **FAILPOINTS,
     **VERSIONS,
 }
-NEMESES = {**FAULTS, **SCENARIOS}  # by name; "all" selects only FAULTS, from which the scenarios are composed
+# Everything that --nemesis can name. The value "all" selects only FAULTS, since the scenarios are composed of them.
+NEMESES = {**FAULTS, **SCENARIOS}

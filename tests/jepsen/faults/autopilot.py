@@ -24,7 +24,7 @@ VOTE_AFTER = "--vote-after=1s"
 FLAGS = (VOTE_AFTER, "--replace-after=1s")
 STANDBYS = 2
 POLL_SECONDS = 0.2
-COPY_BYTES_PER_SECOND = 100_000  # so that a copy of a small store takes long enough to be interrupted
+COPY_BYTES_PER_SECOND = 100_000  # slow enough that copying a small store can be interrupted
 INTERRUPTED_SECONDS = (0.0, 1.0)  # the delay between the new member's admission and the kill
 ADMITTED = '"starting"'  # logged by a member once it has an identity
 FETCHED = "fetched a snapshot"  # logged for a snapshot from followers, not for one from the leader
@@ -93,12 +93,12 @@ class Join(Fault):
 
     def healed(self) -> str:
         wait_voters(self.system, lambda found: self.victim in found, f"a vote for {self.victim.name}")
-        self.victim.arguments = [*self.arguments, EXISTING]  # other faults re-add members in etcd's way, without --join
+        self.victim.arguments = [*self.arguments, EXISTING]  # other faults re-add the member with MemberAdd, not --join
         return ""
 
 
 class InterruptedJoin(Join):
-    """While the new member copies the store, it is killed together with the leader or another member."""
+    """While the new member copies the store, both it and another member, often the leader, are killed."""
 
     more = (f"--snapshot-bytes-per-second={COPY_BYTES_PER_SECOND}",)
 

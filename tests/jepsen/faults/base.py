@@ -52,12 +52,12 @@ def push(members: list[Member], seconds: float = 1.0, size: int = 64 << 10, coun
 
 
 class Fault:
-    """A fault, injected by `begin` and removed by `end`. `bites` and `healed` verify that each of those worked."""
+    """A fault, which `begin` injects and `end` removes. `bites` checks the injection, and `healed` the removal."""
 
     needs: tuple[str, ...] = ()
     layer = ""  # faults of different layers may overlap; "" means that the fault runs alone
-    ours = False  # the fault needs kvstore members, and does not work on etcd
-    leaves_majority = False  # a majority keeps running and stays connected at full speed
+    ours = False  # whether the fault works only on kvstore members, and not on etcd
+    leaves_majority = False  # whether a majority keeps running and stays connected at full speed
     flags: tuple[str, ...] = ()  # flags that all members need for this fault
     members_min = 1
 
@@ -81,7 +81,7 @@ class Fault:
         raise NotImplementedError
 
     def pick(self, how_many: str) -> list[Member]:
-        """Pick members, preferring running ones. `how_many` is a word of HOW_MANY, relative to the whole cluster."""
+        """Pick members, preferring running ones. `how_many` is one of HOW_MANY, as a share of the whole cluster."""
         members = self.system.cluster.members
         running = self.system.cluster.running or members
         if how_many == "leader":
@@ -91,7 +91,7 @@ class Fault:
 
 
 class Repeated(Fault):
-    """A fault that calls `again` in a loop on its own thread until `end`, which re-raises any error of the loop."""
+    """A fault that calls `again` in a loop on its own thread. `end` stops the loop, and re-raises its error if any."""
 
     def begin(self) -> str:
         what = self.prepare()

@@ -23,13 +23,13 @@ MEASURED_SECONDS = 1.0
 
 
 def clocks(member: Member) -> tuple[float, float]:
-    """Return the offset of the member's wall clock from the harness's, and its monotonic clock, in seconds."""
+    """Return two values in seconds: the member's wall clock minus the harness's, and the member's monotonic clock."""
     answer = member.admin(do="status")["clock"]
     return answer["wall_ns"] / 1e9 - time.time(), answer["monotonic_ns"] / 1e9
 
 
 class Clocks(Fault):
-    """The base of clock faults. The victims restart with libfaketime at the beginning, and without it at the end."""
+    """The base of clock faults. `begin` restarts the victims with libfaketime, and `end` restarts them without it."""
 
     needs = ("libfaketime",)
     ours = True
@@ -64,7 +64,7 @@ class Jumps(Repeated, Clocks):
         self.victims = self.pick(self.how_many)
         self.offset = 0.0
         self.seen = 0
-        # Each injection has its own file, so that one that is ending cannot move the clock of the next.
+        # Each injection has its own offset file, so that an injection that is ending cannot move the next one's clock.
         self.file = self.victims[0].log_path.with_suffix(f".clock{time.monotonic_ns()}")
         self._write()
         self.restart(FAKETIME_TIMESTAMP_FILE=str(self.file), FAKETIME_NO_CACHE="1", FAKETIME_DONT_FAKE_MONOTONIC="1")
@@ -112,7 +112,7 @@ class Speeds(Clocks):
         return "" if near else f"speeds are {found}"
 
     def _read(self) -> list[tuple[float, float]]:
-        """Read each victim's clock together with the harness's, separately because response times vary."""
+        """Return (harness's clock, victim's clock) for each victim. Each gets its own pair, as response times vary."""
         return [(time.monotonic(), clocks(member)[1]) for member in self.victims]
 
     def end(self) -> None:

@@ -15,11 +15,11 @@ from tests.support.waiting import wait_for
 
 PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)
-# What a member logs when its disk fails: on exit, or slightly earlier if a snapshot hits the error first.
+# Log messages about a failed disk. A member logs one when it exits, or slightly earlier if a snapshot fails first.
 LAST_WORDS = ("member is exiting after a fatal error", " dies", "free or replace the disk")
 REFUSED = "must not rejoin"  # what a member logs about a corrupt log
-BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # written before a bit flips
-LAST_BATCH_BYTES = 80 << 10  # an upper bound: another fault's push plus concurrent client writes
+BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # the number and size of the log batches that are written before a bit flips
+LAST_BATCH_BYTES = 80 << 10  # the most that a log's last batch can hold: another fault's `push` plus client writes
 UNSYNCED_SECONDS = 0.5  # how long a member is held between a write and its sync
 
 
@@ -191,7 +191,7 @@ def _blocked(member: Member) -> bool:
 
 
 class SyncError(OnDisk):
-    """The next fdatasync fails once, by injection with strace. A retry would wrongly report success."""
+    """strace makes the next fdatasync fail once. The member must not retry it, as a retry would falsely succeed."""
 
     needs = ("strace inject",)
 
@@ -249,7 +249,7 @@ class BitFlip(Fault):
         content = path.read_bytes()
         safe = _used(path) - LAST_BATCH_BYTES
         if safe <= 0:
-            return "nothing"  # the log is too short, because another fault holds the member back
+            return "nothing"  # the log is too short, because another fault keeps the member from catching up
         at = self.rng.randrange(safe)
         self.flipped.append((path, at, content[at : at + 1]))
         with path.open("r+b") as file:

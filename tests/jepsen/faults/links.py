@@ -1,4 +1,4 @@
-"""Links with delay, jitter, duplication or low bandwidth. `bites` measures each pair with datagrams."""
+"""Links with delay, jitter, duplication or low bandwidth. `bites` verifies each link by sending datagrams."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from tests.jepsen.faults.base import Fault
 from tests.jepsen.network import Pair
 from tests.jepsen.packets import Flight, Link, Links, flights
 
-COUNT, SIZE = 40, 500  # datagrams per pair, and their bytes; the chance of no duplicate at all is 1 in 10^6
+# The number and size of the datagrams per link. With so many, the chance that none is duplicated is 1 in 10^6.
+COUNT, SIZE = 40, 500
 ARRIVAL_SECONDS = 3.0
 
 
@@ -42,7 +43,8 @@ class Slow(Fault):
         self.links.close()
 
     def healed(self) -> str:
-        quick = self.link.delay / 2 or 0.05  # applied to the fastest datagram, since a busy machine delays only some
+        # The latency limit. Only the fastest datagram must meet it, since a busy machine delays some of them.
+        quick = self.link.delay / 2 or 0.05
         return self._differing(
             list(permutations(self.system.names, 2)),
             lambda flight: sorted(flight.numbers) == list(range(COUNT)) and flight.fastest < quick,
@@ -55,7 +57,8 @@ class Slow(Fault):
 
 def _shows(link: Link, flight: Flight) -> bool:
     numbers = flight.numbers
-    narrowest = (COUNT - 1) * SIZE / link.rate / 2  # halved, since a busy machine spreads out the sending
+    # The least time that the datagrams need at the link's rate. It is halved, since a busy machine sends them slowly.
+    narrowest = (COUNT - 1) * SIZE / link.rate / 2
     return (
         flight.fastest >= link.delay - link.jitter
         and max(seconds for _, seconds in flight.arrived) >= narrowest

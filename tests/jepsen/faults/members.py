@@ -18,9 +18,9 @@ from tests.support.waiting import wait_for
 CALL_SECONDS = 5.0
 CHANGE_SECONDS = 60.0  # all members must have been connected for some seconds before one may be added
 UPKEEP_SECONDS = (0.1, 0.3)
-PUSHES, PUSH_BYTES = 20, 2000  # concurrent puts per round, sent until a log is truncated
-# Errors that are retried. The last one means that the autopilot has already promoted the learner, which the next member
-# list shows.
+PUSHES, PUSH_BYTES = 20, 2000  # the number and size of the concurrent puts that `truncate_logs` repeats
+# Errors after which a membership change is retried. "only promote" means that the autopilot has already promoted the
+# learner, and the retry sees that in the member list.
 NOT_YET = ("unhealthy cluster", "not enough started members", "in sync with leader", "leader changed", "only promote")
 REMOVED = "has been removed from the cluster"  # logged by a removed member before it exits
 WIPED = "from another data directory"
@@ -114,7 +114,7 @@ class Removed(Fault):
         return "it is still listed" if self.victim.peer_url in self.changes.listed() else ""
 
     def end(self) -> None:
-        with contextlib.suppress(AssertionError):  # it may be partitioned, or learn of its removal late
+        with contextlib.suppress(AssertionError):  # the victim may be partitioned, or learn of its removal late
             self.victim.wait_exit(5)
         self.victim.kill()
         self.changes.add(self.victim, learner=self.learner)
@@ -128,7 +128,7 @@ class Removed(Fault):
 
 
 class Wiped(Removed):
-    """A member restarts with its old flags but no data. The others must reject it, and then it is replaced."""
+    """A member restarts with its old flags but no data. The others must reject it. Then the harness replaces it."""
 
     learner = True
 
@@ -230,10 +230,10 @@ class Maintenance(Repeated):
 
 
 class Lagging(Partition):
-    """A member is partitioned until the entries that it lacks are truncated from the logs, so it needs a snapshot.
+    """A member is partitioned until the others have truncated the log entries that it lacks, so it needs a snapshot.
 
-    It is restarted before the partition heals. Otherwise entries still in flight on an old connection could arrive late
-    and catch it up.
+    The member is restarted before the partition heals. Without the restart, entries still in flight on an old
+    connection could arrive late and let it catch up without a snapshot.
     """
 
     layer = ""

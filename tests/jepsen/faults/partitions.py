@@ -1,4 +1,4 @@
-"""Network partitions, as sets of ordered pairs. `bites` verifies each pair with datagrams."""
+"""Network partitions, each a set of cut (sender, receiver) pairs. `bites` verifies each pair with datagrams."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.jepsen.network import Pair
 from tests.support.waiting import wait_for
 
 LOSS = 0.3
-DATAGRAMS = 60  # per pair; the chance that none of them is lost is 1 in 10^9
+DATAGRAMS = 60  # sent per pair; with so many, the chance that none is lost is 1 in 10^9
 PARTIAL = 0.2  # the chance that `partial` cuts each pair after the first
 FLAP_SECONDS = (0.1, 0.8)
 
@@ -65,7 +65,7 @@ class Partition(Fault):
     layer = "network"
     leaves_majority = True
     target = "DROP"
-    to_leader = 0.5  # the chance that the shape centres on the leader, the most interesting victim
+    to_leader = 0.5  # the chance that the partition is built around the leader, the most interesting victim
     shape: Shape
 
     def choose(self) -> str:

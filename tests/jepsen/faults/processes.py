@@ -10,7 +10,7 @@ from tests.jepsen.faults.base import HOW_MANY, Fault, Repeated
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
-STORM_SECONDS = (0.1, 1.5)  # a start takes about 1 s, so many kills interrupt one
+STORM_SECONDS = (0.1, 1.5)  # the pause between kills; a start takes about 1 s, so many kills interrupt a start
 
 
 class Processes(Fault):
@@ -35,7 +35,7 @@ class Processes(Fault):
 
 class Kill(Processes):
     def prepare(self) -> None:
-        """Stop all victims first, as a power cut would. Otherwise one could fsync while another is being killed."""
+        """Freeze all victims at once, as a power cut would, so that none can fsync while another is being killed."""
         for member in self.victims:
             os.kill(member.pid, signal.SIGSTOP)
 

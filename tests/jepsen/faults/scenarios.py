@@ -26,8 +26,8 @@ from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
 NARROW = 64_000  # bytes a second
-TERMS_MAX = 6  # new terms allowed during a fault that must not cause repeated elections; a busy machine adds some
-DESCRIPTORS_MORE = 40  # extra descriptors allowed per member, for clients that failed over to it
+TERMS_MAX = 6  # The most new terms during a fault that must not cause repeated elections. A busy machine causes a few.
+DESCRIPTORS_MORE = 40  # extra file descriptors allowed per member, for clients that failed over to it
 TASKS_MORE = 60
 SETTLE_SECONDS = 30.0
 LIFE_SECONDS = (1.0, 2.0)
@@ -132,11 +132,12 @@ class S32(Together):
     needs = ("iptables DROP",)
 
     def bites(self) -> str:
-        return "; ".join(filter(None, [fault.bites() for fault in self.begun[1:]]))  # the first check needs a quorum
+        # Skip the check of the leader's removal, which needs a quorum.
+        return "; ".join(filter(None, [fault.bites() for fault in self.begun[1:]]))
 
 
 class Watching(Armed):
-    """Delays watch delivery at failpoints, which it reaches with a watch that must catch up from revision 1."""
+    """Delays watch delivery at failpoints. To reach them, it opens a watch that must catch up from revision 1."""
 
     points: ClassVar[dict[str, str]] = {"watchBeforeSync": "50%sleep(300)", "watchBeforeNotify": "2%sleep(20)"}
 

@@ -1,4 +1,4 @@
-"""Mixed versions: some or all members are rolled to an older build and back, one at a time, on their own data."""
+"""Mixed versions: members restart one at a time on an older build and back again, keeping their data."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from tests.jepsen.faults.base import Fault, System
 from tests.support.builds import build_of, commit_of, git
 from tests.support.cluster import Member
 
-OLDER = os.environ.get("JEPSEN_OLDER")  # the commit of the older build, instead of USUAL
+OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older build instead of USUAL
 USUAL = "HEAD~40"
-# The oldest usable commit. It has the final rules of the newest feature level, to which tasks raise a cluster.
+# The oldest commit that can serve as the older build. Using tasks raises a cluster to the newest feature level, and
+# this commit has that level's final rules.
 OLDEST = "5b64b7a57611dfd76473d7562091275d0d718b10"
 
 
@@ -64,7 +65,8 @@ class Rolled(Fault):
 def bootstrapped_by_older(system: System) -> Iterator[None]:
     """Start the cluster with the older build, then upgrade it.
 
-    A cluster that this build bootstraps has the newest feature level and cluster version, which older builds refuse.
+    If the current build bootstrapped the cluster, it would have the newest feature level and cluster version. Older
+    builds would refuse to run in it.
     """
     for member in system.cluster.members:
         system.network.use_code(member, build_of(older_commit()))

@@ -21,11 +21,11 @@ from tests.jepsen.record import Writer
 from tests.support.consistency.history import CALL_SECONDS, DEFINITE_FAILURES, Endpoint
 
 KEYS = 4  # keys per epoch
-EPOCH = 400  # operations; about 100 per key
+EPOCH = 400  # operations per epoch, which is about 100 per key
 FINAL_SECONDS = 30.0
-RETRYING_SECONDS = 60.0  # the deadline of a retried write; no fault removes the majority for this long
-READS = frozenset({"read", "stale", "at", "peek", "holders"})  # a failed read certainly had no effect
-FILLER = "~filler"  # sorts after the keys whose writers check_revisions must identify
+RETRYING_SECONDS = 60.0  # the deadline of a retried write, which is longer than any fault's loss of quorum
+READS = frozenset({"read", "stale", "at", "peek", "holders"})  # operations that have no effect if they fail
+FILLER = "~filler"  # the key of `Client.fill`; it sorts after the keys whose writes check_revisions matches to calls
 HIGHER = "0"  # the character after "/", so that [x/, x0) covers the prefix x/
 
 
@@ -103,7 +103,7 @@ class Client:
         return int((await self.endpoint.kv.Put(request, timeout=CALL_SECONDS)).header.revision)
 
     async def fill(self) -> None:
-        """Write a filler key instead of an operation that must wait, so that the wait does not count as an outage."""
+        """Write a filler key while the workload has to hold back, so that the pause does not count as an outage."""
 
         async def put() -> tuple[Any, int, dict[str, Any]]:
             return None, await self.put(FILLER, ""), {}
@@ -134,7 +134,7 @@ class Workload:
         return f"{self.prefix}{self.epoch:04}/{rng.randrange(KEYS)}"
 
     async def work(self, client: Client, rng: random.Random, pause: float, stopping: asyncio.Event) -> None:
-        """Do an operation about every `pause` seconds, until the run stops or has all its operations."""
+        """Do an operation about every `pause` seconds, until the run stops or `operations_max` is reached."""
         while not stopping.is_set() and self.begun < self.operations_max:
             due = time.monotonic() + pause * rng.uniform(0.5, 1.5)
             self.begun += 1

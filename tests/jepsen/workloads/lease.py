@@ -1,4 +1,4 @@
-"""Clients grant leases, attach keys, renew for a while, and revoke or let them expire, while others read."""
+"""Some clients grant leases, attach keys, renew the leases, and revoke or abandon them. Others read the keys."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.consistency.history import CALL_SECONDS
 
 PREFIX = "lease/"
 TTL_SECONDS = (2, 4)  # the server raises any shorter TTL to 2
-RECENT = 30  # how many of the latest leases have their keys read
+RECENT = 30  # readers pick their keys from this many of the latest leases
 KEYS = 2  # keys per lease
 
 

@@ -26,8 +26,9 @@ from tests.support.consistency.history import CALL_SECONDS
 
 TTL_SECONDS = 2
 WAIT_SECONDS = 6.0  # the longest wait for a lock
-LOCKS = 10  # three clients per lock: they contend, but a lock that a fault has stuck does not block them all
-SLEEPY = 0.2  # the share of Lock service holders that pause beyond their lease
+# Three clients per lock, so that they contend, but one lock that is stuck after a fault does not block all clients.
+LOCKS = 10
+SLEEPY = 0.2  # the share of the Lock service's holders that pause until their lease has expired
 SECOND = 10**9
 
 

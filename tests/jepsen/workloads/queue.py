@@ -9,7 +9,8 @@ from kvstore.client import txn
 from tests.jepsen.workloads.base import Client, NotDone, Workload
 
 PREFIX = "queue/"
-LENGTH_MAX = 200  # Most dequeues lose the race for the head, so an unbounded queue would take minutes to drain.
+# The queue's length is limited because most dequeues lose the race for the head. A long queue takes minutes to drain.
+LENGTH_MAX = 200
 
 
 class Queue(Workload):
@@ -17,7 +18,7 @@ class Queue(Workload):
 
     def __init__(self) -> None:
         super().__init__()
-        self._length = 0  # an upper bound, which includes elements with an unknown outcome
+        self._length = 0  # an upper bound on the queue's length; it includes enqueues with an unknown outcome
 
     async def one(self, client: Client, rng: random.Random) -> None:
         if self._length < LENGTH_MAX and rng.random() < 0.5:

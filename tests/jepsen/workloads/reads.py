@@ -14,7 +14,7 @@ from tests.support.consistency.history import CALL_SECONDS, LOW
 
 BEHIND = 400  # how many revisions back a historical read may go
 COMPACT_SECONDS = 1.0
-KEPT = 100  # revisions that a compaction leaves
+KEPT = 100  # how many of the newest revisions a compaction keeps
 
 
 class Reads(Workload):

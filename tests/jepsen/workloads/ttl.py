@@ -12,7 +12,7 @@ from tests.jepsen.workloads.base import HIGHER, Client, Workload
 PREFIX = "ttl/"
 TTL_SECONDS = (0.5, 4.0)
 WRITES = 0.2  # the share of operations that are writes
-RECENT = 400  # how many of the latest keys are read; at the default rate, about half have expired
+RECENT = 400  # reads pick from this many of the latest keys; at the default rate, about half of them have expired
 
 
 class Ttl(Workload):

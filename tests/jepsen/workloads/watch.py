@@ -25,7 +25,7 @@ from tests.support.consistency.watches import WatchLog
 PREFIX = "watch/"
 WATCHERS = 12
 COMPACT_SECONDS = 2.0
-KEPT = 150  # revisions that a compaction leaves
+KEPT = 150  # how many of the newest revisions a compaction keeps
 SESSION_SECONDS = (0.5, 8.0)
 RESUME_SECONDS = 0.1
 

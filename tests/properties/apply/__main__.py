@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.properties.apply.run import Run
 
 MEMORY_BYTES = 2 << 30  # a member's limit in the Helm chart; here it also covers the followers and the generator
-SEED_SECONDS = 300  # CPU seconds
+SEED_SECONDS = 300  # the CPU time limit of one seed
 
 
 def _play(seed: int, folder: str, results: Connection) -> None:

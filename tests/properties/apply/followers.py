@@ -39,11 +39,11 @@ class Unwatched(Sinks):
 
 class Follower:
     def __init__(self, folder: Path, source: MvccStore, steps: int) -> None:
-        """Start from a snapshot of `source`. The store's work yields after every `steps` steps."""
+        """Start from a snapshot of `source`. The store yields to the event loop after every `steps` steps of work."""
         folder.mkdir()
         self._paths = (folder / str(number) for number in count())
         self._steps = steps
-        self.seconds_max = 0.0  # the highest average CPU time per entry of any batch
+        self.seconds_max = 0.0  # the CPU time per entry in the slowest batch so far
         self._open(self._copy(source))
 
     def _copy(self, source: MvccStore) -> MvccStore:
@@ -115,8 +115,8 @@ async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:
         "state": store.state,
         "seen": dict(store.seen),
         "size": store.live.keys + store.task_bytes,
-        # In-memory state is compared too, because a difference there may reach the rows only after a rare sequence of
-        # entries.
+        # In-memory state is compared too. A difference in memory may change the stored rows only after a rare sequence
+        # of entries, so the rows alone could miss it.
         "queues in memory": sorted(ledger.queues),
         "workers in memory": sorted(ledger.workers),
     }

@@ -50,7 +50,8 @@ class Leader:
         env, process = self._env, self._env.loop.root
         rng = env.options.stream("leader")
         self._member = await open_member(self._config, None, store_options(8), lambda: 1)
-        # As in a cluster that an older release created, the first request that needs the feature level raises it.
+        # Start at the lowest feature level, like a cluster that an older release created. The first request that needs
+        # a higher level raises it.
         self._member = replace(self._member, bootstraps_with_features=False)
         identity = self._member.identity
         transport = SimTransport(env.network, process, PeerIdentity(identity.cluster_id, identity.member_id, 1))

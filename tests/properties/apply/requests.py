@@ -24,7 +24,7 @@ WIDE = [(b"\0", b"\0"), (b"k/", b"k0")]
 USUAL = {
     "key": KEYS,
     "range_end": [b"\0", b"\0", b"k0", b"c"],
-    # Some queues have neither tasks nor workers
+    # The "idle" queues have neither tasks nor workers.
     "queue": [*QUEUES[:2] * 10, *[f"idle{number}" for number in range(8)]],
     "waits_for": [0, 1, 2],
     "queues": QUEUES,
@@ -81,7 +81,8 @@ KEPT_MAX = 30
 class Requests:
     def __init__(self, rng: Random) -> None:
         self._rng = rng
-        self._accepted: dict[Descriptor, list[Message]] = defaultdict(list)  # requests, and the messages inside them
+        # Accepted requests and their nested messages, by type
+        self._accepted: dict[Descriptor, list[Message]] = defaultdict(list)
         self._seen: dict[str, list[object]] = defaultdict(list)  # values seen in responses, by field name
         self._attempts: list[tuple[str, int]] = []
 
@@ -123,7 +124,8 @@ class Requests:
     def _with_long_lists(self, request: Message, path: tuple[FieldDescriptor, ...]) -> Iterator[Message]:
         """Yield copies of the request in which the list at `path` repeats one item many times.
 
-        Each kind of item is tried three times. A kind with a key range is also tried alone, with a range over all keys.
+        Each kind of item (each alternative of its oneof) is tried three times. A kind that has a key range is tried
+        once more, with a range over all keys and without the list's sibling fields.
         """
         kinds = [field for field in path[-1].message_type.fields if _is_alternative(field)] or [None]
         for kind in kinds * 3:
@@ -184,9 +186,10 @@ class Requests:
             )
             if field in chosen or (not _is_alternative(field) and rng.random() < chance):
                 self._set(message, field, depth)
-        if _may_be_wide(descriptor) and rng.random() < 0.2:  # a key and an end chosen separately rarely span many keys
+        # Sometimes use a wide range, because a key and a range end that are chosen separately rarely span many keys.
+        if _may_be_wide(descriptor) and rng.random() < 0.2:
             message.key, message.range_end = rng.choice(WIDE)
-        # Otherwise nearly all failure handlers would be rejected
+        # Clear these fields of a failure handler, or the member would reject nearly all handlers.
         if descriptor.name == "Task" and message.HasField("on_failure"):
             for name in ("id", "then", "waits_for"):
                 message.on_failure.ClearField(name)
@@ -246,7 +249,7 @@ class Requests:
 
 
 def weight(descriptor: Descriptor) -> float:
-    """Return how often to call the method with this request type. More fields mean more cases to try."""
+    """Return the relative frequency of the method with this request type. More fields mean more cases to try."""
     return 2 + sum([len(one.fields) for one in _reachable(descriptor)])
 
 
@@ -276,7 +279,7 @@ def _lists(descriptor: Descriptor, path: tuple[FieldDescriptor, ...] = ()) -> It
 
 
 def _anew(request: Message) -> Message:
-    """Return a copy of the request without task IDs, so that it is not deduplicated."""
+    """Return a copy of the request without task IDs, so that its tasks are not dropped as duplicates."""
     copy = type(request)()
     copy.CopyFrom(request)
     for part in _parts(copy):
@@ -308,7 +311,7 @@ def _store(message: Message, field: FieldDescriptor, value: object) -> None:
 
 
 def _make_distinct(message: Message, number: int) -> None:
-    """Append `number` to the first key or ID, because a request must not name the same one twice."""
+    """Append `number` to the message's first key or ID, because a request must not name a key or ID twice."""
     for part in _parts(message):
         for field, value in part.ListFields():
             if field.name in ("key", "id") and isinstance(value, (str, bytes)):

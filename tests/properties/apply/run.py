@@ -1,4 +1,4 @@
-"""Runs one seed: rounds of requests to the leader, after which the followers catch up and all three are compared."""
+"""Runs one seed. The leader gets rounds of requests, the two followers catch up, and the three stores are compared."""
 
 import asyncio
 import secrets
@@ -30,11 +30,11 @@ from tests.sim.member.environment import Environment
 from tests.sim.member.options import draw
 
 # These limits are in CPU time, and far above what a valid request needs, so that a slow machine causes no finding.
-STEP_SECONDS_MAX = 2.0  # for one callback of the leader's event loop; a leader that stalls this long is replaced
+STEP_SECONDS_MAX = 2.0  # for one callback of the leader's loop; a longer stall would cost it the leadership
 ENTRY_SECONDS_MAX = 30.0
 STORES = ("empty", "values", "empty", "keys", "empty", "tasks")
 STEPS = 250
-FILLS_MAX = {"values": 5, "keys": 2}  # how often a seed fills its store
+FILLS_MAX = {"values": 5, "keys": 2}  # how often a seed may fill its store, by kind of store
 
 
 class Finding(Exception):
@@ -58,8 +58,8 @@ class Run:
         self.step_seconds = 0.0  # the duration of the leader's longest callback
         self._is_timed = False
         self._time_steps()
-        # The erratic follower may yield after every row without simulated time passing. The CPU limit still catches a
-        # hang.
+        # Raise the limit on loop turns at one simulated time, because the erratic follower may yield after every row.
+        # The CPU limit still catches a hang.
         simulated.TURNS_MAX = 10**8
         drawn = Random(seed)  # seeds the IDs and tokens that the member generates
         secrets.token_bytes, secrets.randbits = drawn.randbytes, drawn.getrandbits
@@ -94,7 +94,7 @@ class Run:
             chosen = rng.choices(methods, weights, k=rng.choice([1, 1, 3, 12]))
             calls = [(method, self._make(method)) for method in chosen]
             if rng.random() < 0.4 and not chosen[0].server_streaming and chosen[0].name != "MemberAdd":
-                with suppress(DecodeError):  # a copy is nested too deeply
+                with suppress(DecodeError):  # a variant of the request is nested too deeply for protobuf
                     calls += [(chosen[0], [request]) for request in self._requests.sweep(chosen[0].input_type)]
             self._run(self._send(calls, rng.choice([0.01, 0.01, 0.01, 0.3, 2])))
             if step % (10 if self.store == "empty" else 125) == 0:
@@ -165,7 +165,7 @@ class Run:
             self._requests.accepted(requests[0])
 
     def _key(self) -> str:
-        """Return an idempotency key for half of the calls, unless it would raise the feature level."""
+        """Return an idempotency key for half of the calls. Return "" if using a key would raise the feature level."""
         server = self._leader.server
         if not server.features.has_level or self._keys.random() < 0.5:
             return ""
@@ -179,7 +179,7 @@ class Run:
     async def _prepare(self) -> None:
         """Prepare the store. Some seeds enable auth, and some empty stores stay at the lowest feature level."""
         rng, ask = self._rng, self._ask
-        # A member that never starts has an unknown version, which keeps the level low
+        # Add a learner that never starts. Its version stays unknown, so the feature level cannot be raised.
         if self.store == "empty" and rng.random() < 0.25:
             await ask("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=["http://old:1"], isLearner=True))
         await ask("Auth/UserAdd", pb.AuthUserAddRequest(name="root", password="root"))
@@ -201,7 +201,7 @@ class Run:
         ask = self._ask
         if self.counts["fills"] == FILLS_MAX.get(self.store, 0):
             return
-        # The last key has a lease, and the key before it has none
+        # Check whether the last two keys are gone. The last key has a lease, and the key before it has none.
         last = b"k/%05d" % (19 if self.store == "values" else 23_999)
         left = await ask("KV/Range", pb.RangeRequest(key=last[:-1] + b"8", range_end=last + b"\0", count_only=True))
         if pb.RangeResponse.FromString(left).count:
@@ -214,12 +214,12 @@ class Run:
             await ask("KV/Txn", pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
 
     async def _recover(self) -> None:
-        """Undo whatever would make the member reject all further requests, and sometimes restart it much later."""
+        """Undo whatever would make the member reject all further requests. Sometimes restart it after a downtime."""
         leader = self._leader
         if self._rng.random() < 0.12:
             await self._quiet()
             await leader.restart(self._rng.choice([0, 61, 86_400, 8 * 86_400]))
-        # Proposed directly, because a rate limit could reject the login for a call
+        # Remove the users' quotas by a direct proposal. An RPC would need a login, which a rate limit could reject.
         for user in list(leader.server.store.quotas.users):
             await leader.server.propose_one(Op.QUOTA, QuotaCommand(remove={"user": user}).SerializeToString(), "root")
         if leader.server.auth.is_on:
@@ -233,7 +233,7 @@ class Run:
                 await self._ask("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=600))
         with suppress(KvError):  # a call still in flight may have revoked the lease or changed the auth state
             await self._refill()
-        # Connect a worker periodically. Otherwise few requests would refer to an existing attempt.
+        # Connect a worker periodically, so that tasks get attempts to which later requests can refer.
         work = tasks_pb2.TaskWorkRequest(worker=3, queues=QUEUES, capacity=self._rng.choice([0, 2, 10]))
         await self._send([(_method("/kvstore.v1.Tasks/Work"), [work])], 0.01)
 

@@ -111,7 +111,7 @@ def find_ttl(world: World, user: User) -> Request:
 
 
 def grant_lease(world: World, user: User) -> Request:
-    """Return a lease grant. There are few IDs, so that the ID of an expired lease gets reused."""
+    """Return a lease grant. Its ID comes from a small range, so that the IDs of expired leases get reused."""
     message = rpc.LeaseGrantRequest(ID=world.rng.randint(1, 16), TTL=world.rng.choice([5, 30, 600]))
     return Request("Lease/LeaseGrant", message, user.exists)
 
@@ -138,7 +138,7 @@ def inspect_leases(world: World, user: User) -> Request:
 
 
 def contend(world: World, user: User) -> Request:
-    """Return a Lock or Campaign request. Both queue the contender's key under the name."""
+    """Return a Lock or Campaign request. Both write a key for the contender, with the name as its prefix."""
     name, lease = world.pick(LOCK_NAMES, user.may_write), world.pick_lease(user)
     key = b"%b/%x" % (name, lease)
     allowed = user.may_write(key) and user.may_read(*prefix(name + b"/")) and world.may_use_lease(user, lease)
@@ -149,7 +149,7 @@ def contend(world: World, user: User) -> Request:
 
 
 def change_contender(world: World, user: User) -> Request:
-    """Return a request that releases or updates the lock or election key of any user's contender."""
+    """Return a request that releases or updates a contender's key. The contender may belong to any user."""
     contenders = [kv for key, kv in world.state.keys.items() if key.startswith(LOCK_NAMES)]
     if not contenders:
         return contend(world, user)

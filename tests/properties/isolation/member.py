@@ -38,7 +38,7 @@ from tests.sim.member.network import Network, SimLeaderCalls, SimTransport
 from tests.sim.member.options import draw
 
 TOKEN_SECONDS: Final = 2  # short, so that most streams outlive their token
-AS_ROOT: Final = Origin(common_name="root")  # a client certificate, which does not expire
+AS_ROOT: Final = Origin(common_name="root")  # logs in with a client certificate, which does not expire as tokens do
 PATHS: Final = {path.rpartition(".")[2]: path for path in METHODS}  # by short name, such as "KV/Put"
 _EPOCH: Final = 1_700_000_000 * SECOND
 _PEER_URL: Final = "http://member:2380"

@@ -13,7 +13,7 @@ SUBSCRIPTION_QUEUES: Final = "kvstore/subscription/"
 RESERVED_IDS: Final = "kvstore/id/"
 
 Span = tuple[bytes, bytes]  # key and range_end, as in a request
-Role = dict[Span, int]  # the type of each permission
+Role = dict[Span, int]  # a role's permissions: span -> READ, WRITE or READWRITE
 
 
 def prefix(key: bytes) -> Span:
@@ -84,7 +84,7 @@ class User:
         return self.is_root if is_cluster_queue(queue) else self.may_write(queue_key(queue))
 
     def may_see(self, task: Task) -> bool:
-        """Return whether the user may see the task. A message also needs read on its payload, the changed key."""
+        """Return whether the user may see the task. For a message, they must also be able to read the changed key."""
         return self.may_read_queue(task.queue) and (not is_subscription(task.queue) or self.may_read(task.payload))
 
     def may_see_error(self, task: Task) -> bool:
@@ -93,7 +93,8 @@ class User:
     def may_submit(self, task: Task) -> bool:
         """Return whether the user may submit the task.
 
-        A failure handler in another queue reveals the task's error there, so it also needs read on the task's queue.
+        A failure handler in another queue reveals the task's error to that queue's readers. So submitting such a task
+        also requires read permission on the task's own queue.
         """
         other = task.on_failure.queue
         may_handle = other in ("", task.queue) or (self.may_write_queue(other) and self.may_read_queue(task.queue))

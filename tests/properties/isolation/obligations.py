@@ -10,7 +10,8 @@ from tests.properties.isolation.reads import one_line
 from tests.properties.isolation.world import ENDED, Finding, State, World
 from tests.properties.isolation.writes import changed, new_tasks
 
-GRACE_SECONDS: Final = 4.5  # longer than the longest heartbeat timeout, and than a worker's time to reconnect
+# The time allowed to meet an obligation. It exceeds the longest heartbeat timeout and a worker's time to reconnect.
+GRACE_SECONDS: Final = 4.5
 
 
 class Obligations:
@@ -27,11 +28,11 @@ class Obligations:
             if now - since > GRACE_SECONDS:
                 raise Finding(text)
 
-    # Each of these yields the unmet obligations, as an identity and a description.
+    # Each method below yields its unmet obligations as (identity, description). An identity is stable across steps.
 
     def _streams(self) -> Iterator[tuple[object, str]]:
         for call in self._world.calls:
-            # Tasks/Get returns after ten seconds anyway
+            # Tasks/Get is exempt, because it returns after ten seconds anyway.
             if not call.is_entitled and call.request.method != "Tasks/Get":
                 request = one_line(call.request.message)
                 yield call, f"{call} stays open although its user, password or permission is gone: {request}"
@@ -41,7 +42,7 @@ class Obligations:
         for id_, status in world.state.tasks.items():
             if is_cluster_queue(status.task.queue):
                 continue  # the member's own worker has no stream
-            # The deadline may pass in the very entry that assigns an attempt
+            # An attempt goes undelivered if the task's deadline passes in the same log entry that assigns the attempt.
             is_cut_short = "within its deadline" in status.error
             if status.attempt > world.deliveries[id_] + is_cut_short:
                 yield id_, f"the task {id_} has lost an attempt that was delivered to nobody"

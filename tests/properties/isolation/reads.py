@@ -1,4 +1,4 @@
-"""Checks what a user has received: no response, stream message or error text holds what the user may not read."""
+"""Checks that no response, stream message or error text contains anything that its user may not read."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -60,7 +60,7 @@ def _may_receive(world: World, user: User, part: Any) -> bool:
 
 
 def _check_listing(world: World, call: Call, response: pb.TaskListResponse) -> None:
-    """Check that a listing has exactly the visible tasks. Workers rely on it to get a group's results."""
+    """Check that a listing has exactly the tasks that the user may see. Workers get a group's results by listing."""
     request = call.request.message
     visible = [id_ for id_, status in world.state.tasks.items() if call.user.may_see(status.task)]
     if response.after and response.after not in visible:

@@ -1,4 +1,4 @@
-"""The steps of one seed. A step is one call, or some virtual time, and is followed by all checks."""
+"""The steps of one seed. A step makes one call or lets virtual time pass. All checks run after each step."""
 
 import random
 import tempfile
@@ -50,7 +50,7 @@ class Outcome:
 
 
 def uncalled(outcomes: list[Outcome]) -> list[str]:
-    """Return the methods of the product that were neither called nor excused."""
+    """Return the RPC methods that were not called and are not listed in EXCUSED."""
     called = {method for outcome in outcomes for method in outcome.accepted + outcome.refused}
     return sorted(set(PATHS) - called - set(EXCUSED))
 
@@ -71,7 +71,7 @@ def run(seed: int, steps: int = STEPS) -> Outcome:
 
 @contextmanager
 def _patched(seed: int) -> Iterator[None]:
-    """Seed the member's tokens and task IDs, so that a seed replays, and turn off the batch linger.
+    """Seed the member's tokens and task IDs, so that a seed replays. Also turn off the batch linger.
 
     Without the linger a call takes no virtual time, so its effects are not mixed with those of timers.
     """
@@ -102,7 +102,7 @@ def _logged_errors() -> Iterator[list[str]]:
 
 
 def _is_denial(error: errors.KvError | None) -> bool:
-    """Return whether the error denies access. The text counts too, since Lock, Election and Watch use other codes."""
+    """Return whether the error denies access. Lock, Election and Watch use other codes, so the text is checked too."""
     if error is None:
         return False
     return error.code == errors.Code.PERMISSION_DENIED or any(one.message in error.message for one in _DENIALS)
@@ -280,7 +280,7 @@ class Steps:
         return [] if new_call is None else received[new_call]
 
     def _has_reason_to_close(self, call: Call, before: State) -> bool:
-        # A worker may hold tasks from the queues of an earlier stream on its lease
+        # A worker may still hold tasks of other queues, which an earlier stream with the same lease received.
         if call.request.method == "Tasks/Work":
             held = [status.task.queue for status in before.held_by(call.request.message.worker)]
             if not all(call.user.may_work_on(queue, self._world.state.subscriptions) for queue in held):

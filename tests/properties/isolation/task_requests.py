@@ -68,7 +68,7 @@ def _new_tasks(world: World, user: User) -> list[pb.Task]:
     waiting = [id_ for id_, status in known.items() if status.state == pb.BLOCKED]
     forgotten = [one.task.then for one in _unfinished_group_tasks(world) if one.task.then not in known]
     kind = rng.choice(["plain", "plain", "named", "named", "coveted", "group", "group", "joining"])
-    # Reuse the ID of a group's last task, which was removed while others of the group remain
+    # Reuse the ID of a group's last task that has been removed, although other tasks of its group are unfinished.
     if forgotten and world.chance(0.7):
         return [_new_task(world, user, id=rng.choice(forgotten), waits_for=1, keep_ms=20_000)]
     if kind == "named":
@@ -93,7 +93,7 @@ def _may_submit(world: World, user: User, tasks: list[pb.Task]) -> bool:
 
 
 def _add_txn(world: World, user: User, message: Any) -> bool:
-    """Sometimes add a transaction to the message. Return whether its keys are permitted."""
+    """Sometimes add a transaction to the message. Return False if the user lacks a permission that it needs."""
     if not world.chance(0.2):
         return True
     if world.chance(0.5):
@@ -139,7 +139,10 @@ def work(world: World, user: User) -> Request:
 
 
 def _ending(world: World, user: User) -> tuple[Attempt, bool | None]:
-    """Choose an attempt to complete or fail, and return whether the user may. A finished attempt is unaffected."""
+    """Choose an attempt to complete or fail. Also return whether the user may do so, or None if that is unspecified.
+
+    It is unspecified for an attempt that has finished, since the call then has no effect.
+    """
     running = [attempt for attempt in world.attempts.values() if world.is_running(attempt)]
     options = running if running and world.chance(0.9) else list(world.attempts.values())
     attempt = world.pick(options, lambda one: one.stream.user is user)
@@ -164,7 +167,11 @@ def complete(world: World, user: User) -> Request:
 
 
 def complete_many(world: World, user: User) -> Request:
-    """Return a CompleteMany request. Each attempt has its own outcome, so only the state shows a wrong acceptance."""
+    """Return a CompleteMany request.
+
+    Each attempt in it has its own outcome, so the call may succeed although an attempt is denied. An attempt that was
+    wrongly accepted shows only in the state.
+    """
     if not world.attempts:
         return work(world, user)
     message, endings = pb.TaskCompleteManyRequest(is_ack=world.chance(0.5)), [_ending(world, user) for _ in range(2)]
@@ -194,7 +201,7 @@ def fail(world: World, user: User) -> Request:
             stream.capacity = 0
 
     if allowed and message.is_leaving and not world.may_control_worker(user, lease):
-        allowed = None  # the attempt may fail, but another user's worker must keep working
+        allowed = None  # the call may be accepted, but must not make another user's worker leave
     return Request("Tasks/Fail", message, allowed, on_accepted=on_accepted)
 
 
@@ -229,7 +236,7 @@ def get(world: World, user: User) -> Request:
 def list_tasks(world: World, user: User) -> Request:
     message = pb.TaskListRequest(limit=world.rng.choice([1, 3, 1000]))
     kind = world.rng.choice(["all", "queue", "prefix"])
-    if kind == "prefix":  # as a worker does to get the results of a group
+    if kind == "prefix":  # workers list by prefix to get the results of a group
         message.prefix = world.rng.choice(["one/", "two/", "t", "group", "audit/", "mail/", RESERVED_IDS])
         return Request("Tasks/List", message, user.exists)
     if kind == "all":

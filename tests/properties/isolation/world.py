@@ -126,7 +126,7 @@ class World:
         self.spans += [(key, b"") for key in self.keys[::3]]
 
     def marker(self, may_receive: Callable[[User], bool]) -> bytes:
-        """Return a new, unique secret marker that only the users for whom `may_receive` is true may ever receive."""
+        """Return a new, unique text that stands for a secret. Only users for whom `may_receive` is true may see it."""
         marker = b"<secret %d>" % len(self.readers)
         self.readers[marker] = may_receive
         return marker
@@ -151,7 +151,10 @@ class World:
         return self.pick(self.state.leases or [1], lambda lease: self.may_use_lease(user, lease))
 
     def may_name_worker(self, user: User, lease: int) -> bool:
-        """Return whether the user may work under this lease. Only its first user in Tasks.Work may, not even root."""
+        """Return whether the user may run a worker on this lease.
+
+        The lease belongs to the first user who names it in Tasks.Work. No other user may name it, not even root.
+        """
         return self.owners.get(lease, user.name) == user.name
 
     def may_control_worker(self, user: User, lease: int) -> bool:
@@ -167,9 +170,9 @@ class World:
         return {call.request.message.worker: call for call in self.calls if call.request.method == "Tasks/Work"}
 
     def has_hidden_messages(self, user: User, queues: Iterable[str]) -> bool:
-        """Return whether the queues hold messages that the user may not see, which closes a consumer's stream.
+        """Return whether the queues hold messages that the user may not see. Such messages close a consumer's stream.
 
-        That can happen after a subscription's key range has changed.
+        They can exist after a subscription's key range has changed.
         """
         return any(one.task.queue in queues and not user.may_see(one.task) for one in self.state.tasks.values())
 

@@ -1,4 +1,4 @@
-"""Checks what a step has changed: its user must have permission for each change, and task IDs must not cross queues."""
+"""Checks a step's changes. Its user needs permission for each, and a task ID in one queue must not affect another."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
@@ -25,7 +25,7 @@ def new_tasks(before: State, after: State) -> list[pb.Task]:
 
 
 class Writes:
-    """Checks each step's changes. In all methods, `user` made the step's call, or is None if only time passed."""
+    """Checks each step's changes. In all methods, `user` is the step's caller, or None if only time passed."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -70,8 +70,8 @@ class Writes:
     def _check_tasks(self, before: State, user: User | None) -> None:
         world = self._world
         changes = list(changed(before.tasks, world.state.tasks))
-        # A group's last task changes when another task of the group does, or some time after one was dead-lettered or
-        # cancelled.
+        # A group's last task may change whenever another task of the group changes. It may also change some time after
+        # another task of the group was dead-lettered or cancelled.
         causes = [old for _, old, _ in changes if old is not None]
         causes += [status for status in before.tasks.values() if status.state in (pb.FAILED, pb.CANCELLED)]
         groups = {(status.task.then, self._group_queues.get(status.task.id)) for status in causes}
@@ -105,7 +105,7 @@ class Writes:
             raise Finding(f"{_name(user)} made the task {task.id}, which needs write on {queues}")
 
     def _may_change_task(self, before: State, user: User | None, old: pb.TaskStatus, new: pb.TaskStatus | None) -> bool:
-        """Return whether the change has a legitimate cause other than the task's own group."""
+        """Return whether the task's change is legitimate. The caller checks for changes caused by the task's group."""
         world, state = self._world, None if new is None else new.state
         may_manage = user is not None and user.may_write_queue(old.task.queue)
         if old.state == pb.BLOCKED:

@@ -42,7 +42,7 @@ class File:
     kind: str  # "base", "parts" or "job"
     backup: str  # identifies the backup; all attempts of one job count as one backup
     stored: float
-    first: int = 0  # `first` and `last` are log indexes; only a part has a `first`
+    first: int = 0  # the first log index in a part of the shipped log; `last` is the last index in any file
     last: int = 0
 
 
@@ -94,7 +94,8 @@ class Checker:
     def _check_deletion(self, file: File, path: str, requested: float) -> None:
         """Check that retention leaves enough backups.
 
-        A file that vanished recently still counts, because it may have existed when the cluster listed its files.
+        A file that `vanish` deleted recently still counts as a backup, because it may have existed when the cluster
+        listed its files.
         """
         self._env.marks[f"pruned_{file.kind}"] += 1
         files = [*self._files.values(), *[one for time, one in self._vanished if time > requested - 60]]
@@ -103,7 +104,7 @@ class Checker:
             self._env.complain(f"retention leaves too few backups: {len(left)} after deleting {path}")
 
     def vanish(self) -> None:
-        """Delete one file, many files or all files, as a bucket lifecycle rule or a person might."""
+        """Delete one, many or all files behind the cluster's back, as a bucket lifecycle rule or a person might."""
         rng, paths = self._rng, list(self._files)
         bases = [path for path in paths if self._files[path].kind == "base"]
         some = rng.sample(paths, len(paths) // 4)
@@ -121,7 +122,7 @@ class Checker:
         return [file for file in self._files.values() if file.cluster is cluster and file.kind in kinds]
 
     def shipped(self, before: float = math.inf) -> set[bytes]:
-        """Return the keys of the acknowledged writes that some file held before the time `before`."""
+        """Return the keys of the acknowledged writes that are in a file stored before the time `before`."""
         found = set()
         for cluster in self.clusters:
             files = [file for file in self._files_of(cluster, "base", "parts", "job") if file.stored < before]
@@ -135,7 +136,7 @@ class Checker:
         """Update how many of the cluster's writes a restore must bring back (`cluster.owed`)."""
         now = self._now()
         troubled_until = max(cluster.troubled_until, self.store.troubled_until("list", "get"))
-        # A follower starts its audit only at its next check, and listing the files takes some time.
+        # Allow more than AUDIT: a follower starts an audit only at its shipper's next poll, and listing takes time.
         has_audited = now - max(troubled_until, cluster.vanished) > AUDIT + SHIP_SECONDS + 1
         cluster.has_unnoticed_loss &= not has_audited
         if now - max(troubled_until, self.store.troubled_until("put"), cluster.vanished + AUDIT) >= PROMISE:
@@ -149,12 +150,12 @@ class Checker:
                 continue
             lag, restorable = shipper.lag_seconds, (shipper.restorable_time - WALL) / SECOND
             _owe(cluster, restorable - CLOCK_ERROR, math.inf, f"{member.name} reported {restorable:.1f} as restorable")
-            if shipper.restorable_time or not lag:  # otherwise the shipper reports that nothing is restorable
+            if shipper.restorable_time or not lag:  # a lag without a restorable time means that nothing is restorable
                 _owe(cluster, now - lag - CLOCK_ERROR, applied, f"{member.name} reported a lag of {lag:.1f} s")
         self._probe_gaps(cluster)
 
     def _probe_gaps(self, cluster: Cluster) -> None:
-        """Try a restore immediately if the file names suggest that a guaranteed write or point in time is missing."""
+        """Try a restore at once if the file names show a gap in what is guaranteed to be restorable."""
         reached = {base.last for base in self._files_of(cluster, "base")}
         for part in sorted(self._files_of(cluster, "parts"), key=lambda part: part.first):
             for index in range(part.first, part.last + 1):
@@ -190,7 +191,7 @@ class Checker:
             shutil.rmtree(config.data_dir, ignore_errors=True)
 
     def choose_target(self, cluster: Cluster) -> tuple[Target, float]:
-        """Return a random restore target (a time or a revision) and its time. Most lie in the retention period."""
+        """Return a random restore target (a time or a revision) and its time, usually within the retention period."""
         rng, end = self._rng, min(cluster.lost, self._now())
         moment = end - RETENTION * rng.choice([1, 1, 2]) * rng.random()
         write = next((write for write in cluster.writes if cluster.sent[write.key] >= moment), None)
@@ -257,9 +258,7 @@ class Checker:
             self._env.complain(f"a restore has left {len(behind)} shipped writes behind, such as {min(behind)}")
 
     def check(self, state: State, target: Target, cluster: Cluster, owed: int) -> None:
-        """Check that a restored state holds a prefix of the cluster's writes, and that the prefix ends at the
-        target.
-        """
+        """Check that a restored state holds a prefix of the cluster's writes, which ends at the target."""
         self._check_prefix(state, cluster)
         moment = math.inf if target.time is None else (target.time - WALL) / SECOND
         if target.revision not in (None, state.revision):
@@ -302,7 +301,7 @@ class Checker:
         for listed in list_backups(bucket):
             verifier.backup_file(bucket, listed)
         for summary in read_catalog(URL).timelines:
-            if summary.name in timelines:  # a lost cluster cannot repair its timeline, so skip it
+            if summary.name in timelines:  # skip the timelines of lost clusters, which cannot repair them
                 verifier.timeline(summary)
         return verifier.findings.problems
 

@@ -68,15 +68,15 @@ class Cluster:
         self.origin: State | None = None  # known once the members have formed a cluster
         self.is_restored = False
         self.timeline = ""
-        self.sent: dict[bytes, float] = {}  # when each put began, whatever its outcome was
+        self.sent: dict[bytes, float] = {}  # key: when its put was sent, whatever the outcome
         self.writes: list[Write] = []
         # The fields below are maintained by checks.py.
         self.owed = 0  # how many of the writes a restore must bring back
         self.owed_because = ""
-        self.troubled_until = self.now  # until this time, faults excuse the members from shipping
-        self.vanished = -math.inf  # when a file of its timeline last vanished
-        self.has_unnoticed_loss = False  # a file has vanished, and no audit has been due since
-        self.whole = (math.inf, 0.0)  # the time range for which everything was shipped
+        self.troubled_until = self.now  # until this time, shipping is not required, because of faults
+        self.vanished = -math.inf  # when a file of the cluster's timeline last vanished
+        self.has_unnoticed_loss = False  # a file has vanished, and the next audit is not due yet
+        self.whole = (math.inf, 0.0)  # the time range (from, to) in which every write was shipped
 
     @property
     def now(self) -> float:
@@ -172,13 +172,14 @@ class Member:
         await server.start()
         self.server = server
         error = await server.wait_failed()
-        # Members that restore unattended may get different states, and must then refuse each other.
+        # Members that each restore by themselves at bootstrap may get different states. They must then refuse each
+        # other, so that exit is not a violation.
         if self.config.backup_on_bootstrap != "restore" or "refuses us" not in str(error):
             env.complain(f"{self.name} has exited: {error!r}")
         self.restart(5)
 
     def _skipped_entries(self) -> None:
-        """A member that has installed a snapshot cannot ship the entries before it."""
+        """Record a gap in the shipped log: a member that installed a snapshot cannot ship the entries before it."""
         self.cluster.env.marks["snapshot_installed"] += 1
         self.cluster.whole = (math.inf, 0.0)
 
@@ -195,7 +196,7 @@ class Member:
         loop.call_later(seconds, self.start, context=loop.root.context)
 
     def kill(self) -> None:
-        """Kill the process. The next one starts on a copy of the data directory, since closing the store flushes it."""
+        """Kill the process. Its restart uses a copy of the data directory, since closing the store here flushes it."""
         if not self.process.alive:
             return
         self.process.kill()

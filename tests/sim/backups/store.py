@@ -1,6 +1,4 @@
-"""An in-memory object store with faults, which replaces ObjectDriver. Bucket's timeouts and retries run on
-top of it.
-"""
+"""An in-memory object store with faults. It replaces ObjectDriver, so Bucket's timeouts and retries are real."""
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -14,7 +12,8 @@ from tests.sim.member.loop import SECOND
 CALLS: Final = ("put", "get", "list", "delete")
 FAULTS: Final = ("hang", "late", "repeat", "forbidden", "slow")
 LATE_SECONDS: Final = 30.0  # how long after its timeout a request may still take effect
-_ARCHIVE_BYTES: Final = 20_000  # a fixed size for all archives, since RocksDB's file sizes vary between runs of a seed
+# The size from which every archive's upload time is computed. Real sizes vary between runs of the same seed.
+_ARCHIVE_BYTES: Final = 20_000
 
 # The requesting process calls this with a path and its data, or with None for a delete. It returns a function that
 # applies the change.
@@ -29,11 +28,11 @@ class Store:
         self._threads = threads
         self._change = change
         self._rng = env.options.stream("store")
-        self._faults: list[tuple[str, list[str], float, float]] = []  # kind, calls, probability, end
+        self._faults: list[tuple[str, list[str], float, float]] = []  # kind, calls, probability, end time
         self._troubled_until = dict.fromkeys(CALLS, 0.0)
 
     def troubled_until(self, *calls: str) -> float:
-        """Return when the last fault of these calls ends, including any requests that the fault delays."""
+        """Return the time after which these calls are free of faults, and no request is still delayed by one."""
         return max([self._troubled_until[call] for call in calls])
 
     def begin_fault(self) -> None:
@@ -54,7 +53,7 @@ class Store:
         if data is None:
             raise Missing(f"{path} does not exist")
         yield data[offset : offset + 100]
-        if not offset:  # a second call that can fail, so that downloads have to resume
+        if not offset:  # the first try can also fail midway, so that downloads have to resume
             self._call("get", seconds, lambda: None)
         yield data[offset + 100 :]
 

@@ -16,7 +16,7 @@ class _Killed(BaseException):
 
 @final
 class Threads:
-    """Schedules threads so that either the loop or one thread runs at a time. Also replaces the `time` module."""
+    """Lets either the loop or one thread run at a time. It also stands in for the `time` module."""
 
     def __init__(self, loop: SimLoop) -> None:
         self.is_frozen = False  # while True, time stands still and no faults are injected
@@ -82,7 +82,7 @@ class Threads:
 
 @final
 class InlinePool(Executor):
-    """Runs work inline, in place of a ThreadPoolExecutor, whose threads would call the store in a random order."""
+    """Replaces ThreadPoolExecutor and runs work inline. Real threads would call the store in a random order."""
 
     def __init__(self, threads: int) -> None:
         pass

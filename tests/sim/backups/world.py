@@ -87,7 +87,7 @@ class World(Environment):
         self._change_key()
         self._start(self._new_cluster())
         weights = {checker.store.begin_fault: 3, self._disturb_member: 4, checker.vanish: 1, self._change_key: 1}
-        # Each seed omits some kinds of faults, because they could hide the effects of the others.
+        # Each seed omits some kinds of faults, because one kind could hide the effects of another.
         faults, mean_seconds = [one for one in weights.items() if rng.chance(0.7)], rng.choice([40, 80, 160])
         works = [self._watch(), self._repeat(12, checker.probe_anything), self._replace_clusters()]
         works += [self._repeat(mean_seconds / weight, fault) for fault, weight in faults]
@@ -128,7 +128,7 @@ class World(Environment):
     def _disturb_after_base(self) -> None:
         """Sometimes inject a fault just after a base backup.
 
-        The shipped parts may then lag behind the base backup, and the next member that ships must notice that.
+        The shipped log may then end before the base backup does. The next member that ships must notice that.
         """
         if not self.calm and self.rng.chance(0.25):
             self.loop.call_later(0.1, self._disturb_member, context=self.loop.root.context)
@@ -227,7 +227,7 @@ class World(Environment):
             self.marks["clone"] += is_clone and how == "operator"
 
     async def _restore(self) -> bool:
-        """Restore the first member, with store faults active, and then the others with the options that it printed."""
+        """Restore the first member while the store may have faults. Restore the rest with the options it printed."""
         rng, checker, new = self.rng, self.checker, self._new_cluster()
         old = rng.choice([checker.clusters[-1], rng.choice(checker.clusters)])
         target, name = rng.choice([LATEST, checker.choose_target(old)[0]]), rng.choice(["", old.timeline])
@@ -281,7 +281,7 @@ class World(Environment):
                 after = {jobs.setdefault(file, job) for file in files()}
                 if len(after) < min(KEEP, len(before)):
                     self.complain(f"retention leaves too few backups: {len(after)} in the folder of {member.name}")
-                # Otherwise simulate a lost completion, so the job is retried
+                # Stop after most successes. After the rest, retry the job as if its completion had been lost.
                 if task.done() and task.result() and rng.chance(0.7):
                     break
                 await asyncio.sleep(rng.log_uniform(0.5, 3))
@@ -338,8 +338,8 @@ class World(Environment):
         threads, flush, delays = self.threads, Engine.flush, self.options.stream("flushes")
 
         async def flush_and_merge(engine: Engine) -> None:
-            """Flush and wait for RocksDB's compactions, so that the file count, and so snapshot time, is repeatable."""
-            # Writes continue meanwhile, so a base backup gets ahead of the shipped parts
+            """Flush and wait for RocksDB's compactions, to make the file count and snapshot durations repeatable."""
+            # Delay the flush while writes continue, so that a base backup gets ahead of the shipped log.
             if asyncio.get_running_loop() is self.loop:
                 await asyncio.sleep(delays.random())
             await flush(engine)
@@ -372,7 +372,8 @@ class World(Environment):
 
 def run(seed: int, trace: list[str] | None = None) -> Outcome:
     gc.disable()  # garbage collection would close replaced stores at a time that the seed does not determine
-    # Killed coroutines await in their `finally` blocks, so they must be collected here and not on the next test's loop.
+    # Collect garbage before returning. Killed coroutines await in their `finally` blocks, and must not do so on the
+    # next test's loop.
     with patch("sys.unraisablehook", lambda _: None):
         try:
             return _run(seed, trace)

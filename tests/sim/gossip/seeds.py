@@ -1,4 +1,4 @@
-"""Runs one seed: a small cluster under faults, then without them, with its invariants checked.
+"""Runs one seed: a small cluster runs first with faults and then without, while its invariants are checked.
 
 Crashed members must be detected. Members that are only slow, partly partitioned or suspected must not stay declared
 dead, and a removed member must not return.
@@ -12,7 +12,8 @@ from raft.testing.sim.rng import SimRng
 from tests.sim.gossip.world import World
 
 FAULT_SECONDS = 40.0
-NOTICED_SECONDS = 45.0  # an unconfirmed suspicion lasts 24 s, and every member must be probed once
+# The time allowed to notice a change: every member must be probed once, and an unconfirmed suspicion lasts 24 s.
+NOTICED_SECONDS = 45.0
 
 
 def run(seed: int) -> tuple[str, str]:

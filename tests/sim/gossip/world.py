@@ -11,7 +11,7 @@ from raft.testing.sim.rng import SimRng
 
 TICK = 100 * MILLISECOND
 LATENCY = (MILLISECOND // 2, 5 * MILLISECOND)
-BOOT = 1 << 32  # the range of incarnation numbers that each boot of a member gets
+BOOT = 1 << 32  # each boot of a member gets its own range of this many incarnation numbers
 
 
 class World:
@@ -33,7 +33,7 @@ class World:
             self.start(member)
 
     def settle(self) -> None:
-        """Let every member know that all others are alive. Reaching that state by gossip would take a probe of each."""
+        """Tell every member directly that all others are alive. By gossip, each member would have to be probed."""
         updates = tuple([Update(one, State.ALIVE, BOOT, one) for one in self.members])
         for node in self.up.values():
             other = self.members[node.own == self.members[0]]

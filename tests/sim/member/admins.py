@@ -18,7 +18,7 @@ from tests.sim.member.loop import SECOND
 from tests.sim.member.world import World
 
 _EVERY_SECONDS: Final = 0.5  # the mean time between two changes
-_NAMES: Final = 3  # few distinct names, so that changes hit the same users and roles
+_NAMES: Final = 3  # how many user, role and key names exist; few, so that changes hit the same ones
 
 
 @final
@@ -60,7 +60,7 @@ class Administrator:
         method = type(request).__name__.removeprefix("Auth").removesuffix("Request")
         answer = getattr(pb, type(request).__name__.replace("Request", "Response"))
         asked = self._client.ask("auth", rng.choice(self._world.members), request)
-        asked.stale = True  # a change of users creates no revision
+        asked.stale = True  # exempt from the check of revision order, since auth changes create no revision
         if await self._client.finish(asked, method, answer, service="Auth") is not None:
             self._world.mark("auth_changed")
             if method == "UserAdd":
@@ -110,7 +110,7 @@ class Users:
 
 
 def check_users(world: World) -> list[str]:
-    """Check that each member's auth table, in memory and on disk, matches the log, and that no added user is lost."""
+    """Check that each member's auth table matches the log, in memory and on disk, and that no added user is lost."""
     truth = Users(world.log)
     lost = sorted(world.users_added - truth.ever)
     found = [f"the addition of {user} was acknowledged and is not in the log" for user in lost]

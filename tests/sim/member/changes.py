@@ -1,8 +1,10 @@
 """A simulated operator who adds, promotes and removes members during the rest of the workload.
 
-If the outcome of an addition is unknown, the new member is started anyway: the addition may need it in order to commit,
-and if nothing was added, the cluster refuses it. A removed member must exit by itself, when it applies its removal or
-when the others refuse it. A member that is started with --join must be admitted once the faults have stopped.
+If the outcome of an addition is unknown, the new member is started anyway. The addition may need the new member in
+order to commit, and if nothing was added, the cluster refuses the member.
+
+A removed member must exit by itself, when it applies its removal or when the others refuse it. A member that is started
+with --join must be admitted once the faults have stopped.
 """
 
 import asyncio
@@ -60,7 +62,10 @@ class Operator:
             await self._remove(rng.choice(listed))
 
     async def _remove_and_promote(self, learner: pb.Member) -> None:
-        """Request both from the leader at once, and time out the removal while it may already be in the log (S-99)."""
+        """Ask the leader to remove and to promote the learner at the same time (S-99).
+
+        The removal has a short timeout, which may expire when the removal is already in the log.
+        """
         world = self._world
         leader = next((one for one in world.members if one.leads), None)
         for member in world.members:
@@ -77,7 +82,7 @@ class Operator:
     ) -> Any:
         """Send the Cluster RPC named by `kind`, such as MemberAdd for "add". Return the response and the outcome."""
         asked = self._client.ask(kind, member or self._rng.choice(self._world.members), request)
-        asked.stale = True  # these responses carry no revision
+        asked.stale = True  # exempt from the check of revision order, since these responses carry no revision
         response = await self._client.finish(
             asked, f"Member{kind.capitalize()}", answer, service="Cluster", timeout=timeout
         )
@@ -119,7 +124,7 @@ class Operator:
             self._removed.add(victim.ID)
 
     async def settle(self) -> None:
-        """After the last change, check the member list, and drop the members that are not on it from the world."""
+        """After the last change, check the member list. Remove from the world any member that is not listed."""
         world = self._world
         while any(map(self._may_join, world.members)):
             await asyncio.sleep(0.1)
@@ -155,7 +160,7 @@ class Operator:
 
 
 async def want_voters(world: World) -> None:
-    """Set the desired number of voters, retrying until it is acknowledged. Often a member is crashed just before."""
+    """Set the desired number of voters, and retry until that is acknowledged. Often crash a member just before."""
     rng = world.options.stream("voters")
     request = SetVotersRequest(voters=world.options.voters).SerializeToString()
     await asyncio.sleep(rng.random() * world.options.safety / SECOND / 2)

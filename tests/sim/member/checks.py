@@ -41,7 +41,7 @@ class Truth:
         self.done: dict[str, list[Any]] = defaultdict(list)  # request ID: its result, each time it took effect
         self.origin: dict[int, str] = {}  # revision -> request id
         self.granted: set[int] = set()
-        # By lease: (log index, whether it expired)
+        # By lease: each time it was revoked or expired, as (log index, whether it expired)
         self.lease_ends: dict[int, list[tuple[int, bool]]] = defaultdict(list)
         self.requests = 0
         self.repeated = 0
@@ -111,7 +111,7 @@ class Truth:
             self.granted.add(request.ID)
 
     def _revoke(self, revoke: Any, entry: Entry) -> None:
-        """Apply a revocation. One caused by expiry counts only in the term of the leader that proposed it (S-58)."""
+        """Apply a revocation. An expiry is ignored unless it is logged in the term in which it was proposed (S-58)."""
         if revoke.term and revoke.term != entry.term:
             self.stale_revokes += 1
             return
@@ -226,7 +226,11 @@ def _txn_at(model: Model, request: pb.TxnRequest, revision: int) -> pb.TxnRespon
 
 
 def _read_errors(operations: list[Asked]) -> list[str]:
-    """Check read errors: "compacted" requires a compaction, and "future revision" one that no client has seen yet."""
+    """Check read errors.
+
+    "compacted" is valid only if a compaction was requested. "future revision" is valid only if no client has seen the
+    revision yet.
+    """
     complaints = []
     answers = _Answers([one for one in operations if one.outcome is Outcome.OK])
     compactions = [one for one in operations if one.method == "Compact"]

@@ -29,7 +29,7 @@ COUNTED: Final = {
 
 
 def main(arguments: list[str], command: str) -> int:
-    """Run the simulation. `command` is how the user started this program, and is used to print replay commands."""
+    """Run the simulation. `command` is the command that started this program; the printed replay commands use it."""
     options = _parser(command).parse_args(arguments)
     first, _, last = options.seeds.partition("..")
     if not last:

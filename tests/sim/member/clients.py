@@ -204,7 +204,7 @@ class Client:
                 asked.saw[put.key] = KeyState.of(previous.prev_kv) if previous.HasField("prev_kv") else None
 
     async def _range(self, kind: str, member: Member, request: pb.RangeRequest, keys: list[bytes]) -> Asked | None:
-        """Send a range request. `keys` are the keys whose latest state it returns, or [] if it reads something else."""
+        """Send a range request. `keys` lists the keys whose latest state it reads, and is empty for other reads."""
         asked = self.ask(kind, member, request)
         asked.stale = request.serializable
         response = await self.finish(asked, "Range", pb.RangeResponse)
@@ -323,7 +323,8 @@ class Client:
             )
         except KvError as error:
             asked.error = error
-            if error.code in DEFINITE or error == NOT_ENOUGH_STARTED:  # the latter has the code Unknown, as in etcd
+            # NOT_ENOUGH_STARTED is a definite failure too, although its code is Unknown, as in etcd.
+            if error.code in DEFINITE or error == NOT_ENOUGH_STARTED:
                 asked.outcome = Outcome.FAILED
             elif error.code not in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
                 world.complain(f"{error!r} for {asked}")

@@ -1,7 +1,7 @@
 """Simulated wall clocks, and the check of cluster time against true time.
 
-In some runs every wall clock is off by minutes, and only liveness is checked. In the other runs one clock is off by
-hours to years, from the start or later, and the rest are correct. There, the timestamps of log entries must stay near
+In some runs every wall clock is off by minutes, and only liveness is checked. In the other runs, one clock is or
+becomes wrong by hours to years, and the rest are correct. In those runs, the timestamps of log entries must stay near
 the true time.
 """
 
@@ -14,7 +14,8 @@ from tests.sim.member.loop import SECOND
 
 # The true time at the start of a run: six seconds before a new generation of idempotency keys begins.
 WALL: Final = 1_700_000_094 * SECOND
-TOLERANCE: Final = 600 * SECOND  # more than monotonic clocks drift in a run, and less than any wrong offset
+# The allowed error of cluster time. It exceeds the drift of monotonic clocks in a run, but is below any `wrong_offset`.
+TOLERANCE: Final = 600 * SECOND
 
 
 def wrong_offset(rng: SimRng) -> int:
@@ -22,10 +23,10 @@ def wrong_offset(rng: SimRng) -> int:
 
 
 def check_times(log: dict[int, Entry], applied_at: dict[int, int], until: int) -> list[str]:
-    """Check the entries before index `until`: none may be ahead of true time, or behind once the time was correct.
+    """Check the timestamps of the entries before index `until`.
 
-    The first entries may be behind: two initial members whose clocks differ cannot tell which is right, and use the
-    earlier time.
+    No timestamp may be ahead of true time. Once a timestamp was correct, no later one may be behind. The first entries
+    may be behind, because two initial members whose clocks differ cannot tell which is right, and use the earlier time.
     """
     time, was_right = 0, False
     for index in sorted(log):

@@ -23,7 +23,7 @@ from tests.sim.member.member import Member
 from tests.sim.member.world import World
 
 STEP_SECONDS: Final = 0.01  # the polling interval
-_SOON_SECONDS: Final = 0.4  # how long before a lease expires the leader's appends are held
+_SOON_SECONDS: Final = 0.4  # the leader's appends are held from this long before a lease expires
 
 
 async def old_revoke(world: World, rng: SimRng) -> None:
@@ -60,7 +60,7 @@ async def old_revoke(world: World, rng: SimRng) -> None:
 
 
 async def _depose(world: World, old: Member, links: list[Link], holds: list[Hold], stalled: bool) -> None:
-    """Partition or pause the leader until another is elected. Only then release the held appends, now stale."""
+    """Partition or pause the leader until another member is elected. Then release the held appends, now stale."""
     old.note("old_revoke", "stalled" if stalled else "cut off")
     assert old.process is not None
     if stalled:

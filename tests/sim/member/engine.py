@@ -130,7 +130,7 @@ class Rows:
         self.open = False
 
     def crash(self, rng: SimRng) -> None:
-        """Simulate a crash: keep a random prefix of the unflushed batches, as if full memtables had been written."""
+        """Simulate a crash. A random prefix of the unflushed batches survives, as if RocksDB had flushed by itself."""
         kept = rng.choice([0, 0, rng.below(len(self.unflushed) + 1)])
         self.flush(kept)
         self.unflushed = []
@@ -242,7 +242,7 @@ class MemoryEngine:
         return MemoryBatch()
 
     def write(self, batch: MemoryBatch) -> None:
-        if sys.getrefcount(self._table) > 2:  # beyond `self` and the argument, an iterator holds it
+        if sys.getrefcount(self._table) > 2:  # `self` and the argument make two references; any more are iterators
             self._table = self._table.copy()
         self._table.apply(batch)
         self._rows.unflushed.append(batch)
@@ -298,6 +298,9 @@ def _close(rows: Rows) -> None:
 
 
 def _unused(process: Process, call: Callable[[Callable[[], None]], None], rows: Rows) -> None:
-    """Schedule the closing of an engine whose last reference is gone. The finalizer may run in another process."""
+    """Close an engine whose last reference is gone.
+
+    The closing is scheduled in the engine's process, because the finalizer may run in another simulated process.
+    """
     if process.alive:
         process.call_soon(call, lambda: _close(rows))

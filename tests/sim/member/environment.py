@@ -1,6 +1,7 @@
 """Environment: the state that all members of one run share.
 
-It holds the options, the event loop with its virtual time, the network, and the run's trace, marks and violations.
+It holds the options, the event loop with its virtual time, the network, and the run's trace, coverage marks (marks.py)
+and violations.
 """
 
 import zlib

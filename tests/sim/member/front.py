@@ -1,6 +1,6 @@
-"""The simulated transport between clients and members, whose connections delay and lose messages, and break.
+"""The simulated transport between clients and members. Its connections can delay messages, lose them, and break.
 
-A lost request and a lost response look the same to the client, whose deadline expires. Calls to a member that dies fail
+A lost request and a lost response look the same to the client: its deadline expires. Calls to a member that dies fail
 with Unavailable, as on a reset connection. All calls that arrive in one iteration of a member's event loop are
 delivered as one list, as in the real RPC server.
 """
@@ -370,7 +370,7 @@ class SimRpc(RpcServer):
                 call.reply(method.response_serializer(response))
         except KvError as error:
             call.fail(error.with_traceback(None))
-        except Exception as error:  # nobody awaits this task, so the call would merely time out
+        except Exception as error:  # report it here: nobody awaits this task, so the call would only time out
             self._env.complain(f"{call.method} raised {error!r}")
 
     async def start(self, urls: list[str]) -> list[str]:

@@ -1,4 +1,7 @@
-"""Simulates the calls by URL with which a new member joins. It has no ID yet, so the simulated network cannot."""
+"""Simulates the calls with which a new member joins.
+
+These calls address members by URL. The simulated network cannot carry them, because the new member has no ID yet.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator

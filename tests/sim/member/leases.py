@@ -1,8 +1,8 @@
 """Simulated clients that hold leases, and a check of when the leases expired.
 
 A holder is granted a lease, attaches keys to it, keeps it alive for a while, and then revokes it or lets it expire.
-After a successful keep-alive, the lease must not expire before the time of the request plus the TTL, measured by the
-fastest clock. Once any member has applied the lease's revocation, no later keep-alive may renew it.
+After a successful keep-alive, the lease must last for its TTL from the time of the request, as the fastest clock
+measures it. Once any member has applied the lease's revocation, no later keep-alive may renew it.
 """
 
 import asyncio

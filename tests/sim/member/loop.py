@@ -23,18 +23,18 @@ from structlog.testing import capture_logs
 
 SECOND: Final = 1_000_000_000  # all times are nanoseconds
 MILLISECOND: Final = 1_000_000
-TURNS_MAX: Final = 100_000  # callbacks without time passing; more than this suggests an endless loop
+TURNS_MAX: Final = 100_000  # more callbacks than this without time passing count as an endless loop
 
 _PROCESS: contextvars.ContextVar["Process"] = contextvars.ContextVar("process")
 
 
 class Stuck(Exception):
-    """Raised on a deadlock, when no event is left, or on a livelock, when callbacks run without time passing."""
+    """Raised on a deadlock (no event is left) or a livelock (callbacks keep running, but time does not pass)."""
 
 
 @final
 class Process:
-    """One run of a member, from its start until it dies. The root process is the simulation, which is never killed."""
+    """One process of a member, from its start until it dies. The root process runs the simulation and never dies."""
 
     def __init__(self, loop: "SimLoop", name: str, begins_at: int = 0) -> None:
         self.name = name
@@ -50,7 +50,7 @@ class Process:
         self.context.run(_PROCESS.set, self)
 
     def clock(self) -> int:
-        """Return the process's own clock in nanoseconds, including the time for which it is busy."""
+        """Return the process's own clock in nanoseconds. While the process is busy, it shows the end of that period."""
         true, own = self._base
         return own + int((max(self._loop.now, self.busy_until) - true) * self._rate)
 
@@ -250,7 +250,7 @@ def _close(task: "asyncio.Task[Any]") -> None:
         try:
             task.get_coro().close()  # type: ignore[union-attr]
             break
-        # Its store may be closed already, or a TaskGroup wraps the GeneratorExit
+        # The coroutine's cleanup may use a store that is already closed, or a TaskGroup may wrap the GeneratorExit.
         except (Exception, BaseExceptionGroup):
             continue
 

@@ -1,4 +1,4 @@
-"""Coverage marks: rare situations in the layers above Raft that a campaign of seeds must reach at least once."""
+"""Coverage marks: rare situations in the layers above Raft. A long range of seeds must reach each at least once."""
 
 from typing import Final
 

@@ -141,7 +141,7 @@ class Member:
                 ),
                 lambda: self.rng.below(2**62) | 1,
             )
-            # A cluster of an older release starts at feature level 0
+            # Some seeds start at feature level 0, as a cluster of an older release does.
             if env.options.stream("older release").chance(0.3):
                 self._open = replace(self._open, bootstraps_with_features=False)
             identity = self._open.identity
@@ -207,7 +207,7 @@ class Member:
         if self._open is not None:
             with contextlib.suppress(OSError):
                 self._open.release()
-        else:  # killed while opening the directory: its lock descriptor leaks, so remove the lock file
+        else:  # killed while opening the data directory; the lock is never released, so remove its file
             (self._path / LOCK_FILE).unlink(missing_ok=True)
         self._open = self.server = self.process = self._services = None
         self.serves = False

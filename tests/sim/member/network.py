@@ -23,7 +23,7 @@ from tests.sim.member.loop import MILLISECOND, SECOND, Process, SimLoop
 from tests.sim.member.options import Options
 
 MICROSECOND: Final = MILLISECOND // 1000
-ASK_SECONDS: Final = 5.0  # the timeout for an unreachable peer; stands for a real connection's keepalives
+ASK_SECONDS: Final = 5.0  # the timeout for an unreachable peer, which keepalives provide on a real connection
 
 
 class Lost(Exception):
@@ -106,7 +106,10 @@ class Network:
         return int(self.options.network_delay * MICROSECOND * (0.5 + self._rng.random()))
 
     async def ask(self, sender: "SimTransport", to: NodeId, work: "Work", timeout: float = ASK_SECONDS) -> Any:
-        """Run `work(transport)` in the process of node `to` and return its result. Raises Lost or work's exception."""
+        """Run `work(transport)` in the process of node `to`, and return its result.
+
+        Raise Lost if no response arrives. An exception that `work` raises is passed on.
+        """
         answer: asyncio.Future[Any] = self.loop.create_future()
         self._at_root(self._delay(), self._begin, sender, to, work, answer)
         try:
@@ -132,7 +135,7 @@ class Network:
             end.process.call_soon(self._work, sender, end, work, answer)
 
     def _vanish(self, answer: "asyncio.Future[Any]") -> None:
-        """Fail a call to an unreachable peer after ASK_SECONDS, as keepalives would, even if its timeout is longer."""
+        """Fail a call to an unreachable peer after ASK_SECONDS, as keepalives would, even if the call allows more."""
         self._at_root(int(ASK_SECONDS * SECOND), _fail, answer, "the connection was lost")
 
     def _work(self, sender: "SimTransport", end: "SimTransport", work: "Work", answer: "asyncio.Future[Any]") -> None:

@@ -52,7 +52,7 @@ class Options:
 
     sync_delay: int  # the mean time of an fsync
     thread_delay: int  # the mean time of other work in a thread
-    slice_steps: int  # how many times a slice of work reads the clock before it yields
+    slice_steps: int  # how many steps a slice of the store's work takes before it yields
 
     network_delay: int  # the mean, in microseconds
     fifo: bool
@@ -60,7 +60,7 @@ class Options:
     message_faults: dict[str, float]
     client_delay: int
     client_loss: float
-    client_grain: int  # requests arrive at multiples of this interval
+    client_grain: int  # requests arrive only at multiples of this interval, so some arrive together
     fault_rates: dict[str, float]
     clock_error: float
     wrong_clock: int  # the number of the only member with a wrong wall clock; 0: all clocks are slightly wrong
@@ -69,7 +69,7 @@ class Options:
     think: int  # a client's mean pause between requests
     watchers: int
     small_watches: bool  # the watch hub's limits are so small that they are always reached
-    large_bytes: int  # values of at least this size are stored only once
+    large_bytes: int  # values of at least this size take the store's path for large values
     compactions: float  # per second; 0: none
     leases: bool
     ttls: bool  # some clients use TTLs and increments
@@ -83,7 +83,8 @@ class Options:
     administered: bool  # users and roles are changed
     safety: int  # the duration of the fault phase
 
-    # These features are off in normal runs, because the mutants and the tests rely on what those runs' seeds do.
+    # The features below are off in normal runs. Turning them on would change what each seed does, and the mutants and
+    # tests rely on particular seeds.
     all_features: bool = False  # also enables --join, history retention and Kubernetes' txns
     topics: bool = False  # the workers consume a pattern of topics instead of all keys
     big_deletes: bool = False  # any delete of two or more keys takes the path for big deletes
@@ -170,7 +171,7 @@ def draw(seed: int, seconds: float) -> Options:
 
 
 def with_all_features(options: Options) -> Options:
-    """Enable every feature. The seed still decides the faults, the settings, and mutually exclusive choices."""
+    """Enable every feature. The seed still decides the faults, the settings, and which of two alternatives is used."""
     rng = options.stream("all features")
     return replace(
         options,

@@ -155,7 +155,7 @@ class Phases:
         count = len(world.members)
         least = (
             count if world.options.changes or world.options.voters else count // 2 + 1
-        )  # with membership changes, it is not known which members form a majority
+        )  # with membership changes the majority is not known, so keep all members
         core = world.rng.sample(world.members, world.rng.between(least, count))
         core = [member for member in world.members if member in core]
         others = [member for member in world.members if member not in core]
@@ -170,7 +170,7 @@ class Phases:
             member.fail_next, member.cut_next, member.slow_until = False, 0, 0
         world.network.calm([])
         world.note("calm", "core " + " ".join([member.name for member in core]))
-        election = world.options.election_timeout / SECOND * 1.5  # clocks may run slowly
+        election = world.options.election_timeout / SECOND * 1.5  # with a margin, because clocks may run slowly
         await self._until(tasks, "a leader", ELECTIONS_MAX * election, lambda: any(member.leads for member in core))
         world.stopping = True
         # Every request gets a response by its deadline, which is 5 s plus two election timeouts, as in etcd.
@@ -185,7 +185,7 @@ class Phases:
             await self._until(tasks, f"{member.name} serves", patience, lambda member=member: member.serves)
             if member.server is not None and not member.server.is_learner:
                 await self._write(tasks, member, patience)
-        # Requests that their clients have abandoned are released at the server's own deadline.
+        # A request that its client has abandoned must stop waiting at the server's own deadline.
         await self._until(tasks, "nobody waits in the core", patience, lambda: not any(map(_waiting, core)))
         for member in others:
             member.start()
@@ -214,7 +214,7 @@ class Phases:
             await self._until(tasks, "tasks are done", patience, self._crew.is_done)
         await self._until(tasks, "leases end", patience, lambda: all(_leases(member) == 0 for member in world.members))
         await self._until(tasks, "keys expire", patience, lambda: not any(map(_has_ttls, world.members)))
-        if world.options.all_features:  # otherwise members would still be pruning while they are compared
+        if world.options.all_features:  # wait, so that no member is still pruning while states are compared
             await self._until(tasks, "history is pruned", patience, lambda: all(map(_has_pruned, world.members)))
         voters = [member for member in world.members if member.server and not member.server.is_learner]
         await self._write(tasks, world.rng.choice(voters), patience)

@@ -16,7 +16,8 @@ from tests.sim.member.phases import Phases, Violation
 from tests.sim.member.world import World
 
 SECONDS: Final = 15.0  # the duration of the fault phase, in virtual time
-_MEMORY: Final = Path("/dev/shm")  # a data directory holds only two small real files: the identity and the lock
+# Where the data directories go. Each holds only two small real files: the identity and the lock.
+_MEMORY: Final = Path("/dev/shm")
 
 
 @dataclass(frozen=True)

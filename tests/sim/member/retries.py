@@ -1,8 +1,8 @@
 """Simulated clients that give each write an idempotency key, and retry it on any member until they get a response.
 
-All attempts of a write count as one operation. So the ordinary checks show whether it took effect exactly once, and
-whether the response is that of the effective attempt. Completed writes are also resent later, when a member may have
-restarted or installed a snapshot, and must get the same response.
+All attempts of a write count as one operation. So the ordinary checks show whether the write took effect exactly once,
+and whether the response comes from the attempt that took effect. Completed writes are also resent later, when a member
+may have restarted or installed a snapshot, and must get the same response.
 """
 
 import asyncio
@@ -29,7 +29,8 @@ class Retrier:
         self._rng = world.options.stream(f"retrier {number}")
         self._client = Client(world, 700 + number)
         self._finished: deque[Asked] = deque(maxlen=_REMEMBERED)
-        # If cluster time is not steady, it may jump by minutes, and a key without a timestamp may then expire.
+        # If cluster time is not steady, it may jump by minutes. An idempotency key without a timestamp could then
+        # expire, so such keys are used only with steady time.
         self._is_time_steady = world.options.is_time_steady
 
     async def run(self) -> None:

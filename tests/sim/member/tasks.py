@@ -65,7 +65,7 @@ class Crew:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = world.options.stream("tasks")
-        # If True, avoid acks, since their order cannot be checked
+        # If True, consumers never use the ack form of CompleteMany, since the order of acks cannot be checked.
         self._in_order = world.options.stream("acks").chance(0.5)
         self._logs: dict[str, TaskLog] = {}
         self._holders: dict[int, int] = {}  # fencing token: the worker that was assigned the attempt
@@ -99,9 +99,9 @@ class Crew:
         return self._is_over
 
     def _has_ended(self, store: MvccStore, id_: str) -> bool:
-        """Return whether the task has completed, or has completed and expired.
+        """Return whether the task has completed, even if its result has expired since.
 
-        Fewer than three voters cannot outvote a wrong clock, which may then expire the completed tasks.
+        Fewer than three voters cannot outvote a wrong clock. Cluster time may then jump, and expire completed tasks.
         """
         status = read_status(store, id_)
         if status is None:
@@ -158,7 +158,7 @@ class Crew:
             subscription = pb.Subscription(name="all", pattern=_PATTERN, retries=RETRIES, backoff_ms=50)
         while not await self._ask(_SUBSCRIBE, pb.TaskSetSubscriptionRequest(subscription=subscription, keep=True)):
             await asyncio.sleep(BACKOFF_SECONDS)
-        # Enable pruning only after subscribing, because a new subscription starts after the pruned changes.
+        # Enable pruning only after subscribing, because a new subscription would miss changes that are already pruned.
         nothing = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget(bytes=0))
         while self._world.options.all_features and not await self._ask(_BUDGET, nothing):
             await asyncio.sleep(BACKOFF_SECONDS)
@@ -199,11 +199,12 @@ class Crew:
         while not world.stopping:
             await self._ask(_SET_SCHEDULE, pb.TaskSetScheduleRequest(schedule=schedule))
             await asyncio.sleep(rng.exponential(2 * SECOND) / SECOND)
-        # Wait first: a timer in the past makes the leader rescan from there, which would hide any timer that it had
-        # lost.
+        # Wait for all tasks before setting a schedule in the past. Its timer makes the leader rescan all later timers,
+        # which would hide a bug that had lost one.
         while not self._tasks_are_done:
             await asyncio.sleep(0.1)
-        # A member of an earlier version computes the next time from its own wall clock, which may be far behind.
+        # Imitate a member of an earlier release. It computes a schedule's next time from its own wall clock, which may
+        # be far behind.
         schedule.name, schedule.next_ms = "late", 1000
         command = pb.TaskCommand(set_schedule={"schedule": schedule}).SerializeToString()
         while (late := self._stored("late")) is None or not late.last_id:
@@ -272,7 +273,7 @@ class Crew:
                     break
             await asyncio.sleep(BACKOFF_SECONDS)
         for attempt in running:
-            if rng.chance(0.5):  # the remaining attempts finish late, and must be rejected
+            if rng.chance(0.5):  # the attempts that are not cancelled finish late, and must be rejected
                 attempt.cancel()
 
     def _take(self, lease: int, messages: list[bytes]) -> "list[asyncio.Future[None]]":
@@ -283,7 +284,8 @@ class Crew:
                     self._handed.add(_place(attempt))
                 failed = attempt.task.failure.id
                 first = self._handlers.setdefault(failed, attempt.task.id) if failed else attempt.task.id
-                # A wrong clock can expire the failed task before a resent submission, which then creates it again.
+                # A second handler is allowed after a wrong clock. The dead-lettered task may have expired before its
+                # submission was resent, which creates the task again.
                 if first != attempt.task.id and self._world.outvoted_until == sys.maxsize:
                     self._world.complain(f"task {failed} has the failure handlers {first} and {attempt.task.id}")
                 holder = self._holders.get(attempt.token)
@@ -324,8 +326,9 @@ class Crew:
 
 
 def _is_acknowledged(answer: bytes | None) -> bool:
-    """Return whether the ack is settled. Until all members support the ack fast path, each attempt can fail
-    separately.
+    """Return whether every attempt in the response was acknowledged or is stale.
+
+    Until all members support the ack fast path, each attempt can fail separately.
     """
     ends = pb.TaskCompleteManyResponse.FromString(answer or b"").attempts
     return answer is not None and all(one.code in (0, STALE_ATTEMPT.code) for one in ends)

@@ -67,9 +67,7 @@ class TtlUser:
         )
 
     async def _send(self, request: Any) -> Any:
-        """Send a write. A write outside etcd's KV service is often retried with an idempotency key until it
-        succeeds.
-        """
+        """Send a write. Writes outside etcd's KV service often get an idempotency key, and are then retried."""
         world, rng = self._world, self._rng
         service, method, answer = _METHODS[type(request)]
         asked = self._client.ask("ttl", rng.choice(world.members), request)

@@ -1,4 +1,4 @@
-"""Simulated watchers, each a stream with several watches. Some read slowly, and broken ones resume on any member."""
+"""Simulated watchers, each a stream with several watches. Some read slowly. A broken stream resumes on any member."""
 
 import asyncio
 from typing import Final, final
@@ -20,7 +20,7 @@ class Watcher:
         self._world = world
         self._rng = world.options.stream(f"watcher {number}")
         self._logs: dict[int, WatchLog] = {}
-        self._next: int = 1  # the revision at which the main watch resumes
+        self._next: int = 1  # the revision at which the main watch, which covers all keys, resumes
         self._stream: SimStream | None = None
         self._main: WatchLog | None = None
 
@@ -84,7 +84,8 @@ class Watcher:
         request.progress_notify = rng.chance(0.5)
         request.fragment = rng.chance(0.3)
         if not whole:
-            request.ttls = request.resumed = request.progress_notify  # as our own client resumes a watch
+            # Some watches set the flags of a watch that kvstore's client resumes
+            request.ttls = request.resumed = request.progress_notify
             epoch = self._world.begun // 250
             request.key = LOW + f"{epoch:04}/".encode()
             request.range_end = b"" if rng.chance(0.3) else request.key[:-1] + b"0"

@@ -44,7 +44,8 @@ class World(Environment):
         self.gone_at: dict[int, int] = {}  # lease -> when it first disappeared on any member
         self.pending: dict[str, Asked] = {}
         self.log: dict[int, Entry] = {}  # the entries that any member has applied, by index
-        self.outvoted_until = sys.maxsize  # the first index with too few voters to outvote one wrong clock
+        # The first log index at which there were too few voters to outvote a wrong clock
+        self.outvoted_until = sys.maxsize
         self._after: dict[int, tuple[int, int, int]] = {}  # index -> (revision, compact revision, time) after it
         self._leaders: dict[int, NodeId] = {}  # by term
         self.rng = options.stream("world")
@@ -221,7 +222,9 @@ class World(Environment):
 
     def _back_later(self, member: Member) -> None:
         span = self.rng.between(1, self.options.election_timeout)
-        if self.calm:  # it was stopping when the faults ended, and is in the core, since all other members were killed
+        # The member was stopping when the fault phase ended. It must come back, since it belongs to the majority that
+        # was kept running.
+        if self.calm:
             self.loop.at(self.loop.now + span, self.restart, member, context=self.loop.root.context)
         else:
             self.later(span, self.restart, member)

@@ -20,7 +20,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 class _Undeclared(ast.NodeTransformer):
-    """Removes variable annotations, because only the first of a function's bodies may declare a variable's type."""
+    """Removes variable annotations, because a function with several bodies may declare each variable only once."""
 
     def visit_AnnAssign(self, node: ast.AnnAssign) -> ast.stmt:
         return ast.Pass() if node.value is None else ast.Assign([node.target], node.value, lineno=0)
@@ -60,7 +60,8 @@ def with_all(file: str, mutants: list[Mutant]) -> str:
         module.body += [
             one for one in changed.body if not isinstance(one, Function | ast.ClassDef) and ast.dump(one) not in known
         ]
-    # The build inserts code into blank lines, so keep them. Type errors are ignored, since a mutant may have some.
+    # Keep blank lines between definitions, because the build inserts code there. Ignore type errors, since a mutant may
+    # have some.
     head = f'"""Mutants."""\n\n{SWITCH}'
     parts = [re.sub(r"(?m)^ .*$", r"\g<0>  # type: ignore", ast.unparse(one)) for one in module.body[1:]]
     return "\n\n\n".join([head, *parts])

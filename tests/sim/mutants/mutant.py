@@ -69,7 +69,8 @@ class Mutant:
     def apply(self, root: Path) -> None:
         for file in self.files:
             path = root / file
-            if not any(path.parent.glob(f"{path.stem}.*.so")):  # a compiled module already contains it (compiled.py)
+            # A compiled module already contains the mutant (compiled.py)
+            if not any(path.parent.glob(f"{path.stem}.*.so")):
                 path.write_text(self.edited(file, path.read_text()))
 
 
