@@ -47,7 +47,7 @@ class AdminError(Exception):
 
 @final
 class AdminSocket:
-    """Create it on the event loop, then `start`, and `close` at the end."""
+    """Serves the admin socket. Create it on the event loop and call `start`; call `close` at shutdown."""
 
     def __init__(self, path: Path, server: KvServer, lag: LoopLag) -> None:
         self._path = path
@@ -68,7 +68,7 @@ class AdminSocket:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _remove_stale(self._path)
         self._listener = await asyncio.start_unix_server(self._serve, self._path, limit=LINE_BYTES_MAX)
-        self._path.chmod(0o600)  # until now, the process's umask has kept other users out
+        self._path.chmod(0o600)  # before this call, the process's umask keeps other users out
         log.warning("the admin socket is open", path=str(self._path))
 
     async def close(self) -> None:

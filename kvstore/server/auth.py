@@ -47,9 +47,9 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-LOGIN_ATTEMPTS: Final = 5  # users and roles may change while a password is being checked
+LOGIN_ATTEMPTS: Final = 5  # a login is retried if users or roles change during its password check
 WAITING_MAX: Final = 1000  # limits the callers that wait until this member knows their token
-HELD_MESSAGES_MAX: Final = 1000  # limits the messages that are buffered for the stream of such a caller
+HELD_MESSAGES_MAX: Final = 1000  # limits the messages buffered for a stream that waits for its token to be known
 TOKEN_WAIT_SECONDS: Final = 5.0  # how long a call waits for this member to apply the entry that issued its token
 BEARER: Final = "Bearer "
 
@@ -81,12 +81,12 @@ class Auth:
         self._jwt = jwt_tokens(settings.jwt)
         self._simple = SimpleTokens(settings.token_ttl)
         self.passwords = Passwords(settings.bcrypt_cost)
-        self._waiting = 0  # callers whose token this member may know later
+        self._waiting = 0  # the number of callers that wait until this member knows their token
         self._background = Background()
-        # Called when users or roles have changed, before anything newer is delivered. Must not raise.
+        # Callbacks that run when users or roles change, before any later change is delivered. They must not raise.
         self.on_change: list[Callable[[], None]] = []
         self._announced = self.table
-        self._delegated: WeakValueDictionary[str, Login] = WeakValueDictionary()  # by token
+        self._delegated: WeakValueDictionary[str, Login] = WeakValueDictionary()  # the logins from `delegate`, by token
         self._store.on_swap += (self.forget, self._announce)
 
     @property
@@ -114,7 +114,7 @@ class Auth:
             if who is None:
                 raise INVALID_AUTH_TOKEN.fresh()
             return who
-        # etcd's gateway calls its own member with its own certificate, not the client's (CVE-2018-16886).
+        # Ignore the certificate of etcd's gateway: it is the member's own, not the client's (CVE-2018-16886).
         if self._by_certificate and not caller.text("grpcgateway-accept"):
             name = caller.common_name
             return Identity(name, table.revision) if name else NOBODY
@@ -153,7 +153,7 @@ class Auth:
         return parts[1] if parts is not None else 0
 
     async def caught_up(self, caller: Caller) -> None:
-        """Returns when the caller's token is known, or waiting longer would not help."""
+        """Wait until this member knows the caller's token, or until waiting longer would not help."""
         if not self.is_on or not self.is_ahead(caller) or self._waiting >= WAITING_MAX:
             return
         self._waiting += 1
@@ -210,7 +210,7 @@ class Auth:
             call.fail(refused)
 
     async def check(self, method: str, caller: Caller, request: bytes) -> None:
-        """Raises KvError."""
+        """Raise KvError if the caller may not make this request."""
         await self.caught_up(caller)
         refused = self.refusal(method, caller, request)
         if refused is not None:
@@ -226,7 +226,7 @@ class Auth:
     # Logging in
 
     async def log_in(self, name: str, password: str) -> str:
-        """Returns a token. Raises KvError. Call it after a read barrier."""
+        """Check the password and return a token. Raises KvError. Call it after a read barrier."""
         for _ in range(LOGIN_ATTEMPTS):
             table = self.table
             if not table.enabled:
@@ -246,7 +246,7 @@ class Auth:
         raise AUTH_OLD_REVISION.fresh()
 
     async def _token_for(self, who: Identity) -> str:
-        """Raises AUTH_OLD_REVISION if users or roles have changed since `who.revision`."""
+        """Issue a token. Raises AUTH_OLD_REVISION if users or roles have changed since `who.revision`."""
         random_part = "" if self._jwt is not None else tokens.draw()
         login = Authenticate(user=who.user, token=tokens.digest(random_part) if random_part else b"")
         await self._replica.propose_one(Op.AUTHENTICATE, login.SerializeToString(), auth_revision=who.revision)
@@ -285,7 +285,7 @@ class Login:
         self._auth = auth
         self._caller = caller
         self.user = ""
-        self._password = b""  # the salted hash, which also distinguishes a later user of the same name
+        self._password = b""  # the user's salted password hash; it differs for a recreated user of the same name
 
     def identity(self) -> Identity:
         """Return the stream's identity according to the current users and roles. Raises KvError."""

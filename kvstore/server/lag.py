@@ -18,11 +18,12 @@ import structlog
 
 VARIABLE: Final = "DEBUG_LOOP_LAG"
 EVERY_SECONDS: Final = 0.005
-SCHEDSTAT: Final = Path("/proc/thread-self/schedstat")  # ns on a core, ns waiting for one, number of time slices
+# The fields of this file: nanoseconds on a core, nanoseconds waiting for a core, number of time slices.
+SCHEDSTAT: Final = Path("/proc/thread-self/schedstat")
 
 
 class LoopLag:
-    """Watches the running loop until the process ends."""
+    """Measures the delays of the running event loop until the process exits."""
 
     def __init__(self) -> None:
         self._late = 0.0

@@ -55,18 +55,18 @@ from kvstore.state.command import Op
 log = structlog.get_logger(__name__)
 
 KEEP_ALIVES_MAX: Final = 200_000  # limits the leases that wait for a read round or for a leader
-RENEWALS_MAX: Final = 4000  # renewals in one turn of the event loop, which take about 2 ms
+RENEWALS_MAX: Final = 4000  # limits the renewals in one turn of the event loop, to about 2 ms of work
 RETRY_SECONDS: Final = 0.05
 NO_LEASE: Final = -1  # the TTL that etcd returns for a lease that does not exist
-# Errors that may go away with another leader or a moment later. A retry after them is harmless.
+# Errors that may disappear with a new leader or after a short wait. Retrying after them is safe.
 TRANSIENT: Final = frozenset({NO_LEADER, NOT_LEADER, LEADER_CHANGED, TIMEOUT_LEADER_FAIL, TIMEOUT_CONNECTION_LOST})
 NOT_PROPOSED: Final = frozenset({TOO_MANY_REQUESTS, STOPPED})
 
-Renewed = Callable[[list[int] | KvError], None]  # gets the TTL of each lease, 0 if it does not exist
+Renewed = Callable[[list[int] | KvError], None]  # receives each lease's TTL, or 0 for a lease that does not exist
 
 
 def ttl_min(config: ServerConfig) -> int:
-    """The shortest TTL in seconds; a shorter one is raised to it. etcd's rule: an election must fit into a lease."""
+    """Return the minimum TTL in seconds, to which shorter TTLs are raised. As in etcd, it must outlast an election."""
     ticks = 3 * (config.election_timeout // config.heartbeat_interval) // 2
     return -(-ticks * config.heartbeat_interval // 1000)
 
@@ -92,7 +92,7 @@ class _KeepAlive:
         self.ids = ids
         self.done = done
         self.since = since
-        self.forwarded = forwarded  # whether a follower forwarded it; that follower retries if we do not lead
+        self.forwarded = forwarded  # whether a follower sent it; that follower retries if this member is not the leader
         self.ttls = [0] * len(ids)
         self.left = 0  # how many leases have no outcome yet
 
@@ -116,10 +116,10 @@ class Leases:
         self._replica = replica
         self._calls = calls
         self._timeout = replica.config.request_timeout
-        # The timeout of one attempt. After an election timeout, another member may lead.
+        # The timeout of one forwarded call. It is an election timeout, because after that the leader may have changed.
         self._call_timeout = replica.config.election_timeout / 1000
         self.expired = 0  # how many expired leases this member has found
-        self.applied_term = 0  # the term of the last entry before those whose changes are reported next
+        self.applied_term = 0  # the term of the last entry applied before the next call of `changed`
         self.lessor = Lessor(replica.config.election_timeout / 1000, replica.config.lease_checkpoint)
         self.ttl_min = ttl_min(replica.config)
         self._asked: list[_KeepAlive] = []
@@ -128,14 +128,14 @@ class Leases:
         self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
         self._leads = asyncio.Event()
         self._proposing: set[Op] = set()  # the kinds of proposals in flight
-        self._loading: set[int] | None = None  # leases that changed while the table was being read
+        self._loading: set[int] | None = None  # during a load of the table: the leases that have changed meanwhile
         self._reload: asyncio.Task[None] | None = None
         self._stopped = False
         calls.methods[KEEP_ALIVE_LEASES] = self._answer_keep_alive
         calls.methods[TIME_TO_LIVE] = self._answer_time_to_live
         replica.store.on_swap.append(self._swapped)
 
-    # The table
+    # The lessor's table of leases
 
     async def load(self) -> None:
         """Read all leases from the store. Call it before the first entry is applied."""
@@ -162,12 +162,12 @@ class Leases:
         self._loading = None
 
     async def loaded(self) -> None:
-        """Returns when the table is complete."""
+        """Wait until the lessor's table of leases is completely loaded."""
         while self._reload is not None and not self._reload.done():
             await asyncio.wait([self._reload])
 
     async def _confirm_table(self) -> None:
-        """Wait until the table has every lease that was granted before this call. Raises KvError."""
+        """Wait until the lessor has every lease that was granted before this call. Raises KvError."""
         await self._replica.linearizable()
         await self.loaded()
 
@@ -191,11 +191,11 @@ class Leases:
     # Keep-alives
 
     def keep_alive(self, ids: list[int], done: Renewed, forwarded: bool = False) -> None:
-        """`done` is called once, on the loop, with the TTLs in the order of `ids` or with an error."""
+        """Queue a renewal. `done` is called once, on the loop, with the TTLs in the order of `ids` or with an error."""
         if self._stopped:
             done(STOPPED)
         elif not ids:
-            done([])  # a queued keep-alive completes with its last lease, so an empty one never would
+            done([])  # if queued, it would never complete: `done` is called when the last lease is renewed
         elif self._asked_ids + len(ids) > KEEP_ALIVES_MAX:
             done(TOO_MANY_REQUESTS)
         else:
@@ -233,7 +233,7 @@ class Leases:
         steps, now = 0, self._replica.now()
         checkpointed: list[tuple[_KeepAlive, int]] = []
         for one in asked:
-            # Checked each time: after a pause, this member may no longer be the leader that the round confirmed.
+            # Check in every iteration, because this member may have lost the leadership during the sleep below.
             if not self.lessor.term:
                 one.done(LEADER_CHANGED)
                 continue
@@ -254,7 +254,7 @@ class Leases:
             self._clear_checkpoints(checkpointed)
 
     def _clear_checkpoints(self, waiting: list[tuple[_KeepAlive, int]]) -> None:
-        """Clear the checkpoints of renewed leases through the log, so that a new leader does not count from them."""
+        """Propose to clear the checkpoints of renewed leases, so that a new leader gives them their full TTL."""
         checkpoints = [LeaseCheckpoint(ID=id_) for id_ in {one.ids[position]: None for one, position in waiting}]
 
         def done(result: Result) -> None:
@@ -288,7 +288,7 @@ class Leases:
             at += len(one.ids)
 
     async def _retry(self, asked: list[_KeepAlive], error: KvError) -> None:
-        """Queue the keep-alives again, unless another attempt is pointless."""
+        """Queue the keep-alives again. Fail those that were forwarded, have timed out, or got a permanent error."""
         now = self._replica.now()
         kept = []
         for one in asked:

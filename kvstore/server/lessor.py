@@ -47,12 +47,12 @@ REVOKES_MAX: Final = RATE // 2  # limits the revocations in one proposal
 CHECKPOINT_SECONDS: Final = 300  # with `checkpoints`, how far the logged remaining time may exceed the real one
 CHECKPOINTS_MAX: Final = 1000  # limits the checkpoints in one proposal
 CHECKPOINT_RETRY_SECONDS: Final = 10.0
-VISITS_MAX: Final = 2000  # leases checked in one step, which takes about 1 ms
+VISITS_MAX: Final = 2000  # limits the leases that one tick checks, to about 1 ms of work
 STALL_SECONDS: Final = 1.0  # a longer gap between two ticks means that this process was stalled
-RETRY_SECONDS: Final = 3.0  # until a revocation with an unknown outcome is proposed again
+RETRY_SECONDS: Final = 3.0  # the delay before a failed revocation is proposed again
 BYTES_PER_LEASE: Final = 200  # measured: the object, its numbers, and its entries in the table and the wheel
 
-UNKNOWN: Final = 0  # results of `renew` that are not a TTL
+UNKNOWN: Final = 0  # this and the next two are the results of `renew` that are not a TTL
 REVOKING: Final = -1
 CHECKPOINTED: Final = -2
 
@@ -85,10 +85,10 @@ class Due:
 
 @final
 class Lessor:
-    """All times are seconds of one monotonic clock."""
+    """Tracks the leases and their expiry. All times are in seconds of one monotonic clock."""
 
     def __init__(self, extend: float, checkpoints: bool = False) -> None:
-        self._extend = extend  # an election timeout; a promotion adds it because there was no leader meanwhile
+        self._extend = extend  # an election timeout; a new leader adds it to each lease for the time without a leader
         self._checkpoints = checkpoints
         self._leases: dict[int, Lease] = {}
         self.term = 0  # the term in which this member leads; 0 if it does not
@@ -100,14 +100,15 @@ class Lessor:
         self._floor = now + self._extend
         self._slots: dict[int, list[Lease]] = {}
         self._next_slot = int(now / SLOT_SECONDS)
-        self._visits: Iterator[Lease] = iter(())  # the unchecked rest of the current list from `_turns`
+        self._visits: Iterator[Lease] = iter(())  # the leases still to check in the due slot taken last from `_turns`
         self._turns: deque[list[Lease]] = deque()
         self._expired: deque[Lease] = deque()
         # Leases proposed for revocation, with the callbacks that wait for the outcome.
         self._revoking: dict[int, list[Outcome]] = {}
         self._due_checkpoints: deque[Lease] = deque()
         self._checkpointing: set[int] = set()  # leases whose checkpoint may be on its way through the log
-        self._clearing: set[int] = set()  # leases kept alive since such a checkpoint; a later checkpoint would be wrong
+        # Leases renewed while they had a checkpoint. No further checkpoint is proposed until that one is cleared.
+        self._clearing: set[int] = set()
         self._allowance = 0.0  # revocations that the rate limit permits now
         self._last_tick = now
         self._not_before = now  # no lease expires before this time
@@ -140,12 +141,14 @@ class Lessor:
                 lease = self._leases[id_] = Lease(id_, row)
                 lease.expiry = now + row.ttl
                 if self.term:
-                    if term == self.term:  # if an earlier leader granted the lease, its client needs time to find us
+                    # A lease from an earlier leader keeps the extra time, in which its client can find this leader.
+                    if term == self.term:
                         lease.term = term
                     self._place(lease, now)
             elif id_ in self._leases:
                 lease = self._leases[id_]
-                lease.expiry = self._expiry(lease)  # the time in the log counts from the next promotion on
+                # Freeze the expiry: a checkpoint counts only after the next promotion.
+                lease.expiry = self._expiry(lease)
                 lease.remaining = row.remaining
                 self._checkpointing.discard(id_)
                 if not row.remaining:
@@ -168,7 +171,7 @@ class Lessor:
     # Time, on the leader
 
     def promote(self, term: int, now: float) -> None:
-        """Start tracking time as the leader of `term`. Every lease gets its full TTL from now on."""
+        """Start tracking time as the leader of `term`. Every lease gets its full TTL, counted from `now`."""
         self.demote()
         self.term = term
         self._clear(now)
@@ -188,9 +191,10 @@ class Lessor:
         return max(lease.expiry, self._floor + (lease.remaining or lease.ttl))
 
     def renew(self, id_: int, now: float) -> int:
-        """Start the lease's TTL again and return it.
+        """Restart the lease's TTL and return the TTL.
 
-        Or return UNKNOWN, REVOKING (then call `when_revoked`), or CHECKPOINTED (first clear its checkpoint in the log).
+        The other results are UNKNOWN (no such lease), REVOKING (call `when_revoked`) and CHECKPOINTED (clear the
+        lease's checkpoint through the log first).
         """
         lease = self._leases.get(id_)
         if lease is None:
@@ -205,7 +209,7 @@ class Lessor:
         return lease.ttl
 
     def when_revoked(self, id_: int, outcome: Outcome) -> None:
-        """Call `outcome` when the revocation under way has ended: with UNKNOWN, or an error if it failed."""
+        """Call `outcome` after the pending revocation: with UNKNOWN if it succeeded, else with its error."""
         self._revoking[id_].append(outcome)
 
     def time_to_live(self, id_: int, now: float) -> tuple[int, int] | None:
@@ -213,13 +217,14 @@ class Lessor:
         lease = self._leases.get(id_)
         if lease is None:
             return None
-        # The extra time from a promotion is hidden: a client must see the TTL grow only after a keep-alive.
+        # Hide the extra time that a new leader adds, because a client must see the TTL grow only after a keep-alive.
         return max(0, int(min(self._expiry(lease) - now, lease.ttl))), lease.ttl
 
     def tick(self, now: float, *, revoke: bool = True, checkpoint: bool = True) -> Due:
-        """What is due; nothing if another member leads. Call it every SLOT_SECONDS, and again while `more` is true.
+        """Return the revocations and checkpoints that are due; none if this member is not the leader.
 
-        revoke, checkpoint: whether a proposal of that kind may be made now.
+        Call it every SLOT_SECONDS, and again at once while `more` is true. `revoke` and `checkpoint` say whether a
+        proposal of that kind may be made now.
         """
         if not self.term:
             return Due([], [], False)
@@ -236,7 +241,7 @@ class Lessor:
         return Due(self._to_revoke(now) if revoke else [], self._to_checkpoint(now) if checkpoint else [], more)
 
     def _place(self, lease: Lease, now: float, earliest: float = 0.0) -> None:
-        """Put the lease into the slot of its next check."""
+        """Put the lease into the timer wheel, in the slot for its next check."""
         expiry = self._expiry(lease)
         at = min(expiry, now + REVISIT_SECONDS_MAX)
         at = min(at, expiry - (lease.remaining or lease.ttl) + self._checkpoint_slack(lease))
@@ -282,7 +287,7 @@ class Lessor:
             lease = self._expired.popleft()
             if self._leases.get(lease.id) is not lease:
                 continue
-            if self._expiry(lease) > now:  # kept alive while it waited in the queue
+            if self._expiry(lease) > now:  # the lease was renewed while it waited for revocation
                 self._place(lease, now)
                 continue
             self._revoking.setdefault(lease.id, [])
@@ -303,7 +308,10 @@ class Lessor:
         return found
 
     def not_revoked(self, ids: list[int], error: KvError, unknown: bool, now: float) -> None:
-        """Handle a failed revocation. If its outcome is `unknown`, the leases cannot be kept alive until a retry."""
+        """Handle a failed proposal to revoke leases, and schedule a retry.
+
+        `unknown` means that the proposal may still commit. Keep-alives for these leases then wait for the retry.
+        """
         for id_ in ids:
             for outcome in self._revoking.get(id_, ()):
                 outcome(error)

@@ -67,7 +67,7 @@ class Passwords:
             raise TOO_MANY_REQUESTS.fresh()
         self._waiting += 1
         done = asyncio.get_running_loop().run_in_executor(self._threads, work)
-        # When a caller gives up, its work still goes on, and counts until it is done.
+        # If the caller gives up, the work continues, and counts in `_waiting` until it is done.
         done.add_done_callback(self._done)
         return await asyncio.shield(done)
 

@@ -45,15 +45,18 @@ class Replica(Protocol):
         """Nanoseconds since 1970, as a majority of the voters' wall clocks confirms (members/clocks.py)."""
 
     def propose(self, proposals: list[Proposal]) -> None:
-        """Never raises. Each `done` is called exactly once, on the loop, and possibly before this returns."""
+        """Queue requests for the log. Never raises.
+
+        Each proposal's `done` is called exactly once, on the loop, and possibly before this method returns.
+        """
 
     async def propose_one(
         self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = "", *, tag: bytes = b""
     ) -> AppliedResult:
-        """Returns when the request has been applied here. Raises KvError."""
+        """Propose one request, and return its result once this member has applied it. Raises KvError."""
 
     async def linearizable(self) -> None:
-        """Returns when the store holds everything that was acknowledged before the call. Raises KvError."""
+        """Wait until the store holds everything that was acknowledged before this call. Raises KvError."""
 
     def header_message(self, revision: int) -> ResponseHeader: ...
 

@@ -91,8 +91,10 @@ from raft.types import NO_NODE, Role
 
 log = structlog.get_logger(__name__)
 
-THRIFT_SECONDS: Final = 0.005  # the period of thrifty replication; it spans a few entries of a single client
-INLINE_BYTES_MAX: Final = 64 << 10  # a larger log write goes to a thread, since an entry can be applied meanwhile
+# Thrifty replication: followers outside the fastest majority get their entries up to this much later.
+# The delay spans a few entries of a single client.
+THRIFT_SECONDS: Final = 0.005
+INLINE_BYTES_MAX: Final = 64 << 10  # larger log writes run in a thread, so an entry can be applied meanwhile
 PUBLISH_RETRY_SECONDS: Final = 0.5
 
 
@@ -122,13 +124,13 @@ def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
 
 @final
 class KvServer:
-    """Create it on the event loop, then `start`, and `stop` at the end."""
+    """One member. Create it on the event loop and call `start`; call `stop` at shutdown."""
 
     # Called after results were passed to the clients' callbacks.
     on_results: Callable[[], None] = staticmethod(lambda: None)
     leader_changes = 0  # how often a new leader became known
     _role = Role.FOLLOWER
-    leader_id = NO_NODE  # while no leader is known
+    leader_id = NO_NODE  # stays NO_NODE while no leader is known
     _leader_since = 0.0  # when the current leader became known, in the seconds of `now`
     _timer: asyncio.TimerHandle | None = None
 
@@ -291,7 +293,10 @@ class KvServer:
         )
 
     def propose(self, proposals: list[Proposal]) -> None:
-        """Never raises. Each `done` is called exactly once, on the loop, and possibly before this returns."""
+        """Queue requests for the log. Never raises.
+
+        Each proposal's `done` is called exactly once, on the loop, and possibly before this method returns.
+        """
         if not self.features.has_level:
             proposals = self.features.hold_tagged(proposals)
         if self._batcher.add(proposals, self.now()):
@@ -308,7 +313,7 @@ class KvServer:
         *,
         tag: bytes = b"",
     ) -> AppliedResult:
-        """Raises KvError."""
+        """Propose one request, and return its result once this member has applied it. Raises KvError."""
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self.propose([Proposal(op, raw, Answer(answer), user, auth_revision, request_id, timeout, tag)])
         result = await answer
@@ -319,7 +324,7 @@ class KvServer:
     def when_linearizable(self, done: Callable[[KvError | None], None], reads: int = 1) -> None:
         """Call `done(None)` once the local state holds everything that was acknowledged before this call.
 
-        reads: how many reads wait for it.
+        reads: how many reads wait for this one callback.
         """
         self.reads.add(done, self.now(), reads)
 
@@ -333,12 +338,12 @@ class KvServer:
 
     @property
     def is_learner(self) -> bool:
-        own = self.peers.member(self.member_id)  # known even before this member has applied its own addition
+        own = self.peers.member(self.member_id)  # unlike `peers.own`, known before our own addition is applied
         return own is not None and own.is_learner
 
     @property
     def is_new(self) -> bool:
-        """Whether this member has yet to apply its own addition. Its state may lack all keys, and authentication."""
+        """Whether this member has yet to apply its own addition, and so may lack all keys and the auth settings."""
         return not self.published.is_set() and self.peers.own is None
 
     async def move_leader(self, to: int) -> None:
@@ -483,7 +488,7 @@ class KvServer:
         self.peers.refresh()
         self.clocks.refresh()
         self.versions.refresh()
-        self.alarms.refresh()  # must follow the versions, which it reads
+        self.alarms.refresh()  # must come after `versions.refresh`, since it reads the version
         self.eraser.refresh()
 
     @property
@@ -507,7 +512,7 @@ class KvServer:
         self._backlogs.applied()
 
     def _swapped(self) -> None:
-        """A snapshot has replaced the state. Entries were skipped, and some may have held requests of ours."""
+        """Catch up with a snapshot that has replaced the state. The skipped entries may have held requests of ours."""
         self.members()
         self._batcher.jumped(self.store.seen.get(self.member_id, (0, 0)))
         self._batcher.applied(self.store.applied_term)
@@ -538,7 +543,7 @@ class KvServer:
             self.versions.leader_changed()
 
     def _timeout_error(self, since: float) -> KvError:
-        """etcd's error for the most likely cause of a timeout."""
+        """Return etcd's error for the most likely cause of a timeout of a request that has waited from `since` on."""
         elections = 2 * self.config.election_timeout / 1000
         if self._leader_since - elections < since < self._leader_since:
             return TIMEOUT_LEADER_FAIL

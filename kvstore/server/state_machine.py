@@ -30,8 +30,8 @@ from raft.types import Entry, Index
 
 log = structlog.get_logger(__name__)
 
-# These limit how much a restart after a crash has to replay if entries are large or slow. Without them, a member that
-# crashes again during the replay would start over each time.
+# The store is flushed after this many bytes or seconds of applying, which limits the replay after a crash if entries
+# are large or slow. Without these limits, a member that crashes again during the replay would start over each time.
 APPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
 APPLIED_SECONDS_MAX: Final = 5.0
 
@@ -59,8 +59,8 @@ class Housekeeper:
         self._bytes = 0
         self._seconds = 0.0
         self._due = asyncio.Event()
-        self.compacted_at = 0.0  # seconds since 1970, for /metrics; 0 if not since the start
-        self._hidden = asyncio.Event()  # set while rows that no read can reach wait to be removed
+        self.compacted_at = 0.0  # when a compaction last ended, in Unix seconds, for /metrics; 0: none since the start
+        self._hidden = asyncio.Event()  # set while unreachable rows wait for the background deletion
         self.visible()
 
     def stagger(self, member_id: int, members: list[int]) -> None:

@@ -1,7 +1,7 @@
 """Applies the quotas of users on this member: it tells the RPC server their rates, and counts watches and streams.
 
-A caller without a user has the default quota, for each connection by itself. Addresses would not tell clients apart,
-since many share one behind a proxy or on one machine.
+For callers without a user, the default quota applies to each connection separately. IP addresses would not tell such
+clients apart, since many share one behind a proxy or on one machine.
 """
 
 from collections import Counter
@@ -22,7 +22,7 @@ from kvstore.state.quota_commands import EVERYONE
 
 log = structlog.get_logger(__name__)
 
-# An operator must be able to lift a limit, and a probe must not report a healthy member as down.
+# Methods without a rate limit: an operator must be able to lift a limit, and a health probe must not fail on one.
 UNLIMITED_METHODS: Final = frozenset(
     ("/kvstore.v1.Quotas/Set", "/kvstore.v1.Quotas/Remove", "/grpc.health.v1.Health/Check")
 )
@@ -33,20 +33,21 @@ LOG_SECONDS: Final = 60.0
 # Streams that do not count towards the watch quota. Every other stream counts as one watch.
 UNCOUNTED_STREAMS: Final = frozenset(
     (
-        "/etcdserverpb.Watch/Watch",  # each of its watches counts
-        "/v3electionpb.Election/Observe",  # its watch counts
+        "/etcdserverpb.Watch/Watch",  # its watches are counted instead
+        "/v3electionpb.Election/Observe",  # its watch is counted instead
         "/etcdserverpb.Lease/LeaseKeepAlive",  # a refusal would cost the client its leases and locks
         "/grpc.health.v1.Health/Watch",
     )
 )
-# Limits on the counted streams of one method, for each client and for all clients together. They need no quota.
+# The limits on open streams of one method: (per client, for all clients together). They apply even without a quota.
 SLOTS: Final = (1_000, 2_000)
 SLOTS_BY_METHOD: Final = {
     "/kvstore.v1.History/Diff": (16, 32),  # each may take 5 MB of memory
-    "/kvstore.v1.Tasks/Work": None,  # apply limits the workers, and callers without a login must not keep them out
+    # No limit here: the applier limits the workers, and callers without a login must not use up their slots.
+    "/kvstore.v1.Tasks/Work": None,
 }
 
-Owner = tuple[str, str]  # a user name and a connection's address, of which one is ""
+Owner = tuple[str, str]  # (user name, "") or, without a user, ("", the connection's address)
 
 
 @final
@@ -65,7 +66,7 @@ class UserQuotas:
         self._slots: dict[str, Slots] = {}  # by method
 
     def guard(self, rules: Rules) -> None:
-        """Count the streams of an RPC server, and give it a rate limiter for as long as any user has a rate."""
+        """Make an RPC server count its streams here, and give it a rate limiter while any user has a rate limit."""
         rules.open_stream = self._open_stream
         limiter = RateLimiter(self, self._now)
 
@@ -172,7 +173,7 @@ class UserQuotas:
 
 
 def client_of(auth: Auth, sender: Sender) -> str:
-    """Return the name under which a caller takes `Slots`: that of its user, or else of its connection."""
+    """Return the name under which `Slots` counts a caller's streams: its user, or else its connection."""
     return _client(_user(auth, sender), sender)
 
 

@@ -29,7 +29,8 @@ from kvstore.version import VERSION
 log = structlog.get_logger(__name__)
 
 BACKUPS_MAX: Final = 2  # limits concurrent backups; each takes up to a core
-STALL_SECONDS: Final = 600.0  # without a read, after which a backup or a download (services/downloads.py) is abandoned
+# A backup or a download (services/downloads.py) is abandoned when nothing has been read for this long.
+STALL_SECONDS: Final = 600.0
 CHECK_SECONDS: Final = 0.25
 CONFIRM_SECONDS: Final = 3.0  # how long to wait for a majority to confirm that this member is up to date
 
@@ -76,7 +77,7 @@ class _Checkpoint:
         return data
 
     async def guard(self) -> None:
-        """Abandon the backup if the disk gets full or nothing is read, also if its reader is an upload that hangs."""
+        """Abandon the backup if the disk gets full or the reader stalls. An upload that hangs counts as a stall."""
         try:
             while time.monotonic() - self.read_at < STALL_SECONDS:
                 await asyncio.sleep(CHECK_SECONDS)
@@ -105,11 +106,11 @@ class Backups:
         return codec.read_keys(self._replica.config.backup_key_file)
 
     def key(self) -> bytes | None:
-        """Read the key that encrypts. Raises BackupError."""
+        """Read the key with which new backups are encrypted. Raises BackupError."""
         return codec.read_key(self._replica.config.backup_key_file)
 
     async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
-        """Yield an unencrypted backup in parts, with the bytes of the store that remain after each. Raises KvError."""
+        """Yield an unencrypted backup as pairs of a part and the store's bytes still to be read. Raises KvError."""
         try:
             async with self.checkpoint() as checkpoint:
                 read = partial(asyncio.get_running_loop().run_in_executor, None, next, checkpoint.encoded(None), None)
@@ -120,20 +121,21 @@ class Backups:
                         reading = read()  # the next part is made while this one is sent
                         yield part, remaining
                 finally:
-                    reading.cancel()  # its thread only reads, so it may outlive the checkpoint
+                    reading.cancel()  # the read may outlive the checkpoint, which is safe since it writes nothing
         except BackupError as error:
             raise KvError(Code.ABORTED, f"kvstore: {error}") from error
 
     @asynccontextmanager
     async def checkpoint(self, **labels: Any) -> AsyncIterator[_Checkpoint]:
-        """Hold the present state for a backup, with `labels` in its header. Raises KvError, BackupError."""
+        """Yield a checkpoint of the current state, with `labels` in its header. Raises KvError, BackupError."""
         if len(self._running) >= BACKUPS_MAX:
             raise BUSY.fresh()
         self._running.add(slot := object())
         try:
             checkpoint = await self._take(labels)
             guard = asyncio.create_task(checkpoint.guard())
-            guard.add_done_callback(lambda _: self._running.discard(slot))  # a stalled reader may never return
+            # The guard frees the slot too, because a stalled reader may never reach the `finally` below.
+            guard.add_done_callback(lambda _: self._running.discard(slot))
             try:
                 yield checkpoint
             finally:
@@ -147,7 +149,7 @@ class Backups:
         replica = self._replica
         disk.check_room(replica.config.data_dir, 0)
         is_current = False
-        with suppress(KvError, TimeoutError):  # the last member that is left can still be backed up
+        with suppress(KvError, TimeoutError):  # so that a member without a quorum can still be backed up
             await asyncio.wait_for(replica.linearizable(), CONFIRM_SECONDS)
             is_current = True
         try:

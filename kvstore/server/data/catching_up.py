@@ -25,7 +25,8 @@ from raft.snapshot import SnapshotArrival, SnapshotFailed, SnapshotHeader
 
 log = structlog.get_logger(__name__)
 
-RESPONSE_SECONDS: Final = 2.0  # how long a CatchUp call is held, so that the leader soon notices a lost member
+# A CatchUp call returns after this time even if the fetch continues, so that the leader soon notices a lost member.
+RESPONSE_SECONDS: Final = 2.0
 ASK_SECONDS: Final = 10.0
 
 ANOTHER_LEADER: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was superseded by another leader's request")
@@ -65,7 +66,7 @@ class CatchUp:
         return CatchUpResponse.FromString(await self._calls.ask(peer, CATCH_UP, request, ASK_SECONDS)).installed
 
     def _sources(self, peer: int) -> list[int]:
-        """Return the connected followers that are replicating, the one with the longest log first."""
+        """Return the connected followers that are replicating, sorted by log length, longest first."""
         connected = {member for member, answers, _ in self._peers.links() if answers}
         found = [
             (progress.match_index, member)
@@ -96,7 +97,7 @@ class CatchUp:
 
     async def _fetch(self, wanted: CatchUpRequest) -> KvError | None:
         async def begin(header: SnapshotHeader) -> SnapshotArrival:
-            """Begin the snapshot as if the leader had sent it, since the leader waits for the acknowledgement."""
+            """Receive the snapshot under the leader's id and term, since the leader waits for the acknowledgement."""
             return await self._replica.node.receiver.begin(replace(header, sender=wanted.leader, term=wanted.term))
 
         try:

@@ -78,7 +78,8 @@ LOST_ENTRIES_FILE: Final = "lost-entries"
 FORCED_FILE: Final = "forced"
 RESTORED_DIRECTORY: Final = "restored"
 PART: Final = ".part"  # the suffix of a directory that a restore has not completed
-FEATURES_FILE: Final = "bootstrap-with-features"  # a file, because older releases reject unknown fields in member.json
+# This flag is a separate file, because older releases reject unknown fields in member.json.
+FEATURES_FILE: Final = "bootstrap-with-features"
 
 
 class BootstrapError(Exception):
@@ -158,12 +159,12 @@ async def open_member(
             await _check_restart(config, found, channel_factory)
         members = first_members(config) if joining is None else joining.first
         if config.force_new_cluster:
-            (path / FORCED_FILE).touch()  # it becomes durable with member.json
+            (path / FORCED_FILE).touch()  # the file becomes durable with the next write of member.json
         else:
             (path / FORCED_FILE).unlink(missing_ok=True)
         identity = _identify(path, config, members, found, joining, new_instance)
         if with_features:
-            (path / FEATURES_FILE).touch()  # it becomes durable with the next write of member.json
+            (path / FEATURES_FILE).touch()  # the file becomes durable with the next write of member.json
         disk = OsFileSystem(FSYNCS.timed(sync_data), WRITES.timed(os.pwritev))
         open_log = open_log or partial(SegmentedStorage, segment_bytes=config.log_segment_bytes, file_system=disk)
         options = store_options or StoreOptions()
@@ -186,14 +187,14 @@ async def open_member(
 def adopt_restored(path: Path) -> Identity | None:
     """Move a restored directory's files into the data directory, which may be a mount point and so cannot be replaced.
 
-    member.json moves last, so the next start goes on if this is interrupted.
+    member.json is moved last, so the next start resumes an interrupted move.
     """
     restored = path / RESTORED_DIRECTORY
     if not (restored / MEMBER_FILE).exists() or ((own := read_identity(path)) is not None and own.bootstrapped):
         return None
     sync_directory(path)
     for source in sorted(restored.iterdir(), key=lambda source: source.name == MEMBER_FILE):
-        shutil.rmtree(path / source.name, ignore_errors=True)  # what an interrupted bootstrap has left
+        shutil.rmtree(path / source.name, ignore_errors=True)  # remove the remains of an interrupted bootstrap
         source.replace(path / source.name)
         sync_directory(path)
     restored.rmdir()
@@ -260,7 +261,7 @@ def first_members(config: ServerConfig) -> list[Member]:
 
 
 def is_log_failure(error: BaseException) -> bool:
-    """Whether the disk has failed under the Raft log. Subclasses of StorageError are about the log's content."""
+    """Whether the error is a disk failure under the Raft log. Subclasses of StorageError concern the log's content."""
     return type(error) is StorageError
 
 
@@ -323,7 +324,7 @@ def _identify(
 async def _with_reported_members(
     config: ServerConfig, member: OpenMember, joining: Joining | None, channel_factory: ChannelFactory
 ) -> OpenMember:
-    """Add a peer's member list if this member has not applied its own addition, and so may lack their addresses."""
+    """Attach a peer's member list if this member's own may lack addresses, as it does until it applies its own join."""
     identity = member.identity
     if joining is not None:
         return replace(member, reported=joining.reported)
@@ -368,7 +369,7 @@ async def _check_restart(config: ServerConfig, found: Identity, channel_factory:
 
 
 def _check_address(config: ServerConfig, member: OpenMember) -> None:
-    """Warn if the others would look for this member at another address than its settings name."""
+    """Warn if the peer URLs that the cluster has recorded for this member differ from those in its settings."""
     row, urls = member.cluster.member(member.identity.member_id), config.initial_advertise_peer_urls
     if row is not None and urls not in ((), (LOCAL_PEER,)) and sorted(row.peer_urls) != sorted(urls):
         log.warning(
@@ -409,7 +410,7 @@ def write_identity(path: Path, identity: Identity) -> None:
 
 
 def _check_version(store: MvccStore) -> None:
-    """Refuse to start if this member is older than the cluster version: it may not know all entries."""
+    """Refuse to start if this release is older than the cluster version, since it may not understand all entries."""
     cluster = read_versions(store.get).cluster
     if cluster is not None and cluster > (parse_minor(ETCD_VERSION) or cluster):
         raise BootstrapError(
@@ -468,7 +469,7 @@ def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loa
     """Reset the log if the process ended after installing a snapshot and before resetting the log to it."""
     began_here = folders.installed_index == store.applied_index > 0
     if not began_here or not loaded.configuration.voters:
-        return loaded  # either entries were applied since, so the log has been reset, or there is no log
+        return loaded  # Either the log was already reset (entries were applied after the snapshot), or there is no log.
     configuration, context = configuration_of(store)
     return repair_log(storage, loaded, SnapshotMeta(store.applied_index, store.applied_term, configuration, context))
 

@@ -36,15 +36,15 @@ log = structlog.get_logger(__name__)
 Watch: TypeAlias = Callable[[int], AbstractContextManager[object]]
 Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # the signature of SnapshotReceiver.begin
 
-OPEN_SECONDS: Final = 600.0  # a source needs this long to compute the checksums of a large state
+OPEN_SECONDS: Final = 600.0  # a source may need this long to compute the checksums of a large state
 COMPARE_SECONDS: Final = 5.0
-READ_SECONDS: Final = 60.0  # the other member may have a speed limit
+READ_SECONDS: Final = 60.0  # the timeout of a read; long, because the source may limit its sending rate
 CONCURRENT_FILES: Final = 4  # files fetched in parallel from each member, to hide the network's latency
 WRITE_BYTES: Final = 256 << 10  # bytes per write, since each write costs a thread switch
 TRIES: Final = 5  # attempts, a second apart, to read a piece from the first source
 
 NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
-# The errors that are the fault of another member.
+# Errors that are the fault of the source, not of this member.
 _PEER_ERRORS: Final = (KvError, DecodeError, MalformedMessage, CorruptFile)
 
 
@@ -89,9 +89,9 @@ class _Transfer:
         self._files = header.files
         self._arrival = arrival
         self._here = list(arrival.offsets)  # how many bytes of each file have arrived
-        # The incomplete files that are not being fetched.
+        # The indexes of the incomplete files that are not being fetched.
         self._left = [at for at, file in enumerate(self._files) if self._here[at] < file.size]
-        self._common: dict[int, set[int]] = {}  # by member: the files of the checkpoint that it has too
+        self._common: dict[int, set[int]] = {}  # by member: the indexes of the checkpoint's files that it also has
         self._given: dict[int, int] = {}  # by member: the bytes that it has sent
 
     async def run(self, others: list[int]) -> None:
@@ -103,7 +103,7 @@ class _Transfer:
         tasks = [asyncio.create_task(one) for one in work]
         try:
             await asyncio.gather(*tasks)
-            await self._take_rest()  # the files that other sources have failed to provide
+            await self._take_rest()  # fetch the files that other sources failed to provide
         finally:
             for task in tasks:
                 task.cancel()
@@ -133,7 +133,7 @@ class _Transfer:
                 log.info("could not fetch a snapshot file from a member", member=f"{member:x}", reason=str(error))
                 self._left.append(at)
                 if isinstance(error, KvError) and error.code is Code.NOT_FOUND:
-                    self._common[member].discard(at)  # a compaction has removed the file there
+                    self._common[member].discard(at)  # a RocksDB compaction has removed that member's copy
                 else:
                     self._common[member].clear()
 
@@ -149,10 +149,11 @@ class _Transfer:
             self._here[at] = 0
             if not began:
                 raise
-            await self._take(at, member)  # the part from an earlier transfer may have been the corrupt one
+            # Retry from the start: the bytes of an earlier transfer may be the corrupt ones.
+            await self._take(at, member)
 
     async def _read_some(self, at: int, member: int) -> bytes:
-        """Read about WRITE_BYTES more of a file, in parallel pieces."""
+        """Read about WRITE_BYTES more of a file, requesting the pieces in parallel."""
         here = self._here[at]
         # The piece size depends on the source's release, so the first piece determines the offsets of the rest.
         first = await self._read(at, here, member)
@@ -185,7 +186,7 @@ class _Transfer:
 
 
 def into(writer: FolderWriter) -> Begin:
-    """Return a `begin` for `fetch` that writes into a data directory on which no member runs."""
+    """Return a `begin` callback for `fetch` that writes into the data directory of a member that is not running."""
 
     async def begin(header: SnapshotHeader) -> SnapshotArrival:
         here = await in_thread(lambda: writer.begin(header.meta, header.files))

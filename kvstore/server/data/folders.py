@@ -37,7 +37,7 @@ log = structlog.get_logger(__name__)
 
 FORMAT: Final = 1
 CURRENT_FILE: Final = "CURRENT"
-OLD_STATE: Final = "state"  # in directories of older versions, which have no CURRENT
+OLD_STATE: Final = "state"  # the state folder in data directories of older versions, which have no CURRENT
 FIRST_STATE: Final = "state-0"
 # The advice for a directory that cannot be used as it is. It may hold the only copy of the data.
 RECOVERY: Final = (
@@ -47,7 +47,8 @@ RECOVERY: Final = (
 
 _STATE: Final = re.compile(r"state-(0|[1-9][0-9]{0,18})")
 _PART: Final = re.compile(r"state-([1-9][0-9]{0,18})\.part")
-# .tmp: a checkpoint that RocksDB has not finished; snapshot-file: made by kvstore/backup/etcd/save.py
+# The names that this package or a backup creates. A .tmp folder is a checkpoint that RocksDB has not finished, and
+# snapshot-file-* comes from kvstore/backup/etcd/save.py.
 _OURS: Final = re.compile(r"(state|snapshot)-[0-9]+(\.part|\.tmp)?|snapshot-file-\w+|CURRENT\.new")
 
 
@@ -65,11 +66,11 @@ class StateFolders:
 
     @property
     def installed_index(self) -> Index:
-        """The index of the snapshot that the state in use began as; 0 if it began with the log."""
+        """The index of the snapshot that the current state came from; 0 if it was built from the log alone."""
         return int(self.current.name.partition("-")[2])
 
     def find(self) -> Path:
-        """Return the folder of the state, which in a new directory does not exist yet. Raises FolderError, OSError."""
+        """Return the state's folder. In a new data directory it does not exist yet. Raises FolderError, OSError."""
         name = self._read()
         if name is None:
             self._check_new()
@@ -116,7 +117,7 @@ class StateFolders:
         fail("snapshotAfterCurrent")
 
     def switch_to(self, index: Index) -> None:
-        """Use state-`index` from now on. It must be complete and on the disk."""
+        """Make state-`index` the current folder. The folder must be complete and durable."""
         folder = self.state(index)
         assert folder.is_dir()
         self._write(folder.name)

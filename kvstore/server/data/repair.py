@@ -83,9 +83,9 @@ def settle(path: Path) -> None:
 
 
 async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
-    """Return the other voters whose keys match those of a majority, which can thus go on without this member.
+    """Return the other voters whose keys agree, if they form a majority without this member.
 
-    Raises KvError: NO_MAJORITY.
+    Raises KvError: NO_MAJORITY if they do not.
     """
     voters = [member.id for member in members if not member.is_learner]
     others = [voter for voter in voters if voter != own]
@@ -108,7 +108,7 @@ async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
 
 
 async def _hash(ask: Ask, member: int, revision: int) -> HashKVResponse | KvError:
-    """An error means that the member is unreachable, or has found its own data to be corrupt."""
+    """Return a member's hash, or an error if the member is unreachable or has found its own data to be corrupt."""
     request = HashKVRequest(revision=revision).SerializeToString()
     return await query(ask, member, HASH_KV, request, HASH_SECONDS, HashKVResponse)
 
@@ -123,7 +123,7 @@ class Repair:
     channel_factory: ChannelFactory
 
     async def run(self) -> None:
-        """Returns when the directory has a healthy state."""
+        """Try the repair repeatedly until the directory has a healthy state."""
         path = self.config.data_dir
         marked = json.loads((path / DAMAGED).read_bytes())
         log.warning("repairing this member from its peers before serving", reason=marked["reason"])
@@ -154,7 +154,8 @@ class Repair:
         folders.find()
         writer = FolderWriter(folders, self.identity.cluster_id, self.options)
         try:
-            await in_thread(folders.remove_orphans)  # the complete copy of an interrupted repair would block this one
+            # An interrupted repair may have left a complete copy, which would block the new copy.
+            await in_thread(folders.remove_orphans)
             meta = await fetch(ask, self.identity.node_id, members, into(writer))
         except (SnapshotFailed, OSError) as error:
             log.warning("could not copy the state of another member", reason=str(error))

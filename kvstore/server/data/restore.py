@@ -91,9 +91,9 @@ def restore(
 
 @contextmanager
 def new_directory(place: Path) -> Iterator[Path]:
-    """Yield an empty directory, which becomes `place` if the block succeeds and is removed if it fails.
+    """Yield an empty directory. It becomes `place` if the `with` block succeeds, and is removed if the block fails.
 
-    Raises RestoreError, also in place of the block's errors about files.
+    Raises RestoreError. File errors inside the block are converted to RestoreError too.
     """
     # An existing directory may be a mount point, a link or the working directory, so it is filled and not replaced.
     whole = place / RESTORED_DIRECTORY if place.is_dir() else place
@@ -129,12 +129,16 @@ def _check_place(place: Path) -> None:
     if place.exists() and (not place.is_dir() or set(os.listdir(place)) - _LEFTOVERS):
         raise RestoreError(f"{place} already exists; give another --data-dir, or move it away")
     if (place / LOCK_FILE).exists():
-        os.close(take_lock(place))  # a refused member leaves the lock file behind, and a starting member holds it
+        # Fail only if the lock is held, as by a starting member. A refused start leaves an unlocked file behind.
+        os.close(take_lock(place))
     place.parent.mkdir(parents=True, exist_ok=True)
 
 
 def _check_room(place: Path, part: Path, needed: int) -> None:
-    """Check the disk space. The store is about as large as the file: it has small values twice, but compresses."""
+    """Check that the disk has room for the store.
+
+    The store is about as large as the snapshot file: it keeps small values twice, but is compressed.
+    """
     free = free_disk_bytes(part)
     if free < needed + ROOM_BYTES:
         raise RestoreError(

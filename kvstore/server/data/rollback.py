@@ -4,11 +4,11 @@ Lost log entries. The leader counts on entries that this member has acknowledged
 LostEntries). The member may have forgotten a vote too, so it could help to elect a leader that lacks acknowledged
 writes. It exits, and the file DATA/lost-entries keeps a restart from voting before it hears the leader again.
 
-A reused boot number. If the leader has changed meanwhile, the new one counts on nothing, and the member catches up like
+A reused boot number. A leader that was elected meanwhile notices no loss, so the member catches up like
 any other. But its (boot, sequence) pairs have been used before, so the cluster would drop its requests as duplicates,
 and it would mistake the results of old requests for those of new ones. A restarted member therefore proposes nothing
-until it has applied an entry of the current term. If the log then has requests from its future, it takes a higher boot
-number and exits, and the next start is an ordinary one.
+until it has applied an entry of the current term. If the log then has requests of this member with a later (boot,
+sequence) than its own, the member takes a higher boot number and exits. The next start is an ordinary one.
 """
 
 from contextlib import suppress
@@ -35,12 +35,12 @@ class RollbackGuard:
         self._has_failed = False
 
     def may_propose(self) -> bool:
-        """Whether the first request of this process can be told apart from all requests in the log."""
+        """Whether this process may propose: its first request must be distinguishable from all requests in the log."""
         self.check(0)
         return self._is_current() and not self._has_failed
 
     def check(self, sequence: int) -> None:
-        """Make the member exit if the log has one of its requests that is newer than `sequence` of this boot."""
+        """Exit if the log has a request of this member that is newer than request `sequence` of the current boot."""
         replica = self._replica
         seen = replica.store.seen.get(replica.member_id, (0, 0))
         if seen <= (self._identity.boot, sequence) or self._has_failed or not self._is_current():

@@ -28,7 +28,7 @@ from raft.snapshot import SnapshotHeader
 from raft.transport.base import Pace
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_header, encode_header, encode_piece
 
-KEEP_SECONDS: Final = 60.0  # a checkpoint that nobody reads is removed
+KEEP_SECONDS: Final = 60.0  # a checkpoint is removed when nobody has read it for this long
 OPEN_MAX: Final = 4
 
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
@@ -39,7 +39,7 @@ class _Shared:
     """A checkpoint that another member reads."""
 
     reader: FolderReader
-    end: Callable[[bool], None]  # ends the transfer in the metrics (PeerTraffic.begin)
+    end: Callable[[bool], None]  # records the end of the transfer in the metrics (PeerTraffic.begin)
     timer: asyncio.TimerHandle
 
 
@@ -52,7 +52,7 @@ class StateSource:
         self._snapshots = snapshots
         self._pace = Pace(replica.config.snapshot_bytes_per_second)
         self._traffic = traffic
-        self._open: dict[int, _Shared] = {}  # by number
+        self._open: dict[int, _Shared] = {}  # the open checkpoints, by the number that OpenState returned
         self._number = 0
         calls.methods[OPEN_STATE] = self._answer_open
         calls.methods[READ_STATE] = self._answer_read

@@ -58,7 +58,7 @@ UNFLUSHED_BYTES_MAX: Final = 512 * 1024
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free besides the snapshot, since the log grows meanwhile
 NO_CONFIGURATION: Final = (Configuration(()), b"")
 _HASH_BYTES: Final = 1 << 20
-_SYNC_BYTES: Final = 256 << 10  # syncing a whole file at once would hold up every other fsync on the disk
+_SYNC_BYTES: Final = 256 << 10  # the bytes between two fsyncs; syncing a whole file would delay all other fsyncs
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last change, size
 PART: Final = ".part"  # the suffix of an incomplete file
@@ -82,7 +82,7 @@ def _checksum(path: Path) -> str:
 
 @final
 class FolderReader(SnapshotReader):
-    """Reads a checkpoint, also for several transfers at once. Its folder is removed on `close`."""
+    """Reads a checkpoint, possibly for several transfers at once. `close` removes the checkpoint's folder."""
 
     def __init__(
         self, folder: Path, index: Index, term: Term, configuration: tuple[Configuration, bytes] = NO_CONFIGURATION
@@ -93,15 +93,16 @@ class FolderReader(SnapshotReader):
         self._folder = folder
 
     def list_files(self, known: dict[FileKey, str] | None = None) -> dict[FileKey, str]:
-        """Fill `files` with checksums, and return those of the immutable files. Blocks while it reads the files.
+        """Fill `files` with each file's checksum, and return the immutable files' checksums. Blocks while reading.
 
-        known: the result for an earlier checkpoint, whose checksums need not be computed again.
+        known: the return value for an earlier checkpoint. Its checksums are not computed again.
         """
         known, fixed = known or {}, {}
         self.files = []
         for path in sorted(self._folder.iterdir()):
             found = path.stat()
-            key = path.name, found.st_ino, found.st_mtime_ns, found.st_size  # another database may use the name again
+            # The name alone is not a safe key, because another database may reuse it.
+            key = path.name, found.st_ino, found.st_mtime_ns, found.st_size
             checksum = known.get(key) or _checksum(path)
             self.files.append(SnapshotFile(path.name, found.st_size, checksum))
             if is_fixed(path.name):
@@ -127,8 +128,8 @@ class CorruptFile(SnapshotFailed):
 class FolderWriter(SnapshotWriter):
     """Writes a received snapshot into a folder. The same writer is reused until `finish` has succeeded.
 
-    A file is named by its checksum until the snapshot is complete: with `.part` while it arrives, and without once it
-    is verified and durable. So received data counts for every snapshot that has the same file, whichever member sends
+    Until the snapshot is complete, each file is named by its checksum. The name ends in `.part` until the file is
+    verified and durable. So received data can be reused for any snapshot that has the same file, whichever member sends
     it, and also after a restart. Several files may arrive at once, each of them in order.
 
     All methods hold the lock, since `discard` may be called at any time from another thread.
@@ -180,7 +181,7 @@ class FolderWriter(SnapshotWriter):
         if (self.folder / file.sha256).exists():
             return file.size
         part = self.folder / (file.sha256 + PART)
-        part.touch(mode=0o600)  # `write` is never called for an empty file
+        part.touch(mode=0o600)  # create the file here, because `write` is never called for an empty file
         size = part.stat().st_size
         if size < file.size:
             return size
@@ -193,7 +194,7 @@ class FolderWriter(SnapshotWriter):
     def _check_room(self, needed: int) -> None:
         free = self._folders.free_bytes()
         if free < needed + ROOM_BYTES:
-            self.discard()  # this member must not run out of space
+            self.discard()  # free the partial snapshot's space, so that the disk does not fill up
             log.warning("refused a snapshot: not enough disk space", needed_bytes=needed, free_bytes=free)
             raise SnapshotFailed(f"the snapshot needs {needed} bytes of disk, {free} are free")
 
@@ -238,7 +239,8 @@ class FolderWriter(SnapshotWriter):
             if self._meta is None:
                 raise SnapshotFailed("the partial snapshot has been discarded")
             for file in self._files.values():
-                os.link(self.folder / file.sha256, self.folder / file.name)  # two files may have the same content
+                # Link instead of renaming, because two files may have the same checksum.
+                os.link(self.folder / file.sha256, self.folder / file.name)
             for sha256 in {file.sha256 for file in self._files.values()}:
                 (self.folder / sha256).unlink()
             try:
@@ -264,7 +266,7 @@ class FolderWriter(SnapshotWriter):
             raise SnapshotFailed(f"the snapshot holds {found}, and was announced as {expected}")
 
     def applied(self, index: Index) -> None:
-        """Discard the partial snapshot if this member has reached its index through the log."""
+        """Discard the partial snapshot if this member has applied the log up to the snapshot's index."""
         with self._lock:
             if not self.finished and self.index <= index:
                 self.discard()
@@ -287,7 +289,7 @@ class Snapshots:
         self._cluster_id = cluster_id
         self._loop = asyncio.get_running_loop()
         self.installing = False
-        self._taken = 0  # numbers the checkpoints of this process
+        self._taken = 0  # how many checkpoints this process has taken; it numbers their folders
         self._checksums: dict[FileKey, str] = {}  # the checksums of the newest checkpoint's immutable files
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
@@ -295,7 +297,7 @@ class Snapshots:
     async def checkpoint(self) -> Path:
         """Return a new folder with a checkpoint of the state as it is on return. Raises StoreError."""
         await fail_async("snapshotBeforeCheckpoint")
-        # The checkpoint blocks the loop while it writes what was applied during the last flush, so keep that small.
+        # Taking the checkpoint blocks the event loop while unflushed rows are written, so flush until few are left.
         for _ in range(FLUSHES_MAX):
             before = self._store.totals.rows_bytes
             await self._store.flush()
@@ -345,7 +347,7 @@ class Snapshots:
         return FolderWriter(self._folders, self._cluster_id, self._store.options)
 
     def applied(self, index: Index) -> None:
-        """Remove a partly received snapshot when this member has applied up to its index by itself."""
+        """Remove a partial snapshot once this member has applied the log up to the snapshot's index."""
         if 0 < self._writer.index <= index and not self._writer.finished:
             self._spawn(partial(self._writer.applied, index))
 
@@ -359,7 +361,7 @@ class Snapshots:
         assert isinstance(writer, FolderWriter)
         assert writer.finished, "a snapshot that was not verified is to be installed"
         if index <= store.applied_index:
-            await in_thread(writer.discard)  # the local state is newer, and acknowledged (scenario S-26)
+            await in_thread(writer.discard)  # keep the local state: it is newer and acknowledged (scenario S-26)
             return
         self.installing = True
         before = folders.current
@@ -369,11 +371,11 @@ class Snapshots:
         await in_thread(lambda: folders.switch_to(index))
         applied = store.applied_index
         store.swap(other).on_unused(lambda close: self._unused(close, before))
-        self.installing = False  # need not be reset after an error, which ends the process
+        self.installing = False  # no `finally` is needed, since an error above ends the process
         log.info("installed a snapshot", index=index, before=applied, revision=store.current_revision)
 
     def remove(self, reader: FolderReader) -> None:
-        """Close a snapshot that was taken, in the background."""
+        """Close the reader from `take` and remove its checkpoint, in the background."""
         self._spawn(reader.close)
 
     def _unused(self, close: Callable[[], None], folder: Path) -> None:
@@ -382,7 +384,7 @@ class Snapshots:
             self._loop.call_soon_threadsafe(self._remove, folder, close)
 
     def _remove(self, folder: Path, close: Callable[[], None] | None = None) -> None:
-        """Remove a folder in the background. If the process ends before, the next start removes it."""
+        """Remove a folder in the background. If the process exits first, the next start removes the folder."""
         self._spawn(lambda: _remove_folder(folder, close))
 
     def _spawn(self, work: Callable[[], None]) -> None:

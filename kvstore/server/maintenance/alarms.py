@@ -1,6 +1,6 @@
-"""Alarms: which ones are active, and how to raise one.
+"""Alarms: lists the active ones, and raises new ones.
 
-`active` follows the state applied here. Status, /health, /readyz and the metrics show it.
+`active` reflects the entries that this member has applied. Status, /health, /readyz and the metrics show that list.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,8 @@ from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
-ALARMS_MAX: Final = 1000  # a client may raise alarms for any member id, and each change reads them all
+# A limit is needed because a client may raise alarms for any member id, and each change rereads all alarms.
+ALARMS_MAX: Final = 1000
 
 
 @final
@@ -62,9 +63,9 @@ class Alarms:
     def raise_alarm(self, kind: AlarmType.ValueType, member: int, done: Callable[[], None] = lambda: None) -> None:
         """Raise an alarm unless it is active already.
 
-        `done` is called when the alarm is active, and also after a failure: the next detection of the problem tries
-        again. Before the cluster has a version, members may not support alarms. The alarm is then raised later, and
-        `done` is called at once.
+        `done` is called when the alarm is active or raising it has failed. After a failure, the next detection of the
+        problem tries again. Before the cluster has a version, members may not support alarms. The alarm is then raised
+        later, and `done` is called at once.
         """
         if self._versions.state.cluster is None:
             self._early.add((member, kind))
@@ -95,6 +96,6 @@ def name_of(alarm: AlarmMember) -> str:
 
 
 def text_of(alarm: AlarmMember) -> str:
-    """The alarm in Status.errors: protobuf's text format as Go writes it, with the space at the end."""
+    """Format the alarm for Status.errors, in protobuf's text format as Go writes it, with a trailing space."""
     member = f"memberID:{alarm.memberID} " if alarm.memberID else ""
     return f"{member}alarm:{name_of(alarm)} "

@@ -31,12 +31,12 @@ REVISION_SECONDS: Final = 300.0
 
 @final
 class Periodic:
-    """Keeps the last `period` seconds."""
+    """The policy that keeps the revisions of the last `period` seconds."""
 
     def __init__(self, period: float, now: float) -> None:
-        self.seconds = min(period, HOUR) / SAMPLES  # between two ticks
+        self.seconds = min(period, HOUR) / SAMPLES  # the interval between two ticks
         self._period = period
-        # The oldest sample is one period old.
+        # The revision at each tick. Once the deque is full, its oldest sample is one period old.
         self._samples: deque[int] = deque(maxlen=round(period / self.seconds) + 1)
         self._last = 0
         self._next = now + period
@@ -53,7 +53,7 @@ class Periodic:
 
 @final
 class Newest:
-    """Keeps the newest revisions."""
+    """The policy that keeps a fixed number of the newest revisions."""
 
     def __init__(self, revisions: int) -> None:
         self.seconds = REVISION_SECONDS
@@ -81,7 +81,7 @@ def policy(config: ServerConfig, now: float) -> Policy | None:
 
 
 async def run(replica: Replica, chosen: Policy) -> None:
-    """Compact whenever the policy says so, for ever."""
+    """Compact whenever the policy says so. Runs until it is cancelled."""
     while True:
         revision = chosen.tick(replica.now(), replica.store.current_revision)
         if revision and replica.leads:

@@ -30,7 +30,7 @@ KEYS_MAX: Final = 10_000  # limits the keys of one range that are hashed one by 
 KEYS_BYTES_MAX: Final = 1 << 20
 WRONG_MAX: Final = 10  # limits the differing keys that are reported for a member
 RESPONSE_SECONDS: Final = 60.0
-ATTEMPTS: Final = 5  # a compaction or erasure during a comparison makes it start again
+ATTEMPTS: Final = 5  # a comparison starts again if a compaction or an erasure interrupts it
 # The channel to a member that has just restarted fails every call until its back-off ends, which takes up to 1.2 s.
 RECONNECT_ATTEMPTS: Final = 12
 RECONNECT_PAUSE_SECONDS: Final = 0.25
@@ -44,9 +44,9 @@ class Found:
     revision: int
     compact_revision: int
     next_key: bytes = b""  # where the next comparison begins; empty after the last range
-    hashes: dict[int, int] = field(default_factory=dict)  # by member
-    errors: dict[int, KvError] = field(default_factory=dict)  # for each member that could not be compared
-    # By member: its first differing keys. Disputed keys are under NOBODY.
+    hashes: dict[int, int] = field(default_factory=dict)  # by member: one hash over all the compared ranges
+    errors: dict[int, KvError] = field(default_factory=dict)  # by member: why it could not be compared
+    # By member: its first differing keys. Keys on which no majority agrees are under NOBODY.
     wrong: dict[int, list[bytes]] = field(default_factory=dict)
 
 
@@ -118,7 +118,7 @@ class Comparison:
                     keys.append(key)
 
     def _wrong_members(self, hashes: dict[int, RangeHash]) -> set[int]:
-        """Return the members whose data is wrong. An internally inconsistent member always is."""
+        """Return the members whose data differs from the majority's or is internally inconsistent."""
         damaged = {member for member, one in hashes.items() if one.damaged}
         others = {member: one.hash for member, one in hashes.items() if member not in damaged}
         return damaged | differing(others, len(self._peers.table()))
@@ -128,7 +128,7 @@ class Comparison:
     async def _others(self, wanted: HashRangesRequest, found: Found) -> dict[int, HashRangesResponse]:
         """Return the responses of all other members, and record their errors in `found`. Raises COMPACTED."""
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
-        # Only the first request waits for a connection, or a member that is down would delay every part.
+        # Only the first request waits for a connection. Otherwise a member that is down would delay every request.
         ask = self._ask if wanted.key or wanted.by_key else self._ask_until_connected
         answers = await asyncio.gather(*[ask(member, wanted) for member in members])
         given: dict[int, HashRangesResponse] = {}
@@ -168,7 +168,8 @@ class Comparison:
         async with self._one:
             with await comparable_view(self._replica.store) as view:
                 if view.erasures != wanted.erasures:
-                    raise COMPACTED.fresh()  # as after a compaction, the two members have different past values
+                    # An erasure changes past values as a compaction does, so the hashes are not comparable.
+                    raise COMPACTED.fresh()
                 return await (_by_key(view, wanted) if wanted.by_key else _by_range(view, wanted))
 
 

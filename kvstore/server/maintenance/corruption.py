@@ -39,7 +39,7 @@ log = structlog.get_logger(__name__)
 RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its data
 KEY_BYTES: Final = 100  # how much of a key is logged
 RETRY_SECONDS: Final = 1.0
-START_SECONDS: Final = 60.0  # the shorter timeout at startup, since this member does not serve meanwhile
+START_SECONDS: Final = 60.0  # replaces RESPONSE_SECONDS at startup, where waiting keeps this member from serving
 
 
 @final
@@ -69,7 +69,7 @@ class Corruption:
                     raise
                 repair.mark(config.data_dir, str(error), self._peers.table())
                 self.damaged.set()
-                await asyncio.get_running_loop().create_future()  # this member is about to stop, and must not serve
+                await asyncio.get_running_loop().create_future()  # block until this member stops, so it never serves
         if was_repaired:
             log.warning("this member is repaired: its state matches its peers")
             repair.settle(config.data_dir)
@@ -124,10 +124,14 @@ class Corruption:
             await self._calls.ask(member, REPAIR, request, RESPONSE_SECONDS)
 
     async def _answer_repair(self, request: bytes) -> bytes:
-        """Raises KvError, and keeps serving, if the correct state is unknown or a copy of it does not fit."""
+        """Serve the RPC Repair: mark this member's state as corrupt, so that it restarts with a healthy copy.
+
+        Raises KvError if the correct state is unknown or the disk has no room for a copy. The member then keeps
+        serving.
+        """
         wanted = RepairRequest.FromString(request)
         if not self.damaged.is_set():
-            # The copy arrives while the old state still exists, and this member does not serve until it is complete.
+            # Check the disk first: the copy is stored beside the old state, and the member is down until it is done.
             engine = self._replica.store.engine
             require_disk("repair this member", engine.path, engine.size_bytes())
             await repair.agreeing(self._calls.ask, self._peers.table(), self._replica.member_id)
@@ -149,7 +153,7 @@ class Corruption:
     # At the start
 
     async def check_at_start(self) -> None:
-        """Compare this member with its peers, except those that time out. Raises StoreCorrupt if it must not serve."""
+        """Compare this member with the peers that respond in time. Raises StoreCorrupt if it must not serve."""
         try:
             own = await self._own(0)
         except KvError as error:
@@ -169,7 +173,7 @@ class Corruption:
             "with --repair-from-peers: it will copy its peers' data and keep its own log"
         )
 
-    # While it serves
+    # While the member serves
 
     async def _run(self, seconds: float, is_due: Callable[[], bool]) -> None:
         """While this member leads, compare all members at this interval."""
@@ -192,7 +196,8 @@ class Corruption:
             own = await self._own(revision)
         except KvError as error:
             if error != CORRUPT:
-                log.warning("could not compare the members", reason=error.message)  # compacted meanwhile
+                # The revision was compacted meanwhile.
+                log.warning("could not compare the members", reason=error.message)
                 return
             damaged.add(replica.member_id)
         answers = await self._others(revision, RESPONSE_SECONDS)

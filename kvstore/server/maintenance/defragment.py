@@ -39,7 +39,10 @@ class Defragmenter:
         return self._one.locked()
 
     async def run(self) -> None:
-        """Raises KvError, also if there is too little disk space or memory; StoreError when the disk fails."""
+        """Defragment the store.
+
+        Raises KvError, for example if disk space or memory is short, and StoreError if the disk fails.
+        """
         if self._waiting >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         self._waiting += 1
@@ -57,7 +60,7 @@ class Defragmenter:
             await asyncio.sleep(POLL_SECONDS)
         engine, begun = replica.store.engine, replica.now()
         before = engine.size_bytes()
-        # The merged files exist beside the old ones for a while. They hold the live data, with small values twice.
+        # Old and merged files coexist for a while. The merged files hold the live data, and store small values twice.
         needed = min(before, 2 * replica.store.size_bytes() + history_bytes(replica.store))
         require_disk("defragment", engine.path, needed)
         require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable

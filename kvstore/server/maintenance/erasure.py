@@ -10,7 +10,7 @@ the work needs no leader, and a member that was down does it when it returns.
     4. wait until older checkpoints and files are removed
     5. replace the log that is shipped to --backup-dir         the file DATA/erased
 
-The rows describe the database, so they travel with a snapshot. The file describes this data directory, and names the
+The two rows describe the database, so a snapshot includes them. The file describes this data directory, and names the
 state that it was written for. After a snapshot has replaced that state, the first four steps run again.
 """
 
@@ -47,7 +47,8 @@ log = structlog.get_logger(__name__)
 FINISHED_FILE: Final = "erased"
 POLL_SECONDS: Final = 0.1
 ROOM_POLL_SECONDS: Final = 1.0
-# How long the log is kept for lagging members and the log shipper. Later they need a snapshot or a new base backup.
+# How long an erasure keeps the Raft log for lagging members and the log shipper. After that, a lagging member needs a
+# snapshot, and the shipper needs a new base backup.
 CATCH_UP_SECONDS: Final = 5.0
 RESPONSE_SECONDS: Final = 1.5
 
@@ -75,7 +76,8 @@ class Eraser:
         self._rows_due = asyncio.Event()
         self._files_due = asyncio.Event()
         self._activity = self._problem = ""
-        self._recorded = self._read_finished()  # the number of erasures, and the name of the state's directory
+        # The content of FINISHED_FILE: the number of finished erasures, and the name of the state's directory.
+        self._recorded = self._read_finished()
         calls.methods[ERASED] = self._answer
 
     # Requests
@@ -88,7 +90,7 @@ class Eraser:
                 raise KvError(Code.RESOURCE_EXHAUSTED, f"{one.no_room} (on member {one.name})")
 
     async def propose(self, wanted: Erasure, who: Identity, tag: bytes = b"") -> Erasure:
-        """Return the erasure as it was recorded. Raises KvError."""
+        """Propose an erasure, and return it as it was recorded. Raises KvError."""
         command = HistoryCommand(erase=wanted)
         command.erase.time = self._replica.agreed_time()
         raw = command.SerializeToString()
@@ -122,12 +124,13 @@ class Eraser:
         activity = "erasing the values" if self._store.erased < self._store.erasures else self._activity
         found = ErasureProgress(finished=self.finished, activity=activity, problem=self._problem)
         if self._store.erasures and any(name.startswith("state-") for name in self._other_folders()):
-            found.finished, found.activity = 0, "receiving a snapshot"  # its sender may not have finished
+            # The snapshot may contain erased values, since its sender may not have finished the erasure.
+            found.finished, found.activity = 0, "receiving a snapshot"
         found.no_room = self._no_room()
         return found
 
     def _no_room(self) -> str:
-        """Return why the disk is too full for an erasure, or "". At worst, the whole store exists twice for a while."""
+        """Return why the disk is too full for an erasure, or "". The rewrite may need a second copy of the store."""
         try:
             require_disk("erase history", self._folders.path, self._store.engine.size_bytes())
         except KvError as error:
@@ -138,17 +141,20 @@ class Eraser:
 
     @property
     def finished(self) -> int:
-        """The number of erasures whose values are in no file of this member."""
+        """The number of erasures whose values have been removed from all files of this member."""
         number, state = self._recorded
         return number if state == self._store.engine.path.name and number <= self._store.erasures else 0
 
     def refresh(self) -> None:
-        """Call this when the cluster's rows have changed."""
+        """Wake step 1 if an erasure is unfinished. Call this when the cluster's rows have changed."""
         if self.finished < self._store.erasures:
             self._rows_due.set()
 
     async def run_rows(self, hub: WatchHub) -> None:
-        """Step 1. It has its own task, so that values become unreadable even while an earlier erasure waits."""
+        """Run step 1, emptying the values in the rows.
+
+        It has its own task, so that values become unreadable even while an earlier erasure waits in a later step.
+        """
         self.refresh()
         while True:
             await self._rows_due.wait()
@@ -156,11 +162,11 @@ class Eraser:
             while self._store.erased < self._store.erasures:
                 await erase_rows(self._store)
                 hub.drop_cached_events()
-                await asyncio.sleep(0)  # many small erasures may be waiting
+                await asyncio.sleep(0)  # yield to the event loop, since many small erasures may be waiting
             self._files_due.set()
 
     async def run_files(self, compactor: Compactor, shipper: LogShipper) -> None:
-        """Steps 2 to 5, for all erasures that have passed step 1. An error of the disk ends the process."""
+        """Run steps 2 to 5, which clean the files, for erasures that passed step 1. A disk error ends the process."""
         store = self._store
         while True:
             await self._files_due.wait()
@@ -195,14 +201,15 @@ class Eraser:
                 await shipper.compact(durable)
             if self._storage.sealed_index is not None:
                 await asyncio.sleep(POLL_SECONDS)
-        await replica.node.compact(0)  # another caller's compaction may still be deleting the files
+        await replica.node.compact(0)  # wait for any other log compaction that is still deleting the files
 
     async def _scrub_store(self, compactor: Compactor, number: int, state: str) -> None:
         store = self._store
         if int.from_bytes(store.get(schema.META_SCRUBBED) or b"", "big") >= number:
             return
         self._activity = "rewriting the store's files"
-        # Pruned history and the keys of a large revoke are hidden, but their rows hold values until they are deleted.
+        # Wait for pending deletions. Pruned history and the keys of a large lease revocation are already invisible, but
+        # their rows still hold values.
         while compactor.running or compactor.pending or any(store.ended.values()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         while problem := self._no_room().removeprefix("etcdserver: "):
@@ -219,9 +226,9 @@ class Eraser:
             await store.flush()
 
     async def _wait_for_old_files(self, state: str) -> None:
-        """Wait for the snapshots, backups and reads that began earlier. Their owners remove their files.
+        """Wait until the snapshots, backups and reads that began earlier have removed their files.
 
-        A download does so too if its client has stopped reading (services/downloads.py).
+        A download whose client has stopped reading removes its files too (services/downloads.py).
         """
         waiting = self._old_files()
         while waiting and self._store.engine.path.name == state:
@@ -248,7 +255,7 @@ class Eraser:
 
     def _read_finished(self) -> tuple[int, str]:
         if self._store.erasures:
-            with suppress(OSError, ValueError):  # without the record, the steps run again
+            with suppress(OSError, ValueError):  # if the file is missing or unreadable, the steps run again
                 number, state = (self._folders.path / FINISHED_FILE).read_text(encoding="ascii").split()
                 return int(number), state
         return 0, ""

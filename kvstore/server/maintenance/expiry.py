@@ -1,8 +1,8 @@
 """The leader proposes the deletion of expired keys, and of the rows of cancelled TTLs.
 
-No request waits for this, since an expired key is absent for all of them. So while clients write, the deletions go in
-small proposals, and the writes keep their latency however many keys expire at once. A proposal takes one more key for
-each TTL that was created since the last one, so the deletions catch up with any rate that clients sustain.
+No request waits for the deletion, because requests already treat an expired key as absent. So while clients write, the
+proposals are kept small, and write latency stays the same however many keys expire at once. Each proposal may delete
+one extra key for each TTL created since the previous proposal, so the deletions keep up with any write rate.
 """
 
 import asyncio
@@ -19,19 +19,22 @@ from kvstore.state.expiry import EXPIRED_KEYS_MAX
 
 SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
-GATHER_SECONDS: Final = 0.02  # the least time between proposals while expiry keeps up, so that keys share entries
+# Unless deletions lag, proposals are at least this far apart, so that one log entry deletes several keys.
+GATHER_SECONDS: Final = 0.02
 REFUSED_SECONDS: Final = 1.0
-BUSY_KEYS: Final = 48  # keys per proposal under load; every write in flight waits the 0.5 ms of their deletion
-BUSY_SECONDS: Final = 0.02  # the time between those proposals, so that most entries have none and keep their fast path
+BUSY_KEYS: Final = 48  # keys per proposal under load; deleting them delays each write in flight by 0.5 ms
+# The time between proposals under load. Most log entries then have no deletion and can take the fast path.
+BUSY_SECONDS: Final = 0.02
 IDLE_KEYS: Final = 128
 IDLE_SECONDS: Final = 0.1  # the cluster counts as idle after this long without another request
 BATCH_SECONDS: Final = 0.004  # the least time between proposals on an idle cluster
 
 SWEEP_KEYS: Final = 128
 SWEEP_BYTES: Final = 64 << 10
-SWEEP_SECONDS: Final = 0.1  # between the steps of a sweep
-SWEEP_REST_SECONDS: Final = 60.0  # between sweeps
-SWEEP_AFTER_NS: Final = 600 * SECOND  # earlier deadlines are not swept, since their rows are removed when they pass
+SWEEP_SECONDS: Final = 0.1  # the pause between two steps of a sweep for cancelled TTLs
+SWEEP_REST_SECONDS: Final = 60.0  # the pause between two sweeps
+# A sweep skips deadlines that are nearer than this, since their rows are removed anyway when they pass.
+SWEEP_AFTER_NS: Final = 600 * SECOND
 
 
 @final
@@ -40,7 +43,7 @@ class KeyExpiry:
         self._replica = replica
         self._store = replica.store
         self._knows_time = knows_time
-        # At the last proposal: how many TTLs had been created, and the sum of the members' request sequence numbers.
+        # Two counts as of the last proposal: the TTLs created, and the requests that all members have made.
         self._created = self._requests = 0
         self._busy_at = 0.0
 
@@ -79,14 +82,14 @@ class KeyExpiry:
         """Return how many keys the next proposal may delete."""
         now, created = self._replica.now(), self._store.deadlines.created
         requests = sum([sequence for _, sequence in self._store.seen.values()])
-        if requests != self._requests + 1:  # the 1 is our own last proposal
+        if requests != self._requests + 1:  # a request other than our own last proposal was applied
             self._busy_at = now
         keys = (BUSY_KEYS if self._is_busy(now) else IDLE_KEYS) + max(created - self._created, 0)
         self._requests, self._created = requests, created
         return min(keys, EXPIRED_KEYS_MAX)
 
     async def _propose(self, request: KeysExpiry) -> bool:
-        """Returns whether the request was applied. If not, the rows are still there and will be found again."""
+        """Propose deletions, and return whether they were applied. If not, a later round finds the rows again."""
         try:
             await self._replica.propose_one(Op.KEYS_EXPIRY, request.SerializeToString())
         except KvError:
@@ -109,7 +112,10 @@ class KeyExpiry:
             await asyncio.sleep(GATHER_SECONDS if len(cancelled) > SWEEP_KEYS // 2 else SWEEP_SECONDS)
 
     def _find_cancelled(self, first: bytes) -> tuple[list[bytes], bytes]:
-        """Examine some deadlines from the row `first` on. Also returns where to continue, or b"" at the end."""
+        """Scan some deadline rows, starting at the row `first`.
+
+        Returns the keys whose TTL was cancelled, and the row at which to continue (b"" at the end).
+        """
         store, size, at = self._store, 0, b""
         cancelled = []
         for row in store.scan(first, schema.after(schema.DEADLINE)).keys(SWEEP_KEYS):

@@ -1,8 +1,8 @@
 """Enforces the history retention policy: the leader decides what all members prune, oldest first.
 
-The policy is part of the replicated state. Until one is set, history may use as much space as the quota allows the
-keys. A cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before
-their disks fill up. What subscriptions have not read is kept beyond the policy, up to a limit of its own
+The policy is part of the replicated state. Until a policy is set, the history's size limit equals the space quota. A
+cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before their
+disks fill up. History that a subscription has not read is kept beyond the policy, up to a separate size limit
 (server/topics/retention.py).
 """
 
@@ -32,9 +32,9 @@ log = structlog.get_logger(__name__)
 
 CHECK_SECONDS: Final = 10.0
 WARN_SECONDS: Final = 86_400.0
-PREFIXES_MAX: Final = 64  # each prefix's age limit costs a walk over the changes that have become old
+PREFIXES_MAX: Final = 64  # limits the prefixes with their own age limit; each needs a scan of the old changes
 PREFIX_BYTES_MAX: Final = 1024
-FULL_DAYS: Final = 30  # no warning is logged for a disk that lasts longer
+FULL_DAYS: Final = 30  # a warning is logged if the disk will be full within this many days
 
 
 @final
@@ -43,15 +43,16 @@ class HistoryPruner:
         self._replica = replica
         self._features = features
         self.subscriptions = SubscriptionRetention(replica, features)
-        self.held_bytes = 0  # the history that subscriptions hold back; only the leader knows it
-        self._size: HistorySize | None = None  # set only while some keys are pruned further than others
-        self._refused = ""  # why nothing could be pruned the last time
-        self._holder = ""  # the subscription that was last logged as holding history back
+        self.held_bytes = 0  # history kept beyond the policy for subscriptions; known only on the leader
+        # The history's measured size. It is set only while some keys are pruned further than others.
+        self._size: HistorySize | None = None
+        self._refused = ""  # the error message of the last attempt to prune; "" if it succeeded
+        self._holder = ""  # the subscription that was last logged as preventing pruning
         self._compact_revision = replica.store.compact_revision
         self._compacted = asyncio.Event()
 
     def applied(self) -> None:
-        """Wake the pruner if an applied batch has compacted, since the history may then exceed the policy."""
+        """Wake the pruner if an applied batch contained a compaction, since the history may then exceed the policy."""
         if self._replica.store.compact_revision != self._compact_revision:
             self._compact_revision = self._replica.store.compact_revision
             self._compacted.set()
@@ -65,13 +66,13 @@ class HistoryPruner:
 
     @property
     def bytes(self) -> int:
-        """The size of the compacted history."""
+        """The size of the history that is kept from before the compact revision."""
         written = history_bytes(self._replica.store)
         return written if self._size is None else min(written, self._size.bytes + self.held_bytes)
 
     @property
     def unread_bytes(self) -> int:
-        """How much history beyond the policy is kept for what subscriptions have not read."""
+        """The limit in bytes for history that is kept beyond the policy because subscriptions have not read it."""
         state = self._replica.store.history
         return state.unread_bytes if state.HasField("unread_bytes") else self._default_bytes
 
@@ -81,13 +82,13 @@ class HistoryPruner:
         return quota if quota > 0 else DEFAULT_BYTES
 
     async def set_unread_bytes(self, size: int, user: str, auth_revision: int) -> None:
-        """Raises KvError."""
+        """Set the limit that `unread_bytes` returns. Raises KvError."""
         await self._features.require_level("a limit for unread history", schema.LEVEL_DELIVERY)
         command = HistoryCommand(unread_bytes=size)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
 
     async def set(self, budget: HistoryBudget, user: str, auth_revision: int) -> None:
-        """Raises KvError."""
+        """Set the retention policy. Raises KvError."""
         _check_prefixes([one.prefix for one in budget.prefixes])
         await self._features.require(RETENTION)
         if budget.prefixes:
@@ -115,7 +116,7 @@ class HistoryPruner:
                 self._warn_if_filling()
 
     async def prune(self) -> None:
-        """Prune what the policy no longer allows and no subscription holds back."""
+        """Prune the history that exceeds the policy, except what subscriptions still need."""
         store = self._replica.store
         if store.compacted_revision:
             return  # the history's size is not known yet (mvcc/history/pruning.py)
@@ -125,7 +126,8 @@ class HistoryPruner:
                 await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
             except KvError as error:
                 log.warning("could not prune the messages that topics have dropped", reason=error.message)
-                return  # otherwise the size of those messages would push out other history
+                # Stop here, or other history would be pruned to make up for the size of those messages.
+                return
         before, due = self.bytes, await self._due()
         if due.raised(store.horizon) == store.horizon:
             self.held_bytes, self._holder = 0, ""
@@ -160,24 +162,28 @@ class HistoryPruner:
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
     async def _due(self) -> Horizon:
-        """Return where the history would begin by the policy alone."""
+        """Return the revisions at which the history would begin by the policy alone, ignoring subscriptions."""
         store, budget, now = self._replica.store, HistoryBudget(), self.now()
         budget.CopyFrom(self.budget)
         due = due_horizon(store, budget, now) if budget.prefixes else Horizon()
         counters = counter_horizon(store, budget.bytes)
         due, limit = due.raised(counters), budget.bytes + (budget.bytes // SPARED_PARTS if counters.highest() else 0)
         await self._measure(due.raised(store.pruned))
-        if self.budget != budget:  # measuring can take long, and pruning cannot be undone
+        if self.budget != budget:  # the policy changed during the measurement, and pruning cannot be undone
             return Horizon()
         if self._size is not None and budget.bytes:
-            # The measurement estimates each change's overhead, so it may exceed what the marks say was ever written.
+            # The measurement only estimates each change's overhead, so it may be too high. Never prune more than the
+            # store's running totals of written bytes (its marks) require.
             by_marks = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
             due = due.raised(Horizon(revisions=(min(self._size.due_revision(limit), by_marks),)))
             budget.ClearField("bytes")
         return due.raised(Horizon(revisions=(due_revision(store, budget, now),)))
 
     async def _measure(self, horizon: Horizon) -> None:
-        """Measure what `horizon` leaves. Below LEVEL_TRANSACTIONS, pruned changes keep their records, so all count."""
+        """Measure the history that would remain after pruning to `horizon`, if that prunes some keys further.
+
+        Below LEVEL_TRANSACTIONS nothing is measured: pruned changes keep their history records, so all of them count.
+        """
         store, size = self._replica.store, None
         if len(horizon.keys) > 1 and store.feature_level >= schema.LEVEL_TRANSACTIONS:
             size = self._size or HistorySize(store)
@@ -185,7 +191,7 @@ class HistoryPruner:
         self._size = size
 
     def full_seconds(self) -> int:
-        """Estimate the seconds until the disk is full at the last day's rate; 0 with a retention limit or no writes."""
+        """Estimate the seconds until the disk is full at the last day's rate; 0 if history is limited or idle."""
         budget = self.budget
         if budget.HasField("bytes") or budget.HasField("age_seconds") or self._replica.store.compacted_revision:
             return 0
@@ -203,7 +209,10 @@ class HistoryPruner:
 
 
 def _command(horizon: Horizon) -> HistoryCommand:
-    """Return the command that prunes to `horizon`. The form by key, which older members lack, is only for prefixes."""
+    """Return the command that prunes to `horizon`.
+
+    Older members do not know `forget_by_key`, so it is used only if prefixes are pruned to different revisions.
+    """
     if len(horizon.keys) == 1:
         return HistoryCommand(forget=horizon.revisions[0])
     return HistoryCommand(forget_by_key=horizon.encode())

@@ -1,15 +1,15 @@
 """This member's space quota. When its store is full, it raises the NOSPACE alarm, which all members obey.
 
-What counts is the size of the tasks, and that of the keys as mvcc/live.py defines it. Old revisions that this member is
-about to compact by itself (reclaim.py) do not count. What is remembered for idempotency keys counts up to a
-sixteenth of the quota: it goes away by itself, and no delete could free it if it filled the store.
+The quota counts the size of the tasks, and the size of the keys as mvcc/live.py defines it. Old revisions that this
+member is about to compact by itself (reclaim.py) do not count. The stored receipts of idempotency keys count for at
+most a sixteenth of the quota, because they expire by themselves and no delete could free them if they filled the store.
 
-The quota is a setting and may differ between members, so apply does not use it. Apply refuses writes because of the
-alarm, which goes through the log (state/cluster/alarms.py). Requests are also refused here, before they are proposed,
-so that they fail early and the alarm is already active when the first client sees the error.
+The quota is a setting and may differ between members, so the applier does not use it. The applier refuses writes while
+the alarm is active, and the alarm goes through the log (state/cluster/alarms.py). Requests are also refused here,
+before they are proposed, so that they fail early and the alarm is already active when the first client sees the error.
 
-Services read one attribute for each list of calls: `tight` is true when a single request could exceed the quota. Only
-then do they compute the cost of each request.
+For each list of calls, services read only the attribute `tight`, which is true when a single request could exceed the
+quota. Only then do they compute the cost of each request.
 """
 
 import asyncio
@@ -26,9 +26,9 @@ from kvstore.server.replica import Replica
 from kvstore.state.quota import PUT_OVERHEAD
 
 DEFAULT_BYTES: Final = 2 << 30
-DRAINING_SHARE: Final = 2  # times the quota, beyond which even the writes that drain a backlog are refused
-HIGH_SHARE: Final = 0.8  # space is reclaimed from this share of the quota on
-SLACK_PARTS: Final = 16  # less than the quota divided by this is not worth reclaiming
+DRAINING_SHARE: Final = 2  # At this multiple of the quota, even the writes that drain a backlog are refused.
+HIGH_SHARE: Final = 0.8  # reclaiming starts when the store reaches this share of the quota
+SLACK_PARTS: Final = 16  # amounts below 1/SLACK_PARTS of the quota are not worth reclaiming
 Message = TypeVar("Message")
 Calls = list[tuple[Call, Message]]
 
@@ -38,10 +38,10 @@ class Quota:
     def __init__(self, replica: Replica, alarms: Alarms) -> None:
         self._replica = replica
         self._alarms = alarms
-        self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES  # negative: no quota
+        self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES  # the quota in bytes; negative: no quota
         self.slack = self.flag // SLACK_PARTS
         self._reclaims = replica.config.auto_compaction_at_quota and self.flag > 0
-        self.high = asyncio.Event()  # set by each batch after which there is space to reclaim
+        self.high = asyncio.Event()  # wakes reclaim.py after a batch that leaves the store nearly full
         self._used = self._counted_bytes()
         self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
@@ -56,7 +56,7 @@ class Quota:
 
     @property
     def can_drain(self) -> bool:
-        """Whether ordered subscribers may record their progress and dead letters, which they may in a full store."""
+        """Whether ordered subscribers may write their progress and dead letters. They may do so beyond the quota."""
         return not self.tight or self.stored_bytes < DRAINING_SHARE * self.flag
 
     @property
@@ -85,17 +85,18 @@ class Quota:
         if self.is_high:
             self.high.set()
         self.tight = self._is_tight()
-        if self.was_full or self.tight:  # a member that has restarted may find its alarm in the log
+        if self.was_full or self.tight:  # after a restart, the alarm may come from replaying the log
             self._note_alarm(self.tight and self.is_high)
-        # Needed although `admit` exists: clients may write through a member with a larger quota. Only growth raises the
-        # alarm, so after an operator has disarmed it, it comes again with the next write and not at once.
+        # `admit` is not enough, because clients may write through another member that has a larger quota. Only growth
+        # raises the alarm, so a disarmed alarm returns with the next write and not at once.
         if self.tight and before < self._used >= self.flag:
             self._raise(lambda: None)
 
     def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
-        """Return the calls that still fit when the quota is tight. The others are refused once the alarm is active.
+        """Return the calls that fit into the quota. For the others, raise the alarm and then refuse them.
 
-        While it is active, a call with an idempotency key is left to apply, which refuses it unless it is a repeat.
+        While the alarm is active, a call with an idempotency key is let through. The applier refuses that call unless
+        it repeats an earlier write.
         """
         fitting = []
         is_raised = self._alarm in self._alarms.active
@@ -108,7 +109,7 @@ class Quota:
         return fitting
 
     def _raise(self, done: Callable[[], None]) -> None:
-        is_full = self.is_high  # by the time the alarm is active, space may have been reclaimed
+        is_full = self.is_high  # read it now: space may be reclaimed before the alarm becomes active
 
         def raised() -> None:
             self._note_alarm(is_full)

@@ -1,11 +1,11 @@
-"""The leader measures the backlogs of the quotas under kvstore/topics/ and kvstore/tasks/, and proposes them.
+"""The leader measures the backlog of each quota under kvstore/topics/ and kvstore/tasks/, and proposes the sizes.
 
-Apply refuses new messages and tasks while the proposed backlog is above the limit (state/prefix_quotas.py). Nothing is
-charged in advance, so a topic whose consumers keep up is never refused, and a burst can exceed the limit by what is
-written until the next measurement.
+The applier refuses new messages and tasks while the last proposed size is above the limit (state/prefix_quotas.py).
+Nothing is charged in advance, so writes to a topic whose consumers keep up are never refused. A burst can exceed the
+limit by the amount written before the next measurement.
 
-Unread messages and tasks are measured incrementally, and message ids are scanned. Each has its own loop, so that a long
-scan does not delay the others.
+Unread messages and tasks are measured incrementally, and message ids are scanned. Each of the three has its own loop,
+so that a long scan does not delay the others.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of
 from kvstore.state.topics.selection import may_read
 
-REST: Final = 9  # the pause after a measurement, as a multiple of its duration, within the next two bounds
+REST: Final = 9  # the pause after a measurement, as a multiple of its duration; bounded by REST_SECONDS_*
 REST_SECONDS_MIN: Final = 0.01
 REST_SECONDS_MAX: Final = 10.0
 REPORT_SECONDS: Final = 1.0  # the least time between two proposals, unless a backlog has crossed its limit
@@ -57,9 +57,10 @@ class BacklogMeter:
         self._reported_at = -REPORT_SECONDS
         self._scanned: dict[bytes, int] = {}  # by prefix: the bytes of its message ids
         self._task_bytes: dict[bytes, int] = {}  # by prefix: the bytes of its tasks
-        self._tasks: dict[str, tuple[bytes, int]] = {}  # by id: the queue's key and the size of a task that counts
+        self._tasks: dict[str, tuple[bytes, int]] = {}  # by task id: the queue's key and the size of each counted task
         self._tally = Tally()
-        self._tallied_for: list[int] = []  # the ids of the subscriptions, which change with each seek
+        # The ids of the subscriptions that `_tally` was built for; a seek changes an id.
+        self._tallied_for: list[int] = []
         self._queued: dict[bytes, tuple[bytes, int]] = {}  # by event row: the key and size of a dispatched message
 
     def applied(self) -> None:
@@ -106,7 +107,7 @@ class BacklogMeter:
                 found = command.backlogs.add(prefix=prefix, max_bytes=quota.max_bytes, backlog_bytes=size)
                 is_due = is_due or is_backlog_full(found) != is_backlog_full(quota)
         if command.backlogs:
-            self._report_due.set()  # in case the proposal is put off, or fails
+            self._report_due.set()  # report again, in case this proposal is postponed or fails
             if is_due:
                 self._reported_at = self._replica.now()
                 with suppress(KvError):
@@ -140,7 +141,7 @@ class BacklogMeter:
         return sizes
 
     def _first_unread(self, source: Subscription) -> bytes:
-        """Return the event row from which on messages are neither acknowledged nor in the subscription's queue."""
+        """Return the first unread event row: it and later rows are neither acknowledged nor queued for consumers."""
         offset = offset_of(self._store, source)
         head = max(row_after(offset), schema.event_from(resume_revision(source, offset)))
         kept = schema.event_from(self._store.horizon.highest(*range_bounds(source.key, source.range_end)))
@@ -164,9 +165,9 @@ class BacklogMeter:
         self._report_due.set()
 
     async def _id_bytes(self, prefix: bytes, budget: Budget) -> int:
-        """Return the size of a topic's message ids, which are stored beside the topic's prefix.
+        """Return the size of a topic's message ids, whose keys lie outside the topic's prefix.
 
-        A prefix that is not a topic's gets 0: if it covers ids, it counts them like any other keys.
+        Returns 0 if `prefix` is not a topic's prefix. Such a quota counts any ids under it as ordinary keys.
         """
         if topic_prefix(prefix) != prefix:
             return 0
@@ -179,7 +180,7 @@ class BacklogMeter:
         return size
 
     async def count_tasks(self) -> None:
-        """Read the tasks that have changed. Only a new leader or a new prefix has to read all unfinished ones."""
+        """Update the sizes of the tasks that have changed. With a new leader or prefix, read all unfinished tasks."""
         prefixes = self._prefixes(QUEUE_KEYS) if self._replica.leads else frozenset()
         applied, rows, budget = self._replica.tasks.lifecycle.rows, TaskRows(self._store), self._store.budget()
         changed, applied.committed_rows = applied.committed_rows, set() if prefixes else None
@@ -209,7 +210,10 @@ class BacklogMeter:
 
 
 def _unfinished(rows: TaskRows) -> Iterator[bytes]:
-    """Yield the definition rows of the tasks that may count, in the order in which tasks move, so none is missed."""
+    """Yield the definition rows of the tasks that may count towards a quota.
+
+    The kinds of rows are scanned in the order in which a task passes through them, so a moving task is not missed.
+    """
     for kind in (GROUPS, DELIVERIES, UNSUCCESSFUL):
         low = kind
         while found := rows.scan(low, schema.after(kind), _ROWS):

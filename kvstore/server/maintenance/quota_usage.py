@@ -10,11 +10,11 @@ from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
 RETRY_SECONDS: Final = 0.25
-REST_SECONDS: Final = 0.002  # between two steps, to leave time for other work
+REST_SECONDS: Final = 0.002  # the pause between two steps, which leaves time for other work
 
 
 async def count_usage(replica: Replica) -> None:
-    """Runs on every member, so that a new leader continues the count."""
+    """Count the existing keys under each new quota. Runs on every member, so that a new leader continues the count."""
     table, changed = replica.store.quotas, asyncio.Event()
     table.on_change.append(changed.set)
     while True:

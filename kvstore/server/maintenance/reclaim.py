@@ -1,11 +1,11 @@
 """Frees space before the quota is reached, so that a cluster with default settings can run indefinitely.
 
-It first compacts, which loses nothing that the history's retention policy keeps. If the store is still nearly full, it
-deletes the oldest successful tasks before their time, unless they have a `keep` of their own, and then the topic keys
-with the oldest messages (topic_keys.py). Each member does this by its own quota, and the leader begins earlier than the
-others, so that usually only the leader proposes.
+The member first compacts, which loses nothing that the history's retention policy keeps. If the store is still nearly
+full, it deletes the oldest successful tasks early, except those with their own `keep` setting. Then it deletes the
+topic keys with the oldest messages (topics/message_keys.py). Each member goes by its own quota. The leader begins at a
+lower fill level than the followers, so usually only the leader proposes.
 
-A burst can fill the store all the same. The member then goes on reclaiming, and disarms its alarm when it has room.
+A burst can still fill the store. The member then keeps reclaiming, and disarms its alarm when it has room again.
 """
 
 import asyncio
@@ -33,13 +33,15 @@ log = structlog.get_logger(__name__)
 
 FOLLOWER_SHARE: Final = 0.9  # followers begin at this share of the quota, and the leader at quota.HIGH_SHARE
 TARGET_SHARE: Final = 0.7  # tasks are deleted until the store is down to this share of the quota
-TOPIC_TARGET_SHARE: Final = 0.6  # the target for deleting topic keys; lower, because each round reads all of them
-RECENT_SHARE: Final = 0.25  # the share of the free space that stays with recent revisions, which watchers may need
-TASK_AGE_MS_MIN: Final = 60_000  # a younger task is kept, so that its result can be fetched and a retry recognised
+# The target share when deleting topic keys. It is below TARGET_SHARE because each round has to read all topic keys.
+TOPIC_TARGET_SHARE: Final = 0.6
+RECENT_SHARE: Final = 0.25  # the share of the free space left to recent revisions, which watchers may need
+TASK_AGE_MS_MIN: Final = 60_000  # younger tasks are kept, so that their results can be fetched and retries recognised
 TIMERS_MAX: Final = 500  # limits the timers in one proposal
 PAUSE_SECONDS: Final = 0.05
-SCAN_SECONDS: Final = 5.0  # between two searches for finished tasks
-TOPIC_REST: Final = 10  # the pause after a search for topic keys that gains little, as a multiple of its duration
+SCAN_SECONDS: Final = 5.0  # the pause between two searches for finished tasks
+# If a search for topic keys finds little to delete, the next one waits this many times the search's duration.
+TOPIC_REST: Final = 10
 
 
 @final
@@ -53,7 +55,7 @@ class Reclaimer:
     async def run(self) -> None:
         quota = self._quota
         while True:
-            if not quota.was_full:  # the alarm stops the writes that would set the event
+            if not quota.was_full:  # during an alarm, do not wait: no write would arrive to set the event
                 await quota.high.wait()
             quota.high.clear()
             if self._replica.leads or quota.was_full or quota.stored_bytes >= FOLLOWER_SHARE * quota.flag:
@@ -82,7 +84,7 @@ class Reclaimer:
         if not quota.is_high:
             return
         if quota.was_full and self._live_bytes < HIGH_SHARE * quota.flag <= self._live_bytes + self._recent_bytes:
-            kept = 0.0  # only the recent revisions keep the alarm active
+            kept = 0.0  # compact the recent revisions too, since they alone keep the alarm active
         elif quota.was_full or store.live.total - store.live.keys > quota.slack:
             kept = self._recent_bytes
         else:
@@ -99,7 +101,10 @@ class Reclaimer:
             log.info("compacted because the quota is nearly reached", revision=revisions[at])
 
     def _leaves_at_most(self, revision: int, size: float) -> bool:
-        """Whether compacting this revision leaves at most `size` of old revisions, including keys deleted since."""
+        """Whether a compaction at `revision` leaves at most `size` bytes of old revisions.
+
+        Keys that were deleted after `revision` count as old revisions.
+        """
         store = self._replica.store
         keys, written = mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
         return mark != NO_MARK and keys + store.live.written - written - store.live.keys <= size

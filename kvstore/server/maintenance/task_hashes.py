@@ -1,7 +1,7 @@
-"""Hashes of the rows of TTLs, tasks and quotas for corruption checks, since HashKV covers only keys.
+"""Hashes the rows of TTLs, tasks and quotas for corruption checks, since HashKV covers only keys.
 
-Tasks have no revision that could identify the moment of a hash. So the comparing member proposes a mark, and each
-member hashes its state immediately after that entry.
+Tasks have no revisions, so a revision cannot name the moment at which all members hash. Instead the comparing member
+proposes a *mark*, a log entry with a random id, and each member hashes its state immediately after that entry.
 """
 
 import asyncio
@@ -55,11 +55,11 @@ class TaskHashes:
             task.cancel()
         view = self._replica.store.view()
         hashing = asyncio.get_running_loop().create_task(hash_tasks(view))
-        hashing.add_done_callback(lambda _: view.close())  # also when it is cancelled before it has begun
+        hashing.add_done_callback(lambda _: view.close())  # runs even if the task is cancelled before it starts
         self._found = {mark: hashing}
 
     async def _answer(self, request: bytes) -> bytes:
-        await self._replica.linearizable()  # afterwards, this member has applied the mark too
+        await self._replica.linearizable()  # wait until this member has applied the mark's log entry
         return _HASH.pack(await self.own(_MARK.unpack(request)[0]))
 
     async def own(self, mark: int) -> int:

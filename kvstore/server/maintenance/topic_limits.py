@@ -63,7 +63,7 @@ class TopicLimiter:
         for prefix, limit in limits.items():
             series = self._tally.series[prefix, prefix]
             start = self._start(series, limit)
-            # Pruning keeps the last value of a deleted key until the start has passed the deletion too.
+            # A deleted key's last value is pruned only once the topic's start has moved past the deletion too.
             frees_keys = store.horizon.highest(prefix, schema.after(prefix)) < series.last_deletion < start
             if limit in store.history.topics and (frees_keys or series.has_before(schema.event_from(start))):
                 keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
@@ -83,13 +83,16 @@ class TopicLimiter:
         if limit.max_age_ms:
             oldest = self._history.now() - limit.max_age_ms * MILLISECOND
             revision = newest_at(store, oldest)
-            if 0 < time_of(store, revision) <= oldest:  # changes from a snapshot file have no time
+            if 0 < time_of(store, revision) <= oldest:  # changes restored from a snapshot file have time 0
                 start = max(start, revision + 1)
             start = max(start, self._remembered_start(limit, oldest))
         return start
 
     def _remembered_start(self, limit: TopicLimits, oldest: int) -> int:
-        """Return the start by sampled times, since a key's newest message outlives the history that has its time."""
+        """Return the start revision that the age limit requires, according to the samples in `_times`.
+
+        Samples are needed because a key's newest message remains after the history with its time has been pruned.
+        """
         store, times, start = self._replica.store, self._times[limit.topic], 0
         if not times or last_time(store) >= times[-1][0] + limit.max_age_ms * MILLISECOND // SLACK:
             times.append((last_time(store), store.current_revision))

@@ -113,7 +113,7 @@ class Admission:
         except KvError as error:
             if error.code is Code.UNIMPLEMENTED:
                 if self._replica.leader_id not in self._transport.connected():
-                    # The leader has lost its data, and waits at its old address to join.
+                    # The leader has lost its data, so the call reached a joining process at its old address.
                     raise NO_LEADER.fresh() from None
                 leader = self._peers.name_of(self._replica.leader_id)
                 raise _refused(

@@ -30,7 +30,7 @@ from raft.transport.grpc import SERVER_OPTIONS, address_of
 log = structlog.get_logger(__name__)
 
 RESPONSE_SECONDS: Final = 15.0  # the timeout of Join, during which the leader calls back and writes to its log
-POLL_SECONDS: Final = 1.0  # the timeout of a check for a member, and the pause between two attempts
+POLL_SECONDS: Final = 1.0  # the timeout for probing a URL, and the pause between two attempts to join
 WAIT_SECONDS: Final = 30.0  # how long transient errors are retried, such as those during an election
 ANY_HOST: Final = ("0.0.0.0", "::")
 TRANSIENT_CODES: Final = frozenset((Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED))
@@ -69,7 +69,7 @@ async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: 
 
 
 async def reachable_at(config: ServerConfig) -> tuple[str, ...]:
-    """Return the default peer URLs: the listen URLs, with a wildcard host replaced by our outgoing address."""
+    """Return the default peer URLs: the listen URLs, with a wildcard host replaced by this host's outgoing address."""
     urls = []
     for url in config.listen_peer_urls:
         parts = urlsplit(url)
@@ -81,7 +81,10 @@ async def reachable_at(config: ServerConfig) -> tuple[str, ...]:
 
 
 def _own_address(url: str) -> str:
-    """Return our address towards the URL's host. Connecting a UDP socket sends nothing. Raises JoinRefused."""
+    """Return the local address from which this host reaches the URL's host. Raises JoinRefused.
+
+    The address comes from connecting a UDP socket, which sends nothing.
+    """
     parts = urlsplit(url)
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_DGRAM)[0]

@@ -39,13 +39,13 @@ class Seen:
     id: int
     name: str
     is_learner: bool
-    answers: bool  # whether it responds to the leader
+    answers: bool  # whether the member responds to the leader
     leads: bool = False
     is_reached: bool = False  # whether any member reaches it, even if the leader does not
     zone: str = ""  # members of one zone may be lost together
-    match_index: int  # the last entry of the leader's log that it has
-    vote_after: float = 0.0  # seconds that it must keep up before its promotion; 0: no automatic promotion
-    forwards: bool = False  # whether it would still serve its clients as a learner
+    match_index: int  # the index of the last entry of the leader's log that the member has
+    vote_after: float = 0.0  # seconds that a learner must keep up to be promoted; 0: no automatic promotion
+    forwards: bool = False  # whether the member would still serve its clients as a learner
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +56,7 @@ class Plan:
     promote: bool = False  # whether to promote it now
     demote: bool = False  # whether to demote it now
     text: str  # describes the step and its reason
-    replaces: int = 0  # the voter that it replaces; 0 if the promotion adds a voter
+    replaces: int = 0  # the voter that the promoted member replaces; 0 if the promotion adds a voter
 
 
 @final
@@ -71,9 +71,10 @@ class Autopilot:
         self._keeps_up: dict[int, float] = {}  # by member: since when it has kept up
 
     def look(self, now: float, last_index: int, members: Iterable[Seen], wanted: int = 0) -> list[Plan]:
-        """Return a plan for each learner, each unreachable voter and one surplus voter. At most one plan acts now.
+        """Return a plan for each learner, each unreachable voter and one surplus voter.
 
-        wanted: the target number of voters; 0 if none is set, which allows up to `voters_max`.
+        At most one of the plans promotes or demotes. `wanted` is the target number of voters; 0 if none is set, which
+        allows up to `voters_max`.
         """
         if now - self._looked > PAUSE_SECONDS:
             self._keeps_up.clear()
@@ -181,13 +182,14 @@ class Autopilot:
 def _spreads(learner: Seen, voters: list[Seen]) -> bool:
     """Whether promoting the learner and demoting some voter would spread the votes more evenly over the zones."""
     zones = [one.zone for one in voters]
-    least = zones.count(learner.zone) + 2  # with a smaller difference, the two zones would only swap their counts
+    # The other zone needs at least two more voters. With only one more, the two zones would just swap their counts.
+    least = zones.count(learner.zone) + 2
     able = [one.zone for one in voters if one.zone and one.forwards and not one.leads]
     return bool(learner.zone) and any(zones.count(zone) >= least for zone in able)
 
 
 def _one_at_a_time(plans: list[Plan]) -> list[Plan]:
-    """Keep only the first change. Later ones are decided again once its result is known."""
+    """Keep the first promotion or demotion, and postpone the others. They are decided again after the first."""
     happen = [plan for plan in plans if plan.promote or plan.demote]
     return [
         Plan(member=plan.member, text=f"becomes a {'voter' if plan.promote else 'learner'} after the others")

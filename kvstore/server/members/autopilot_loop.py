@@ -55,10 +55,10 @@ class AutopilotLoop:
         replica = self._replica
         members = self._peers.table()
         wanted = replica.cluster.voters_wanted()
-        # The settings of voters matter only with a target number of voters, since only then may some be demoted.
+        # Query the voters' settings only if a target number of voters is set, since only then may some be demoted.
         asked = members if wanted else [one for one in members if one.is_learner]
         connected = [one.id for one in asked if one.name and self._peers.connected_since(one.id) is not None]
-        # A member of an older release does not report these settings, and so gets no vote.
+        # A member of an older release does not report `vote_after_ms`, and so is never promoted automatically.
         found = await query_members(self._calls, self._peers, connected)
         views = {one: view for one, view in found.items() if view is not None}
         status = replica.node.status()

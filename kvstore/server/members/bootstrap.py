@@ -32,7 +32,7 @@ from kvstore.state.cluster.members import cluster_id, member_id
 log = structlog.get_logger(__name__)
 
 PROMISE_FILE: Final = "founding.json"
-FORMAT: Final = 1  # the format version of that file
+FORMAT: Final = 1  # the format version of PROMISE_FILE
 
 
 class Action(Enum):
@@ -51,7 +51,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    config: ServerConfig  # with all initial members as its --initial-cluster
+    config: ServerConfig  # the settings, with all initial members as --initial-cluster
     has_older_member: bool  # whether an initial member runs a release without the newest feature level
 
 
@@ -134,7 +134,8 @@ def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
 def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Step:
     """Decide the next step when some initial members already belong to a cluster.
 
-    A restored cluster has another id than the promised one; the restore itself compares that id.
+    With `may_restore`, the cluster's id is not checked here. A restored cluster's id differs from the id of the
+    promised list, so the restore checks the id itself.
     """
     if not own.promise:
         return Step(Action.JOIN)

@@ -38,7 +38,7 @@ ASK_SECONDS: Final = 2.0
 RESPONSE_SECONDS: Final = 1.0
 READING_NS: Final = 10 * SECOND  # how long a reading of a peer's clock stays valid
 START_SECONDS: Final = 2.0
-BEHIND_NS: Final = 60 * SECOND  # a clock that is this far before the last entry is evidently wrong
+BEHIND_NS: Final = 60 * SECOND  # a clock that is this far behind the last entry's time is evidently wrong
 
 NO_AGREEMENT: Final = KvError(
     Code.FAILED_PRECONDITION,
@@ -47,14 +47,14 @@ NO_AGREEMENT: Final = KvError(
 
 
 class _Reading(NamedTuple):
-    """A peer's clock showed `wall` at some moment between two monotonic times."""
+    """A reading of a peer's clock: it showed `wall` between the local monotonic times `asked` and `answered`."""
 
     wall: int
     asked: int
     answered: int
 
     def at(self, now: int, own_wall: int) -> int:
-        """Estimate the peer's clock now. If the round trip can explain its difference from ours, return ours."""
+        """Estimate the peer's clock now. Return `own_wall` if the round trip can explain the difference."""
         return min(max(own_wall, self.wall + now - self.answered), self.wall + now - self.asked)
 
 
@@ -74,7 +74,7 @@ class Clocks:
         self._asked: set[int] = set()  # members to which a request is in flight
         self._asking = Background()
         self._is_set = False  # whether the entry clock has been set since this member started
-        self._ready_term = 0  # the term in which this member has last begun to make entries
+        self._ready_term = 0  # the last term in which this member, as the leader, became ready to make entries
         self._holds_since: float | None = None
         self._skewed: set[int] = set()  # members whose skew has been logged
         self._was_ahead = False
@@ -82,7 +82,7 @@ class Clocks:
         self.refresh()
 
     def refresh(self) -> None:
-        """Read the voters and the corrections from the state."""
+        """Reread the voters and the operators' time corrections from the store."""
         self._voters = [voter.id for voter in self._peers.voters()]
         self._offset = read_offset(self._replica.store)
 
@@ -102,14 +102,16 @@ class Clocks:
         return self.stamp() if bounds is None else max(self.stamp(), bounds.earliest)
 
     def expiry_time(self) -> int:
-        """Estimate the log time for TTLs. Unlike `log_time`, it follows a step of the clocks as slowly as entries do.
+        """Estimate the log time for TTLs.
 
-        A member that has just started goes by the clocks, since it does not know how long the cluster was down.
+        If the wall clocks jump, `log_time` follows at once, but this time follows as gradually as the times of log
+        entries do. A member that has just started uses the wall clocks, since it does not know how long the cluster was
+        down.
         """
         return self.stamp() if self._is_set else max(self.stamp(), self.agreed_time() + self._offset)
 
     def _steer(self) -> None:
-        self.stamp()  # so that the entry clock follows what has been applied
+        self.stamp()  # advance the entry clock to the time of the last applied entry
         bounds = self._bounds(self._offset)
         if bounds is not None:
             self._entry_clock.steer(bounds, self._led_term())
@@ -118,7 +120,10 @@ class Clocks:
         return self.log_time() - self._offset
 
     def agreed_time(self) -> int:
-        """Return the time that a majority confirms; without one, the earlier of the cluster time and our own clock."""
+        """Return the time that a majority of the voters' clocks confirms.
+
+        Without a majority, return the earlier of the cluster time and this member's wall clock.
+        """
         bounds = self._bounds(0)
         if bounds is not None:
             return bounds.earliest if bounds.earliest == bounds.latest else bounds.nearest(self.cluster_time())
@@ -131,7 +136,7 @@ class Clocks:
         return bounds is not None and bounds.is_agreed
 
     def skews(self) -> dict[int, int]:
-        """Return by how much the clock of each measured member, this one included, is ahead of the agreed time."""
+        """Return, for this member and each measured peer, how far its clock is ahead of the agreed time."""
         agreed = self.agreed_time()
         return {member: wall - agreed for member, wall in self._walls().items()}
 
@@ -149,7 +154,7 @@ class Clocks:
         return Bounds.of(self._voter_clocks(offset), len(self._voters))
 
     def _led_term(self) -> int:
-        """Return the term in which this member leads, or 0. Also 0 until it has caught up and so knows the voters."""
+        """Return the term in which this member leads, or 0. Also 0 until it has caught up and knows the voters."""
         replica = self._replica
         return replica.node.term if replica.leads and replica.store.applied_term == replica.node.term else 0
 
@@ -166,7 +171,10 @@ class Clocks:
         return self._is_set
 
     def _start_without_agreement(self) -> bool:
-        """Whether to stop waiting. If so, start from the earliest plausible clock: time can still jump forward."""
+        """Return whether to stop waiting for a majority to agree on the time.
+
+        If so, start from the earliest plausible clock, because the log time can later jump forward but never back.
+        """
         now, applied_time = self._replica.now(), self._replica.store.last_entry_time
         if self._holds_since is None:
             self._holds_since = now

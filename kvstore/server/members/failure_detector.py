@@ -2,7 +2,7 @@
 
 Each message is an RPC whose response carries the peer's immediate replies. So gossip needs no port of its own, and a
 process that is rejected as a peer cannot gossip either. A member whose release has no gossip is left out until it
-reconnects; only our own connection to it counts.
+reconnects. Such a member counts as reachable only if this member is connected to it.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 
 TICK_SECONDS: Final = 0.1
 RESPONSE_SECONDS: Final = 1.0
-INCARNATIONS: Final = 1 << 32  # the number of incarnations that are reserved for each boot
+INCARNATIONS: Final = 1 << 32  # how many of gossip's incarnation numbers are reserved for each boot
 
 
 @final
@@ -87,7 +87,10 @@ class FailureDetector:
             raise MALFORMED.fresh() from None
 
     def _receive(self, data: bytes) -> list[Message]:
-        """Process messages, return the replies to their sender, and send the other output. Raises DecodeError."""
+        """Process received messages. Return the replies to their sender, and send any messages for other members.
+
+        Raises DecodeError.
+        """
         answers = []
         for message in _decode(data):
             for out in self._gossip.receive(self._replica.now(), message):
@@ -110,7 +113,7 @@ def _encode(messages: list[Message]) -> bytes:
 
 
 def _decode(data: bytes) -> list[Message]:
-    """Raises DecodeError."""
+    """Decode gossip messages. Raises DecodeError."""
     try:
         return [
             Message(

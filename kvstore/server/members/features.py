@@ -1,15 +1,16 @@
 """The feature gate: whether all members can apply a kind of request, so that it is safe to propose.
 
 A member exits on a log entry that it does not understand. The replicated feature level (state/cluster/features.py)
-records what all members understand, and the newest level implies every feature in the table below. No member is queried
-then.
+records what all members understand. The newest level implies every feature defined below, so at that level no member is
+queried.
 
-A new cluster has the newest level from its first log entry. Until a request has been applied, a leader queries the
-other members and, unless one runs an older release, puts the level in front of its entry. The decision follows from the
-log alone, so if that entry is lost with its leader, the next leader decides again.
+A new cluster has the newest level from its first log entry. As long as no request has been applied, the leader queries
+the other members. Unless one of them runs an older release, the leader puts the level at the start of its next entry.
+The decision follows from the log alone, so if that entry is lost with its leader, the next leader decides again.
 
-A cluster that an older release created keeps its level, and can be rolled back, until a request needs the newest. At
-level 0, a feature is enabled if the store format shows that it has been used, or if all members report support for it.
+A cluster that an older release created keeps its level, and can be rolled back, until a request needs the newest level.
+At level 0, a feature is enabled if the store format shows that it has been used, or if all members report support for
+it.
 """
 
 import asyncio
@@ -46,8 +47,9 @@ class Feature:
     name: str  # for error messages
     is_reported: Callable[[MemberView], bool]  # whether a member's response says that it supports the feature
     store_format: int = schema.FORMAT_FEATURE_LEVEL  # no member without the feature can open a store of this format
-    prefers_level: bool = False  # whether using it raises the level if possible, because it is safer at the newest
-    skips_unreachable: bool = False  # true if members without the feature ignore it instead of exiting
+    # Whether to try raising the level first, because the feature is safer at the newest level.
+    prefers_level: bool = False
+    skips_unreachable: bool = False  # whether to ignore unreachable members; safe if older releases ignore the feature
 
 
 TASKS: Final = Feature("tasks", lambda view: view.has_tasks, schema.FORMAT_TASKS, prefers_level=True)
@@ -103,7 +105,7 @@ class FeatureGate:
             await self._check_members(feature)
 
     def when_enabled(self, feature: Feature, proceed: Callable[[], None], refuse: Callable[[KvError], None]) -> None:
-        """`require` with callbacks. At the newest level, `proceed` is called before this method returns."""
+        """Like `require`, but with callbacks. At the newest level, `proceed` is called before this method returns."""
         if self.has_level:
             proceed()
             return
@@ -119,7 +121,10 @@ class FeatureGate:
         self._background.start(check())
 
     def poll(self, feature: Feature) -> bool:
-        """`require` without waiting, for callers that have a fallback. The members are queried in the background."""
+        """Return at once whether the feature is enabled. If it is not, query the members in the background.
+
+        This is for callers that can do without the feature.
+        """
         if self._is_enabled(feature):
             return True
         if self._replica.now() >= self._poll_at:
@@ -135,7 +140,8 @@ class FeatureGate:
         started = [one.id for one in self._peers.table() if one.name and one.id != self._replica.member_id]
         for member, view in (await query_members(self._calls, self._peers, started)).items():
             name = self._peers.name_of(member)
-            if view is None and not feature.skips_unreachable:  # it may still be starting, so clients retry
+            # UNAVAILABLE makes clients retry, since the member may still be starting.
+            if view is None and not feature.skips_unreachable:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{name} is unreachable and may run an older release")
             if view is not None and not feature.is_reported(view):
                 raise _refusal(Code.FAILED_PRECONDITION, feature, f"{name} runs an older release; upgrade it")
@@ -158,9 +164,11 @@ class FeatureGate:
             return
         feature = Feature(name, supports_level)
         await self.catch_up()
-        queried = {member.id for member in self._peers.table() if member.name}  # others may start during the query
+        # Note who is queried. A member that starts during the query has not been checked.
+        queried = {member.id for member in self._peers.table() if member.name}
         await self._check_members(feature)
-        self._confirmed.discard(feature)  # if the proposal fails, a member may be rolled back before the next one
+        # Do not cache the result: if the proposal fails, a member may be downgraded before the next attempt.
+        self._confirmed.discard(feature)
         if self.has_level:
             return
         for member in self._peers.table():
@@ -170,7 +178,10 @@ class FeatureGate:
         log.info("raised the feature level", level=schema.LEVEL_NEWEST)
 
     def hold_tagged(self, proposals: list[Proposal]) -> list[Proposal]:
-        """Return the proposals that need not wait. Those with an idempotency key are proposed at LEVEL_WRITES only."""
+        """Return the proposals that may be proposed now.
+
+        Proposals with an idempotency key are held back, and proposed once the cluster is at LEVEL_WRITES.
+        """
         held = [one for one in proposals if one.idempotency_tag]
         if not held or self._replica.store.feature_level >= schema.LEVEL_WRITES:
             return proposals
@@ -240,7 +251,11 @@ class FeatureGate:
         return self._bootstrap_level
 
     async def _decide_first_level(self, term: int) -> None:
-        """Decide the level of a new cluster. A quorum must support it, because an undetected older member will exit."""
+        """Decide the level of a new cluster.
+
+        The newest level needs the confirmed support of a quorum, because a member that did not respond may run an older
+        release and will then exit.
+        """
         replica, peers = self._replica, self._peers
         deadline = replica.now() + BOOTSTRAP_SECONDS
         while replica.leads and replica.node.term == term:

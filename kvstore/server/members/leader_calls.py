@@ -34,8 +34,8 @@ from kvstore.rpc import peer_calls
 from kvstore.server.replica import Replica
 from raft.transport.grpc import CHANNEL_OPTIONS, METADATA_KEYS, GrpcTransport, PeerIdentity
 
-Method: TypeAlias = Callable[[bytes], Awaitable[bytes]]  # raises KvError
-ChannelFactory: TypeAlias = Callable[[str, list[tuple[str, Any]]], Any]  # takes a peer's URL and options of gRPC
+Method: TypeAlias = Callable[[bytes], Awaitable[bytes]]  # the handler of an RPC; it may raise KvError
+ChannelFactory: TypeAlias = Callable[[str, list[tuple[str, Any]]], Any]  # takes a peer's URL and gRPC options
 
 Ask: TypeAlias = Callable[[int, str, bytes, float], Awaitable[bytes]]  # the signature of LeaderCalls.ask
 M = TypeVar("M", bound=Message)
@@ -166,7 +166,10 @@ class MemberChannels:
             self._waiting[member] -= 1
 
     async def _close_removed(self) -> None:
-        """Close idle channels to removed members. A removed leader still responds to the request that removed it."""
+        """Close the channels to removed members, once they have no call in flight.
+
+        A removed leader still responds to the request that removed it, so its channel must stay open until then.
+        """
         removed = [one for one in self._channels if not self._waiting[one] and not self._urls_of(one)]
         for _, channel in [self._channels.pop(one) for one in removed]:
             await channel.close()

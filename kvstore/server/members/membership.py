@@ -57,7 +57,7 @@ log = structlog.get_logger(__name__)
 # A member counts as healthy after being connected for this long. etcd uses 5 s, and its tests change the membership 5 s
 # after the start. A connection takes a moment to open, above all with TLS, so 5 s would fail those tests.
 HEALTH_SECONDS_MAX: Final = 4.0
-HEALTH_ELECTIONS: Final = 5  # the same period in election timeouts; the shorter of the two applies
+HEALTH_ELECTIONS: Final = 5  # the same limit as a number of election timeouts; the shorter of the two applies
 READY_PERCENT: Final = 90  # the share of the leader's log that a learner must have before it is promoted
 RETRY_SECONDS: Final = 0.05
 WAITING_MAX: Final = 16  # limits the changes that wait at the leader
@@ -80,8 +80,8 @@ class Membership:
         self._failure_detector = failure_detector
         self._one_at_a_time = asyncio.Lock()
         self._waiting = 0
-        self._term = 0  # the term in which the current change was validated
-        self._detached: asyncio.Task[Any] | None = None  # a change that goes on without its caller
+        self._term = 0  # the term in which the membership change in progress was validated
+        self._detached: asyncio.Task[Any] | None = None  # a membership change that continues if its caller gives up
         config = replica.config
         self._health_seconds = min(HEALTH_SECONDS_MAX, HEALTH_ELECTIONS * config.election_timeout / 1000)
         calls.methods[CHANGE_MEMBERS] = self.answer
@@ -89,12 +89,12 @@ class Membership:
     # On any member
 
     def check_quorum(self, learner: bool) -> None:
-        """Refuse an addition without a quorum at once and with its reason, instead of timing out. Raises KvError."""
+        """Refuse to add a member if there is no quorum, with a clear error instead of a timeout. Raises KvError."""
         if self._connected_voters(0) <= len(self._voters()) // 2:
             self._check_quorum_of_new(learner)
 
     async def change(self, change: MemberChange) -> ChangeMembersResponse:
-        """Make the change. Usually it has been applied here too when this returns. Raises KvError."""
+        """Have the leader make the change, and wait up to SEEN_SECONDS until it is applied here. Raises KvError."""
         replica = self._replica
         deadline = replica.now() + replica.config.request_timeout
         request = change.SerializeToString()
@@ -103,7 +103,7 @@ class Membership:
                 answer = await self._calls.call(CHANGE_MEMBERS, request, deadline - replica.now())
                 break
             except KvError as error:
-                # These errors mean that nothing was done because of an election, so retry until it is over.
+                # These errors mean that an election is under way and nothing was changed, so retry until the deadline.
                 if error not in (NO_LEADER, NOT_LEADER) or replica.now() + RETRY_SECONDS >= deadline:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
@@ -140,9 +140,10 @@ class Membership:
             self._waiting -= 1
 
     async def _catch_up(self) -> None:
-        """Wait until the table of members has every change in the log. Raises KvError.
+        """Wait until the table of members has every membership change in the log. Raises KvError.
 
-        A change can be in progress without holding the lock: its caller has given up, or another leader began it.
+        A change can be in progress although nobody holds the lock, if its caller has given up or another leader began
+        it.
         """
         replica = self._replica
         deadline = replica.now() + replica.config.request_timeout
@@ -158,7 +159,7 @@ class Membership:
             raise STOPPED.fresh() from None
 
     async def admit(self, peer_urls: list[str], token: str = "") -> int:
-        """Add a reachable member that has requested to join as a learner, and return its id. Raises KvError.
+        """Add a reachable process that has requested to join, as a learner, and return its id. Raises KvError.
 
         A learner does not count for the quorum, so it may join while voters are down, which is when it is needed.
         token: the token of an invitation; if one is given, it must be valid.
@@ -167,7 +168,8 @@ class Membership:
             known = next((one for one in self._peers.table() if not set(peer_urls).isdisjoint(one.peer_urls)), None)
             if known is not None:
                 self._check_unstarted(known, peer_urls)
-                if token and known.id != invited_id(token):  # the token would otherwise stay valid for another member
+                # Accepting the member under another id would leave the token unused, and valid for another member.
+                if token and known.id != invited_id(token):
                     raise KvError(
                         Code.FAILED_PRECONDITION,
                         f"kvstore: this member was already added without this --join-token; run "
@@ -186,7 +188,8 @@ class Membership:
     def _longest_unreachable_learner(self) -> int:
         """Return the learner to remove to make room for a new one. Raises KvError if none has long been unreachable.
 
-        Replaced voters become learners, so without removals the limit would eventually prevent all replacements.
+        Replaced voters become learners. If none were removed, JOINED_LEARNERS_MAX would eventually keep new members
+        out.
         """
         config = self._replica.config
         latest = self._replica.now() - config.replace_after
@@ -217,7 +220,8 @@ class Membership:
         async with self._turn():
             if seen != {one.id: self._peers.answers(one.id) for one in self._peers.voters()}:
                 raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
-            # Releases that do not know demotions see a promotion of the leader, which is a voter already.
+            # Encode the demotion as "promote the leader in place of `voter`". Releases that do not know demotions then
+            # see only a promotion of the leader, which is a voter already.
             own = rpc_pb2.Member(ID=self._replica.member_id)
             demotion = MemberChange(op=MemberChange.PROMOTE, member=own, replaces=voter)
             await self._configure(demotion, learners=(voter,))
@@ -244,7 +248,10 @@ class Membership:
         )
 
     def _check_unstarted(self, known: Member, peer_urls: list[str]) -> None:
-        """Refuse to reuse a member's id, except that of a learner that never started, and so acknowledged nothing."""
+        """Refuse a join under a known member's id, unless that member is a learner that has never started.
+
+        Such a learner has acknowledged nothing, so its id is safe to reuse.
+        """
         if known.is_learner and not known.instance and sorted(known.peer_urls) == sorted(peer_urls):
             return
         if not known.instance and sorted(known.peer_urls) == sorted(peer_urls):
@@ -285,7 +292,7 @@ class Membership:
             raise KvError(Code.UNIMPLEMENTED, f"unknown membership change of type {op}: upgrade this member")
         log.info("changed the membership", change=MemberChange.Op.Name(op), member=f"{change.member.ID:x}")
         members = {one.id: one.message() for one in replica.cluster.members()}
-        if op == MemberChange.ADD:  # the addition of a second voter has not been applied yet
+        if op == MemberChange.ADD:  # `_add_second_voter` returns before the addition is applied
             members.setdefault(change.member.ID, change.member)
         after, index = [members[one] for one in sorted(members)], replica.store.applied_index
         return ChangeMembersResponse(index=index, member=change.member, members=after).SerializeToString()
@@ -298,9 +305,9 @@ class Membership:
     async def _add_second_voter(self, change: MemberChange) -> None:
         """Add a second voter to a cluster with one voter. Returns when the change is on this member's disk.
 
-        From then on only both together are a quorum, so nothing is committed until the new member has started, as in
-        etcd. But the operator starts it only after this call has returned. Returning early is safe, because what the
-        only voter has on its disk cannot be lost.
+        From then on a quorum needs both voters, so nothing is committed until the new member has started, as in etcd.
+        The operator starts the new member only after this call has returned, so the call cannot wait for the commit.
+        Returning early is safe, because an entry on the disk of the only voter cannot be lost.
         """
         added = change.member.ID
         done = self._detach(self._configure(change, voters=(added,)))
@@ -322,7 +329,7 @@ class Membership:
         wanted = ConfigurationChange(voters=voters, learners=learners, removed=removed, context=context)
         await fail_async("memberBeforePropose")
         try:
-            if node.term != self._term:  # another leader may have changed what the checks have seen
+            if node.term != self._term:  # another leader may have changed the membership since the checks
                 raise LEADER_CHANGED.fresh()
             await node.change_configuration(wanted)
         except ChangeRefused as error:
@@ -369,7 +376,7 @@ class Membership:
             if sum([bool(voter.name) for voter in others]) < len(others) // 2 + 1:
                 self._reject("too few started members would remain", NOT_ENOUGH_STARTED)
             away = removed != replica.member_id and self._peers.connected_since(removed) is None
-            # A member that is down does not count for the present quorum, so it may be removed.
+            # A member that is down contributes nothing to the quorum, so removing it is always allowed.
             if not away and self._connected_voters(self._health_seconds) - 1 < 1 + (len(voters) - 1) // 2:
                 self._reject("too few members have been connected for long enough", UNHEALTHY)
         if member is None and removed not in replica.node.status().configuration.members():  # see Peers.refresh
@@ -400,7 +407,7 @@ class Membership:
         return [member for member in self._peers.rows() if not member.is_learner]
 
     def _check_quorum_of_new(self, learner: bool) -> None:
-        """Refuse the addition if the cluster could have no quorum in case the new member never starts."""
+        """Refuse the addition if the cluster could lose its quorum should the new member never start."""
         if not self._replica.config.strict_reconfig_check:
             return
         if not learner and not self._is_ready_to_add():

@@ -51,7 +51,7 @@ class Overview:
         ]
         standings = sorted([standing for _, standing in found if standing is not None], key=lambda one: one.term)
         newest = max([one.applied for one in standings], default=0)
-        # The plans of the newest leader override older ones.
+        # `standings` is sorted by term, so the newest leader's autopilot plans override those of older leaders.
         steps = {step.member: step.text for one in standings for step in one.next}
         return [
             PeerStatus(

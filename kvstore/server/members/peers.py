@@ -41,18 +41,19 @@ from raft.types import Configuration, Index, NodeId
 
 log = structlog.get_logger(__name__)
 
-REMOVED_FILE: Final = "removed"  # in the data directory of a removed member
-VOTED_FILE: Final = "was-voter"  # in the data directory of a member that was added later and has been a voter
-REMOVED_GRACE_SECONDS: Final = 1.0  # delays a removed member's exit, so that it can respond and others can take over
+REMOVED_FILE: Final = "removed"  # a marker file in the data directory: this member was removed
+VOTED_FILE: Final = "was-voter"  # a marker file: this member joined later and has been a voter
+# A removed member waits this long before it exits, so that it can still respond and the others can take over.
+REMOVED_GRACE_SECONDS: Final = 1.0
 LEAVING_ELECTIONS: Final = 2  # for how many election timeouts the streams to a removed member stay open
 NEVER: Final = 2**64
 LOOK_UP_SECONDS: Final = 1.0  # the timeout of a Members call, and the pause between two rounds of such calls
 EMPTY_START: Final = "start it with an empty --data-dir and --initial-cluster-state=existing"
-# A refused member recognises the reason by these prefixes. Older releases compare the whole text that they know, so
-# these words must stay, and anything new comes after them.
+# A refused member recognises the reason by these prefixes. Older releases look for the exact text that they know, so do
+# not change these words, and add anything new after them.
 _REMOVED: Final = "this member has been removed from the cluster, for ever"
 _LOST_DATA: Final = "this member has started from another data directory before"
-_OF_ANOTHER_CLUSTER: Final = "belongs to cluster"  # raft/transport/identity.py
+_OF_ANOTHER_CLUSTER: Final = "belongs to cluster"  # part of the refusal in raft/transport/identity.py
 REMOVED: Final = (
     f"{_REMOVED}; move its data directory away. To bring it back, add it as a new one (kvctl member add) and "
     f"{EMPTY_START}: kvctl member add NAME --peer-urls=URL; or start it with --join"
@@ -60,14 +61,14 @@ REMOVED: Final = (
 
 
 def endpoints_of(client_urls: Sequence[str]) -> str:
-    """Return the option that points kvctl at these members, since none may listen at its default endpoint."""
+    """Return kvctl's --endpoints option for these members, which may not listen at kvctl's default endpoint."""
     return f" --endpoints={','.join(client_urls)}" if client_urls else ""
 
 
 def lost_data(
     member_id: str = "ID", name: str = "NAME", peer_urls: Iterable[str] = ("URL",), client_urls: Sequence[str] = ()
 ) -> str:
-    """The message for a member that has lost its data directory. client_urls: those of other members."""
+    """Return the message for a member that has lost its data directory. `client_urls` are the other members' URLs."""
     endpoints = endpoints_of(client_urls)
     return (
         f"{_LOST_DATA}: what it had acknowledged is lost, so it must stay out; put the old data directory back. "
@@ -84,7 +85,7 @@ def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
     row = store.get(schema.META_CONFIGURATION)
     if row is not None:
         return decode_configuration(row)
-    members = ClusterTable(store).members()  # the configuration was never changed
+    members = ClusterTable(store).members()  # no configuration row: the members have never changed
     return Configuration(
         tuple(member.id for member in members if not member.is_learner),
         tuple(member.id for member in members if member.is_learner),
@@ -92,7 +93,10 @@ def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
 
 
 def _with_vote(member: Member, configuration: Configuration) -> Member:
-    """Mark a member as a learner if Raft's configuration says so. Older releases did not record demotions in rows."""
+    """Return the member, as a learner if Raft's configuration says so.
+
+    This corrects the member rows of older releases, which did not record demotions.
+    """
     if member.is_learner or member.id not in configuration.learners or member.id in configuration.voters_outgoing:
         return member
     return replace(member, is_learner=True)
@@ -118,7 +122,7 @@ class ReportedMembers:
 
 @final
 class Peers:
-    """Call `refresh` after the members in the state have changed."""
+    """This member's knowledge of its peers. Call `refresh` after the members in the state have changed."""
 
     def __init__(
         self, replica: Replica, calls: LeaderCalls, transport: GrpcTransport, reported: ReportedMembers | None
@@ -131,12 +135,12 @@ class Peers:
         is_initial = any(one.id == replica.member_id for one in replica.cluster.first())
         self._was_voter = is_initial or (replica.config.data_dir / VOTED_FILE).exists()
         self.traffic = PeerTraffic(transport)
-        self._pending: list[tuple[Index, Member]] = []  # each member is pending until its index has been applied
+        self._pending: list[tuple[Index, Member]] = []  # each member is pending until the index beside it is applied
         self._to_ask: set[NodeId] = set()
         self._wanted = asyncio.Event()  # set while `_to_ask` is not empty
         # Removed members, each with the time until which its streams stay open.
         self._leaving: dict[NodeId, tuple[Member, float]] = {}
-        self._refusals: dict[NodeId, PeerRefused] = {}  # by the peer that refuses us
+        self._refusals: dict[NodeId, PeerRefused] = {}  # by peer: its refusal of this member
         self._connected: dict[NodeId, float] = {}  # since when each connected peer has been connected
         self._zones: dict[NodeId, str] = {}  # the zone that each peer reported when it last connected
         self._changed: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
@@ -146,7 +150,7 @@ class Peers:
         calls.methods[MEMBERS] = self.answer
         self.refresh()
 
-    # For other parts
+    # Queries for other components
 
     def table(self) -> list[Member]:
         """The members in the applied state, by id. The objects stay the same until the table changes."""
@@ -167,7 +171,7 @@ class Peers:
 
     @property
     def forwards_as_learner(self) -> bool:
-        """Whether this member serves clients while it is a learner. A former voter does, as clients still call it."""
+        """Whether this member serves clients while it is a learner. A former voter may, since clients still call it."""
         config = self._replica.config
         return config.learner_forwards or (config.demoted_forwards and self._was_voter)
 
@@ -200,14 +204,14 @@ class Peers:
         return self._replica.config.zone if node_id == self._replica.member_id else self._zones.get(node_id, "")
 
     def publication(self) -> MemberPublish:
-        """Return this member's published attributes, as the basis of a new MemberPublish. Raises KvError."""
+        """Return this member's name, client URLs and instance, as the basis of a new MemberPublish. Raises KvError."""
         own = self.own
         if own is None or not own.name:
-            raise NO_LEADER.fresh()  # this member's first publication has not been applied yet
+            raise NO_LEADER.fresh()  # `KvServer._publish` has not completed yet
         return MemberPublish(member=own.id, name=own.name, client_urls=own.client_urls, instance=own.instance)
 
     def is_pending(self, node_id: NodeId) -> bool:
-        """Whether a configuration on our disk adds this member. It may not be committed yet."""
+        """Whether a configuration in the local log, possibly not committed yet, adds this node."""
         return any(member.id == node_id for _, member in self._pending)
 
     def rows(self) -> list[Member]:
@@ -219,12 +223,12 @@ class Peers:
         """The members as clients see them, by id.
 
         A second voter is listed as soon as the request to add it has returned, although the addition is applied only
-        once the new member has started: what the only voter has on its disk cannot be undone.
+        once the new member has started. That is safe, because an entry on the only voter's disk cannot be undone.
         """
         rows = self.rows() if len(self.voters()) == 1 else self.table()
         return sorted(rows, key=lambda member: member.id)
 
-    # Sources of the lists
+    # Updating the member lists
 
     def refresh(self) -> None:
         cluster, applied = self._replica.cluster, self._replica.store.applied_index
@@ -232,7 +236,7 @@ class Peers:
         before, self._table = self._table, {one.id: _with_vote(one, configuration) for one in cluster.members()}
         self._note_own_vote()
         self._removed = set(cluster.removed())
-        # An earlier release could promote a member that had been removed.
+        # This can happen because an earlier release allowed the promotion of a removed member.
         for gone in sorted(self._removed.intersection(configuration.members())):
             log.warning("a removed member still counts for the quorum; remove it again", member=f"{gone:x}")
         self._members = dict(self._table)
@@ -280,7 +284,8 @@ class Peers:
         """Update the pending members after the configurations in the log have changed."""
         pending = []
         for index, configuration, context in configurations:
-            # The table ignores a joint configuration, so its members stay pending until C_new is in the log.
+            # A joint configuration does not change the table. Its added members stay pending until the final
+            # configuration (C_new) is in the log.
             until = NEVER if configuration.voters_outgoing and index == configurations[-1][0] else index
             if context and until > self._replica.store.applied_index:
                 change = MemberChange.FromString(context)
@@ -330,7 +335,7 @@ class Peers:
             self._ask(list(self._members))
 
     def removed(self) -> None:
-        """This member has been removed for good: end the process after REMOVED_GRACE_SECONDS."""
+        """Handle this member's permanent removal: exit after REMOVED_GRACE_SECONDS."""
         if self._is_removed:
             return
         self._is_removed = True
@@ -338,7 +343,7 @@ class Peers:
         asyncio.get_running_loop().call_later(REMOVED_GRACE_SECONDS, self._exit_as_removed)
 
     def _exit_as_removed(self) -> None:
-        """Leave a file that keeps systemd from starting this member again and again (deploy/kvstore.service)."""
+        """Exit, and leave a file that keeps systemd from restarting this member (deploy/kvstore.service)."""
         with suppress(OSError):
             (self._replica.config.data_dir / REMOVED_FILE).touch()
         self._replica.fail(PeerRefused(REMOVED))
@@ -364,7 +369,8 @@ class Peers:
         view = await query(self._calls.ask, node_id, MEMBERS, request, LOOK_UP_SECONDS, MemberView)
         if isinstance(view, KvError):
             log.debug("could not query the member list", peer=self.name_of(node_id), reason=str(view))
-            if node_id in self._connected:  # either member may not know the leader's address yet, so query again
+            # Retry, because one of the two may still need the leader's address from the other.
+            if node_id in self._connected:
                 self._ask([node_id])
             return
         self._zones[node_id] = view.zone

@@ -42,7 +42,7 @@ class Joining:
     cluster_id: int
     member_id: int
     first: list[Member]  # the members that the cluster began with
-    has_history: bool  # whether the cluster began with the history's state row (ClusterTable.bootstrap)
+    has_history: bool  # whether the cluster's store had the history state row at bootstrap (ClusterTable.bootstrap)
     reported: ReportedMembers
 
     @classmethod
@@ -52,7 +52,7 @@ class Joining:
 
 
 async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> Joining:
-    """Raises JoinRefused."""
+    """Find this member in the member list of the running cluster. Raises JoinRefused."""
     urls = other_peer_urls(config)
     if not urls:
         raise JoinRefused(

@@ -31,7 +31,7 @@ class PeerTraffic:
         self.disconnects: Counter[int] = Counter()
         self.round_trips: defaultdict[int, Histogram] = defaultdict(lambda: Histogram(0.0001, 16))
         self.snapshots: defaultdict[tuple[str, int], Transfers] = defaultdict(Transfers)  # by direction and peer
-        self._asked: dict[int, float] = {}  # by peer: when the heartbeat was sent whose response is awaited
+        self._asked: dict[int, float] = {}  # by peer: when the heartbeat that awaits a response was sent
         transport.on_sent = self._sent
         transport.on_received = self._received
         transport.on_snapshot = self.transfer

@@ -41,7 +41,7 @@ log = structlog.get_logger(__name__)
 POLL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2  # replaces POLL_SECONDS until the cluster has a version
 OWN: Final = parse_minor(ETCD_VERSION) or (0, 0)
-ROLLBACK_VERSION: Final = (3, 6)  # what earlier builds of kvstore report
+ROLLBACK_VERSION: Final = (3, 6)  # the etcd version that earlier builds of kvstore report
 
 
 @final
@@ -52,13 +52,14 @@ class ClusterVersions:
         self._peers = peers
         self._changed = asyncio.Event()
         self._decided = asyncio.Event()
-        self._limit = ROLLBACK_VERSION  # an existing cluster's version rises automatically up to this one
+        self._limit = ROLLBACK_VERSION  # an existing cluster's version rises automatically only up to this limit
         self.refresh()
 
     def refresh(self) -> None:
         """Reread the version. Call it when the version or the members may have changed."""
         self.state = read_versions(self._replica.store.get)
-        if self.state.target is not None:  # cancelling the downgrade restores the version before it
+        # Raise the limit, so that cancelling the downgrade brings back the version from before it.
+        if self.state.target is not None:
             self._limit = max(self._limit, (self.state.target[0], self.state.target[1] + 1))
         if self.state.cluster is not None:
             self._decided.set()
@@ -69,7 +70,7 @@ class ClusterVersions:
 
     @property
     def cluster(self) -> str:
-        """The version shown to clients. Some parse it, so before the first decision it is the most likely version."""
+        """The cluster version. Some clients parse it, so until it is decided this returns the most likely one."""
         return CLUSTER_VERSION if self.state.cluster is None else long(self.state.cluster)
 
     @property
@@ -78,7 +79,10 @@ class ClusterVersions:
         return DowngradeInfo(enabled=target is not None, targetVersion="" if target is None else long(target))
 
     async def wait_decided(self) -> None:
-        """Wait until the cluster has a version, before proposing what older releases do not know. Raises KvError."""
+        """Wait until the cluster has a version. Raises KvError.
+
+        Call it before proposing a request that older releases do not know.
+        """
         try:
             async with asyncio.timeout(self._replica.config.request_timeout):
                 await self._decided.wait()
@@ -102,7 +106,7 @@ class ClusterVersions:
             return DowngradeResponse.FromString(downgrade_body(self.state))
         if self.state.cluster is None:
             raise CLUSTER_VERSION_UNAVAILABLE.fresh()
-        # Apply checks it again, because another request may come first.
+        # The applier repeats the check, because another request may be applied first.
         result = await self._replica.propose_one(Op.DOWNGRADE, request.SerializeToString())
         log.info("downgrade", action=DowngradeRequest.DowngradeAction.Name(request.action), version=request.version)
         return DowngradeResponse.FromString(result.body)
@@ -127,7 +131,8 @@ class ClusterVersions:
 
     async def poll(self) -> None:
         store = self._replica.store
-        if self._replica.leads and store.seen:  # the first request decides a new cluster's feature level
+        # Wait until a request has been applied, because the first one decides a new cluster's feature level.
+        if self._replica.leads and store.seen:
             is_new = self.state.cluster is None and store.feature_level >= schema.LEVEL_NEWEST
             await self.advance(OWN if is_new else self._limit)
 

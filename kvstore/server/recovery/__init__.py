@@ -1,4 +1,4 @@
-"""Disaster recovery. Each way back is a store, plus replayed log entries, made the first state of a new cluster.
+"""Disaster recovery. Each method takes a store, replays log entries onto it, and starts a new cluster from it.
 
 replay.py          applies log entries to a store outside of a member
 new_cluster.py     makes a store the first state of a new cluster

@@ -7,9 +7,10 @@ A member cannot tell its first start from one after the loss of its disk, but th
     a peer has bootstrapped this cluster  it is late and bootstraps too, with a warning if the backups are not theirs
     otherwise                             it warns, refuses or restores
 
-Each member restores by itself, once it has seen that no initial member has the old data. They choose the same state
-because nobody ships to the old timelines any more, and members that did not would get different cluster ids. Only the
-restored state names the members that were added later, so they are asked before it is used.
+Each member restores by itself, once it has seen that no initial member has the old data. All members choose the same
+state, because nobody ships to the old timelines any more. Members that chose different states would get different
+cluster ids. Members that were added later may still have data too. Only the restored state names them, so they are
+queried after the restore and before its result is used.
 """
 
 import asyncio
@@ -44,14 +45,17 @@ from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
 
 log = structlog.get_logger(__name__)
 
-WARN_SECONDS: Final = 5.0  # how long a member that would only warn waits for its destination
-SURVIVOR_POLLS: Final = 30  # how often to poll members that were added later, which may still be starting
-BUMP_REVISION: Final = 1_000_000_000  # clients may remember revisions that were lost
+WARN_SECONDS: Final = 5.0  # with --backup-on-bootstrap=warn, the timeout for listing the backups
+SURVIVOR_POLLS: Final = 30  # how many times to poll former members that are not initial ones; they may be starting
+BUMP_REVISION: Final = 1_000_000_000  # added to the restored revision, since clients may remember lost revisions
 PAGE: Final = "docs/operations/disaster-recovery.md"
 
 
 async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory) -> None:
-    """Call it before a member bootstraps. It may leave a restored directory behind. Raises BootstrapError."""
+    """Before a bootstrap, look for backups of an earlier cluster, and warn, refuse or restore.
+
+    A restore leaves its result in RESTORED_DIRECTORY. Raises BootstrapError.
+    """
     location, action = config.backup_url or config.backup_dir, config.backup_on_bootstrap
     if not location or not (found := await _list(root := Bucket(location), config)):
         return
@@ -117,7 +121,7 @@ def _running(seen: dict[str, MemberView], config: ServerConfig) -> int:
 
 
 async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory) -> int:
-    """Wait until all initial members are seen to have no data, or one has a cluster. Returns that cluster's id or 0."""
+    """Wait until all initial members report no data, or one reports a cluster. Returns that cluster's id, or 0."""
     urls, logged = tuple(_peer_urls(config)), list[str]()
     if urls and not config.backup_url:
         raise BootstrapError("--backup-on-bootstrap=restore needs a --backup-url, so that all members restore the same")
@@ -160,9 +164,10 @@ async def _restore(config: ServerConfig, root: Bucket, running: int, channel_fac
 
 
 def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, Summary, list[Member]]:
-    """Restore the latest state. Also returns its timeline, and the members that its cluster had. Blocks."""
+    """Restore the latest state. Returns the result, the chosen timeline, and the old cluster's members. Blocks."""
     catalog = read_catalog(root.location)
-    if running:  # ignore the running cluster's own files, which did not exist when the peers chose
+    # Choose as the peers did: ignore the running cluster's own files, which did not exist at their restore.
+    if running:
         timelines = [one for one in catalog.timelines if cluster_of(one.name) != running]
         files = [one for one in catalog.files if one.header.cluster_id != running]
         catalog = replace(catalog, timelines=timelines, files=files)
@@ -190,7 +195,7 @@ async def _check_survivors(
         for url, view in seen.items():
             if view.cluster_id not in (0, restored):
                 raise RestoreError(f"the former member at {url} still has data; join its cluster, or force a new one")
-        # A member with the name of an initial one has only changed its address.
+        # A former member with the name of an initial member is that member at an old address, so it is not missing.
         unknown = [url for url, one in others.items() if url not in seen and one in voters and one.name not in initial]
         if 2 * len(unknown) <= len(voters):
             return

@@ -1,4 +1,7 @@
-"""What a timeline can restore, as far as one member knows from listing it and from its own uploads."""
+"""What a timeline can restore, as far as one member knows from listing it and from its own uploads.
+
+A timeline consists of base backups and *parts*, which are files of consecutive log entries.
+"""
 
 from collections.abc import Callable
 from typing import Final, final
@@ -6,7 +9,7 @@ from typing import Final, final
 from kvstore.backup.complete.timeline import Base, Part, Timeline, chain_after
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
-AUDIT_SECONDS: Final = 15.0  # the interval of complete listings, multiplied by the pages that a listing takes
+AUDIT_SECONDS: Final = 15.0  # the time between complete listings, for each page of _PAGE_NAMES parts
 _PAGE_NAMES: Final = 1000
 
 
@@ -17,26 +20,29 @@ class Coverage:
     def __init__(self, timeline: Timeline, now: Callable[[], float]) -> None:
         self.timeline = timeline
         self.listed_at: float | None = None  # when the last complete listing succeeded
-        self.audit_seconds = AUDIT_SECONDS  # the time from that listing to the next
+        self.audit_seconds = AUDIT_SECONDS  # the time between two complete listings
         self._now = now
         self.base: Base | None = None  # the newest usable base backup
         self.parts: list[Part] = []  # the parts after that base backup
         self.data_bytes = 0  # the bytes of the entries in those parts
         self.point: Base | Part | None = None  # the file with which the newest restorable state ends
-        self.last = 0  # the last entry in any file
+        self.last = 0  # the index of the last entry in any file
         self.last_part: Part | None = None  # the newest part, which may end before the base backup
         self.unusable: set[str] = set()  # the files that this member could not read
-        self._start = 0  # the last entry in the oldest usable base backup
+        self._start = 0  # the index of the last entry in the oldest usable base backup
         self._added: list[Base | Part] | None = None  # the files stored since the current listing began
 
     @property
     def restorable(self) -> int:
-        """The last entry that a base backup and an unbroken chain of parts reach."""
+        """The index of the last entry that can be restored, from a base backup and an unbroken chain of parts."""
         return self.point.last if self.point else 0
 
     @property
     def next_part_after(self) -> int:
-        """The entry after which the next part must begin, so that moments before the newest base backup are covered."""
+        """The index after which the next part must begin.
+
+        It may lie before the newest base backup, so that the moments before that backup can be restored too.
+        """
         return self.last_part.last if self.last_part else self._start
 
     @property
@@ -92,7 +98,7 @@ class Coverage:
 
 
 def _newest_files(timeline: Timeline, unusable: set[str]) -> tuple[list[Base], list[Part]]:
-    """List the usable base backups, and the parts after the newest one that any part follows."""
+    """List the usable base backups, and the parts after the newest base backup that has parts after it."""
     bases = [base for base in timeline.bases() if base.size and base.name not in unusable]
     starts = [base.last for base in reversed(bases)] or [0]
     return bases, next(filter(None, map(timeline.parts, starts)), [])

@@ -1,8 +1,9 @@
 """The threads that wait for a backup folder or an object store.
 
-A store that hangs must neither occupy the threads that flush the state nor keep the process from exiting, so
-`ThreadPoolExecutor` will not do. The threads are reused, the most recent one first, because glibc keeps the freed
-buffers of a thread in that thread's arena: with a new thread for each call, every arena would end up with tens of MB.
+An object store that hangs must neither occupy the threads that flush the state nor keep the process from exiting, so
+`ThreadPoolExecutor` cannot be used. Threads are reused, the most recently used one first. The reason is that glibc
+keeps a thread's freed buffers in that thread's arena: with a new thread for each call, every arena would end up with
+tens of MB.
 """
 
 import asyncio
@@ -39,7 +40,7 @@ def _serve(inbox: Inbox) -> None:
 
 
 def _run(inbox: Inbox, work: Callable[[], T], done: Future[T]) -> None:
-    """Run one job. The thread is idle before the caller gets the outcome, so the caller's next job can reuse it."""
+    """Run one job. The thread is marked idle before the result is set, so that the caller's next job can reuse it."""
     try:
         result = work()
     except Exception as error:  # the error is passed on to the caller

@@ -1,10 +1,11 @@
 """--force-new-cluster: makes a stopped member the only one of its cluster, within its own data directory.
 
 As in etcd, the ids of the cluster and the member stay, and all other members are removed. Unlike in etcd, the member
-takes the peer URLs of its settings, and keeps the last entries if they may have been acknowledged (rescue.py).
-It also refuses to remove members if the flag was left set: they may hold the only copies of acknowledged writes.
+takes the peer URLs of its settings, and keeps the last entries if they may have been acknowledged (rescue.py). If the
+flag was also set at the previous start, the member refuses to remove others, since they may hold the only copies of
+acknowledged writes.
 
-The new state is built beside the old one and installed as a snapshot is: one rename of CURRENT switches to it, and
+The new state is built beside the old one and installed like a snapshot: one rename of CURRENT switches to it, and
 opening the directory then resets the log. So a crash leaves either the old cluster or the new one.
 """
 
@@ -44,7 +45,10 @@ log = structlog.get_logger(__name__)
 
 
 async def force_new_cluster(config: ServerConfig) -> None:
-    """Call it before the directory is opened. A directory without data is left alone. Raises BootstrapError."""
+    """Make this member the only one of its cluster. Call it before the directory is opened.
+
+    A directory without data is left alone. Raises BootstrapError.
+    """
     path = config.data_dir
     lock = take_lock(path)
     try:
@@ -79,7 +83,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         tail = read_tail(path, store)
         if tail.problems and folders.installed_index != store.applied_index:
             raise RestoreError(f"its log is damaged: {tail.problems[0]}")
-        # No entry has this position, which makes the next start reset the log.
+        # Choose an index and a term beyond every entry, so that the next start resets the log.
         index, term = max(log_index, store.applied_index) + 1, max(log_term, store.applied_term) + 1
         shutil.rmtree(folders.state(index), ignore_errors=True)
         store.engine.checkpoint(folders.state(index))
@@ -98,7 +102,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         replace_members(group, identity.cluster_id, [own], next_lineage(store, {}), is_same_cluster=True)
         group.commit(index, term)
     sync_directory(path)
-    # From now on, the member's id cannot be derived from its settings.
+    # Set `joined`, because the member's id can no longer be derived from its settings.
     write_identity(path, replace(identity, joined=True))
     folders.switch_to(index)
     log.warning(
@@ -110,7 +114,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
 
 
 def _end_of_log(path: Path) -> tuple[int, int]:
-    """Return the log's last index and the member's term. Loading also cuts off a torn write, and refuses corruption."""
+    """Return the log's last index and the member's term. Also truncates a torn write, and fails on corruption."""
     storage = SegmentedStorage(path / LOG_DIRECTORY)
     loaded = storage.load()
     storage.close()

@@ -32,7 +32,8 @@ from kvstore.state.cluster import alarms
 from kvstore.state.cluster.members import ClusterTable, cluster_id, replace_members
 
 _CHUNK: Final = 4096
-COUNTED_MAX: Final = 100_000  # limits the counted keys; counting all of a large store takes longer than unpacking it
+# The summary counts at most this many keys, since counting a large store takes longer than unpacking it.
+COUNTED_MAX: Final = 100_000
 
 # A source creates a store in the given folder, and returns notes on what the store has and what may be missing.
 Source: TypeAlias = Callable[[Path], Awaitable[list[str]]]
@@ -69,7 +70,7 @@ async def _build(
     members = first_members(config)
     async with opened(folder) as store:
         drop_unfinished(store)
-        # The log must begin after an entry, so that a member that is added later gets this state as a snapshot.
+        # The log must not begin at index 1, so that a member that is added later gets this state as a snapshot.
         index, term = max(store.applied_index, 1), max(store.applied_term, 1)
         position = (ClusterTable(store).cluster_id, index, term, store.current_revision, store.last_entry_time, bump)
         cluster = cluster_id([*(member.id for member in members), *position])
@@ -111,9 +112,10 @@ def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:
 
 
 def drop_unfinished(store: MvccStore) -> None:
-    """Delete the rows above the current revision, which a large write leaves if the member stops in its middle.
+    """Delete the rows above the current revision, which remain if a member stops in the middle of a large write.
 
-    A member would overwrite them when it applies that entry again. A new cluster gives their revision to another write.
+    The same member would overwrite those rows when it applies the entry again. A new cluster would instead give their
+    revision to a different write.
     """
     after = store.current_revision + 1
     events = store.scan(schema.event_from(after), schema.after(schema.EVENT))
@@ -131,12 +133,12 @@ def drop_unfinished(store: MvccStore) -> None:
 
 
 def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
-    """Skip revisions and compact. The history, and with it every unread message, stays, as after any compaction."""
+    """Advance the revision by `bump` and compact. Like any compaction, this keeps the history and unread messages."""
     revision = group.current_revision + bump
     if revision > schema.RESTORED_REVISION_MAX:
         raise RestoreError(f"revision {revision} is too large; give a smaller --bump-revision")
     group.current_revision = revision
-    # Every revision needs a record. One without origins would mean that the history before it is unknown.
+    # Every revision needs a history record. It needs an origin, or the history before it would count as unknown.
     record = EntryRecord(index=index, term=term, time=group.entry_time, origins=[Origin(revision=revision)])
     group.put_record(record.SerializeToString(deterministic=True))
     group.compact(revision)

@@ -1,4 +1,4 @@
-"""The log entries in a part of a shipped log (kvstore/backup/complete/timeline.py)."""
+"""Encodes and reads a *part*: a file of consecutive entries of a shipped log (backup/complete/timeline.py)."""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -26,9 +26,9 @@ def fingerprint(entry: Entry) -> str:
 
 
 def applied_entries(storage: LogStorage, store: MvccStore, low: int, high: int, size: int = READ_BYTES) -> list[Entry]:
-    """Return the first applied entries from `low` to `high`, up to `size` bytes; none if the log no longer has them."""
+    """Return applied entries from `low` on, up to `high` or `size` bytes; none if the log no longer has them."""
     try:
-        # While a snapshot is being installed, the log may still hold uncommitted entries below the applied index.
+        # During a snapshot install, the log's entries below the applied index may be uncommitted, so return none.
         if store.applied_index > storage.last_index or storage.term_at(store.applied_index) != store.applied_term:
             return []
         return storage.entries(low, high, min(size, READ_BYTES))

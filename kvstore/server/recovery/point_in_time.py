@@ -1,7 +1,7 @@
-"""Takes the state at a time, a revision or an entry from a shipped log: a base backup, and the parts after it.
+"""Rebuilds the state at a time, a revision or an entry from a shipped log: a base backup, and the parts after it.
 
-No entry is ever skipped. An older base backup stands in for one that cannot be read. If a file that the target needs is
-missing or corrupt, the restore fails and names it.
+No entry is ever skipped. If a base backup cannot be read, an older one is used. If a file that the target needs is
+missing or corrupt, the restore fails and names that file.
 """
 
 import shutil
@@ -55,7 +55,7 @@ class Target:
 
 
 def log_source(catalog: Catalog, chosen: Summary, target: Target, keys: Sequence[bytes], meter: Meter) -> Source:
-    """The source for one timeline of a destination."""
+    """Return the restore source that rebuilds the state at `target` from the timeline `chosen`."""
 
     async def rebuild(folder: Path) -> list[str]:
         others = [one for one in catalog.timelines if one is not chosen]
@@ -113,7 +113,7 @@ class _Rebuilding:
         self._keys = keys
         self._meter = meter
         self._has_plain_files = False
-        self._is_cut = False  # whether only a part of the last entry was applied
+        self._is_cut = False  # whether only the first requests of the last entry were applied
         self._bases = chosen.bases
         self._base = base
         self._parts = chosen.parts
@@ -143,7 +143,8 @@ class _Rebuilding:
 
     async def _replay_to_time(self, store: MvccStore, time: int) -> bool:
         """Apply the entries up to `time`. Returns whether there is a later one."""
-        # After a wrong clock has been corrected, entries with a later time may come before those with an earlier one.
+        # After a time correction, the entries' times are not in order. So first find the last part that ends at or
+        # before `time`: all entries up to its end are applied, whatever their own time.
         certain = max([part.last for part in self._chain if part.time <= time], default=0)
 
         def is_due(entry: Entry) -> bool:
@@ -171,7 +172,10 @@ class _Rebuilding:
         return True
 
     async def _find_request(self, store: MvccStore, revision: int) -> tuple[int, int] | None:
-        """Return the entry that creates a revision and the request's position in it. Only a replay can show that."""
+        """Return the index of the entry that creates `revision`, and the request's position in that entry.
+
+        Only a replay can show these, so the entries are replayed on a copy of the store.
+        """
         copy = store.engine.path.with_name("trial")
         store.engine.checkpoint(copy)
 
@@ -216,7 +220,7 @@ class _Rebuilding:
     # The result
 
     def _check_end(self, store: MvccStore) -> None:
-        """The chain has ended before the target. Raise RestoreError unless the timeline ends there too."""
+        """Called if the parts end before the target. Raises RestoreError unless the timeline ends there too."""
         index, revision = store.applied_index, self._target.revision
         later = [(part.first - 1, part.time) for part in self._parts if part.last > index]
         later += [(base.last, base.time) for base in self._bases if base.last > index]
@@ -258,6 +262,6 @@ def _check_link(url: str, contents: Contents, timeline: str, index: int, previou
 
 
 def _cut(entry: Entry, count: int) -> Entry:
-    """Return the entry with only its first requests."""
+    """Return the entry with only its first `count` requests."""
     batch = EncodedBatch.FromString(entry.data)
     return Entry(entry.index, entry.term, encode_batch(batch.time if count else 0, batch.requests[:count]))

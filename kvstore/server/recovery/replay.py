@@ -13,13 +13,13 @@ from kvstore.server.state_machine import read_configuration
 from kvstore.state.applier import Applier, Result
 from raft.types import NO_NODE, Entry, EntryKind
 
-_TIMED: Final = b"\x08\x01\x11"  # how a RequestBatch with a time begins
+_TIMED: Final = b"\x08\x01\x11"  # the first bytes of an encoded RequestBatch that has a time
 _TIME: Final = Struct("<q")
 
 
 @final
 class _NoSinks:
-    """No client waits for a replayed entry."""
+    """Discards the applier's notifications, since no client waits for a replayed entry."""
 
     watched = False
 
@@ -31,7 +31,7 @@ class _NoSinks:
 
 @asynccontextmanager
 async def opened(folder: Path) -> AsyncIterator[MvccStore]:
-    """Open a store, and make its changes durable if the block succeeds. Raises StoreError."""
+    """Open a store, and make its changes durable if the `with` block succeeds. Raises StoreError."""
     with closing(MvccStore.open(folder)) as store:
         yield store
         await store.flush()

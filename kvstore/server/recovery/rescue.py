@@ -1,11 +1,11 @@
-"""Takes the state of a stopped member from its data directory, which is only read.
+"""Takes the state of a stopped member from its data directory, without modifying the directory.
 
 The store is copied and checked. Then the entries that it lacks are replayed, as far as the log is intact.
 
-The commit index in a log is always late: a follower learns it after the client has its response, and every member saves
-it only with the next entry. So the last entries are replayed even if they are not marked as committed, just as this
-member would commit them if it won an election. The exception is a leader that has stepped down for lack of a quorum.
-It has saved its final commit index, and is known not to have acknowledged anything after it.
+The commit index in a log always lags: a follower learns it after the client has its response, and every member saves it
+only with the next entry. So the last entries are replayed even if they are not marked as committed, just as this member
+would commit them if it won an election. The exception is a leader that has stepped down for lack of a quorum. Such a
+leader has saved its final commit index, and is known not to have acknowledged any later entry.
 """
 
 import fcntl
@@ -46,11 +46,11 @@ _CHUNK: Final = 4096
 
 @dataclass(slots=True)
 class LogTail:
-    """What a log has after the last entry of its store. The entries are consecutive."""
+    """The consecutive log entries that follow the last entry that the store has applied."""
 
     entries: list[Entry] = field(default_factory=list)  # all entries that may have been acknowledged
     commit: int = 0  # the last index that is known to be committed
-    abandoned: int = 0  # how many more entries this member wrote as the leader and failed to commit
+    abandoned: int = 0  # how many further entries this member wrote as the leader but failed to commit
     problems: list[str] = field(default_factory=list)
 
 
@@ -59,7 +59,7 @@ def is_data_directory(path: Path) -> bool:
 
 
 def directory_source(path: Path, meter: Meter, before: int = INDEX_MAX) -> Source:
-    """The source for a data directory. Entry `before` and all later ones are left out."""
+    """Return the restore source for a data directory. Entry `before` and all later entries are left out."""
 
     async def rescue(folder: Path) -> list[str]:
         with _locked(path):
@@ -79,7 +79,7 @@ def directory_source(path: Path, meter: Meter, before: int = INDEX_MAX) -> Sourc
 
 @contextmanager
 def _locked(path: Path) -> Iterator[None]:
-    """Keep a member from running on the directory, without writing to it."""
+    """Hold the directory's lock, so that no member runs on it. Nothing is written to the directory."""
     if not (path / LOCK_FILE).exists():
         yield
         return
@@ -92,12 +92,12 @@ def _locked(path: Path) -> Iterator[None]:
 
 
 def _copy_store(path: Path, folder: Path, meter: Meter) -> None:
-    """Copy the store's files. With hard links, a later `chown` or a disk fault would affect both directories."""
+    """Copy the store's files. Hard links are avoided: a later `chown` or disk fault would affect both directories."""
     try:
         files = [file for file in state_directory(path).iterdir() if file.is_file()]
     except (NotThere, FileNotFoundError, IndexError, UnicodeDecodeError):
         files = []
-    if not any(file.name == "CURRENT" for file in files):  # without it, RocksDB would create an empty store
+    if not any(file.name == "CURRENT" for file in files):  # without this file, RocksDB would create an empty store
         raise RestoreError(f"{path} has no store; restore from another member's directory or a backup")
     size = sum([file.stat().st_size for file in files])
     folder.mkdir(mode=0o700)
@@ -119,7 +119,7 @@ def _check_store(path: Path, store: MvccStore, before: int) -> None:
             f"entry {before}; use another member's directory, the shipped log or a backup"
         )
     scan = store.scan(b"\0", b"\xff")
-    while scan.keys(_CHUNK):  # RocksDB verifies its checksums only when it reads
+    while scan.keys(_CHUNK):  # read every row, since RocksDB verifies checksums only on reading
         pass
 
 
@@ -184,7 +184,7 @@ def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[i
     for record in image.records():
         if record.type in (RecordType.SEGMENT, RecordType.RESET):
             if any(problem.startswith(f"{record.path.name}: does not continue") for problem in image.problems):
-                pending.clear()  # the lost records may have replaced these entries
+                pending.clear()  # a log segment is missing, and it may have replaced these entries
             with record.path.open("rb") as file:
                 commit = decode_origin(file.read(record.offset + HEAD_SIZE + len(record.body))).origin.hard_state.commit
         elif record.type is RecordType.STATE:
@@ -199,7 +199,10 @@ def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[i
 
 
 def _ends_with_step_down(path: Path, image: LogImage) -> bool:
-    """Whether the member voted for itself, and has saved a commit index after its last entry."""
+    """Whether the log ends like that of a leader that stepped down.
+
+    Such a member has voted for itself, and has saved a commit index after its last entry.
+    """
     try:
         identity = read_identity(path)
     except BootstrapError:

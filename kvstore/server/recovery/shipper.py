@@ -1,14 +1,15 @@
 """Ships a member's committed log entries to --backup-url or --backup-dir, for point-in-time recovery.
 
-A folder may be on the member's own disk, so every member that has one ships a complete copy there. All members reach
-the same URL, so the leader ships to it and the followers stand by. They step in if nothing arrives, because the leader
-may lack the setting or the network path.
+A --backup-dir may be on the member's own disk, so every member that has one ships a complete copy there. A --backup-url
+is shared by all members, so the leader ships to it and the followers stand by. A follower takes over if nothing arrives
+there, because the leader may lack the setting or the network path.
 
-The Raft log is the only buffer. Nothing is done on the path of a write: every few seconds the applied entries are read
-from the log, and a thread compresses and stores them. The log's compaction waits for that, but only up to a size.
-Beyond it, or after a snapshot, entries are missing from the timeline, and a new base backup continues it.
+The Raft log is the only buffer, and nothing is done on the path of a write. Every few seconds the applied entries are
+read from the log, and a thread compresses and stores them. The log's compaction keeps unshipped entries, but only up to
+HELD_BYTES_MAX. Beyond that size, or after a snapshot is installed, the timeline misses entries, and continues with a
+new base backup.
 
-What a member reports is what the files in the store can restore (coverage.py), not what it has uploaded. Shipping,
+A member reports what the files at the destination can restore (coverage.py), not what it has uploaded. Shipping,
 listing, base backups and pruning are separate tasks, so that a request that hangs holds up only one of them.
 """
 
@@ -50,20 +51,20 @@ SHIP_SECONDS: Final = 2.0
 CHECK_SECONDS: Final = 0.25
 PRUNE_SECONDS: Final = 3600.0
 READ_BACK_SECONDS: Final = 3600.0
-STOP_SECONDS: Final = 2.0  # how long a member that stops may take to ship its last entries
+STOP_SECONDS: Final = 2.0  # how long a stopping member may take to ship its last entries
 NAME_SECONDS: Final = 3.0
 RETRY_SECONDS_MAX: Final = 4.0
-RENEW_RETRY_SECONDS_MAX: Final = 60.0  # each attempt flushes the store
+RENEW_RETRY_SECONDS_MAX: Final = 60.0  # the longest pause between tries of a base backup; each flushes the store
 WARN_SECONDS: Final = 60.0
-STALE_SECONDS: Final = 60.0  # as in the alert KvstoreLogShippingLags
+STALE_SECONDS: Final = 60.0  # a larger lag counts as stale, as in the alert KvstoreLogShippingLags
 STANDBY_CHECKS: Final = 3  # a follower starts shipping after this many checks in a row find no new entries
-STEP_IN_SECONDS: Final = 3600.0  # how long that follower ships, unless a new leader is elected first
-HELD_BYTES_MAX: Final = 256 << 20  # limits the log that is kept only because it has not been shipped
+STEP_IN_SECONDS: Final = 3600.0  # how long a follower ships after taking over, unless a new term begins
+HELD_BYTES_MAX: Final = 256 << 20  # limits the bytes of Raft log that are kept only because they are unshipped
 
 
 @final
 class LogShipper:
-    """Does nothing without a backup folder or URL. Call it on the event loop only."""
+    """Ships this member's log, if a backup folder or URL is set. Call it on the event loop only."""
 
     def __init__(
         self,
@@ -90,17 +91,18 @@ class LogShipper:
         self._session = Background()
         self._coverage: Coverage | None = None  # what the cluster's timeline can restore, once there is a timeline
         self._started = replica.now()
-        self._oldest_write = (0, 0)  # an index, and the log time of the first write after it
+        self._oldest_write = (0, 0)  # a cache: an index, and the log time of the first write after that index
         self._stepped_in = (0, 0.0)  # the term in which this follower took over shipping, and until when
         self._prune_at = replica.now() + PRUNE_SECONDS
         self._warn_at = 0.0
-        self._warn_stale_at = self._started + WARN_SECONDS  # a new member needs time for its first base backup
+        self._warn_stale_at = self._started + WARN_SECONDS  # no warning at first: the first base backup takes time
 
     @property
     def lag_seconds(self) -> float:
         """The age of the oldest applied write that cannot be restored, or 0 if there is none or shipping is off.
 
-        While the store cannot be listed, no file is known to be there, so the time since the last listing counts.
+        While the destination cannot be listed, its files may be gone. The lag is then at least the time since the last
+        listing.
         """
         replica, coverage = self._replica, self._coverage
         if self._root is None:
@@ -113,7 +115,10 @@ class LogShipper:
         return max(lag, unlisted) if unlisted > max(STALE_SECONDS, 2 * coverage.audit_seconds) else lag
 
     def _unrestorable_since(self, coverage: Coverage) -> int | None:
-        """Return the log time of the oldest unrestorable write, or of the write before it if the log is compacted."""
+        """Return the log time of the oldest write that cannot be restored, or None if there is none.
+
+        If that write has left the Raft log, return the time of the write before it.
+        """
         store = self._replica.store
         if coverage.point is None:
             return started_at(coverage.timeline.name) + read_offset(store)
@@ -170,9 +175,10 @@ class LogShipper:
                 self._supervisor.start(self._check_choice(self._root))
 
     async def name_timeline(self) -> None:
-        """Give the cluster a timeline before a backup, also if it ships no log: the name tells whose backup that is.
+        """Give the cluster a timeline name before a backup, even if it ships no log, to identify the backup's cluster.
 
-        A backup must work without a quorum and must not prevent a rollback, so the cluster may stay without one.
+        The cluster may stay without a name, because a backup must work without a quorum and must not prevent a rollback
+        to an older release.
         """
         replica = self._replica
         if (
@@ -184,7 +190,7 @@ class LogShipper:
                 await asyncio.wait_for(self._begin_timeline(""), NAME_SECONDS)
 
     async def _supervise(self, root: Bucket) -> None:
-        """Begin a new session whenever this member's role or the timeline changes."""
+        """Restart the shipping or standby tasks (the session) whenever this member's role or the timeline changes."""
         current, is_shared = None, bool(self._replica.config.backup_url)
         while True:
             replica = self._replica
@@ -210,7 +216,7 @@ class LogShipper:
                 await asyncio.wait_for(self._attempt(self._writer.ship), STOP_SECONDS)
 
     def _warn_if_stale(self) -> None:
-        """Warn about a stale shipped log even if no attempt has failed, since a folder that hangs causes no failure."""
+        """Warn about a stale shipped log even if no attempt has failed, since a hanging destination raises no error."""
         if self._replica.now() >= self._warn_stale_at and (lag := self.lag_seconds) > STALE_SECONDS:
             self._warn_stale_at = self._replica.now() + WARN_SECONDS
             log.warning(
@@ -221,15 +227,15 @@ class LogShipper:
             )
 
     async def _check_permission(self, root: Bucket) -> None:
-        """Check the permission to delete, which shipping itself would not need, and so not test, for days."""
+        """Test the permission to delete at startup. Shipping itself deletes nothing for days, so would notice late."""
         with suppress(BackupError):  # shipping reports all other errors
             await _if_permitted(in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check")))
 
     async def _check_choice(self, root: Bucket) -> None:
-        """Warn early if an unattended restore could not choose a timeline, as after a restore from a backup file."""
+        """Warn early if an unattended restore could not choose a timeline, e.g. after restoring a backup file."""
         while not self.restorable_time:  # noqa: ASYNC110
             await asyncio.sleep(SHIP_SECONDS)
-        with suppress(BackupError):  # shipping reports the errors of the store
+        with suppress(BackupError):  # shipping reports the destination's errors
             if problem := await in_daemon_thread(lambda: read_catalog(root.location).choice_needed()):
                 log.warning(
                     "--backup-on-bootstrap=restore would fail",
@@ -237,7 +243,7 @@ class LogShipper:
                     what_to_do="move the timelines and backups of other clusters away; see `kvctl backup timelines`",
                 )
 
-    # One session
+    # The tasks of one session: shipping, or standing by
 
     async def _stand_by(self, coverage: Coverage | None, term: int) -> None:
         """Track how far another member has shipped, and take over when no member seems to ship."""
@@ -279,7 +285,7 @@ class LogShipper:
 
     async def _audit(self, writer: TimelineWriter, coverage: Coverage) -> None:
         async def read_back() -> None:
-            with suppress(Forbidden):  # `resume` has reported it
+            with suppress(Forbidden):  # `writer.resume` has already logged the missing permission
                 await writer.read_back()
 
         read_at = self._replica.now() + READ_BACK_SECONDS
@@ -309,7 +315,7 @@ class LogShipper:
             self._prune_at = 0.0
 
     async def _prune(self, writer: TimelineWriter) -> None:
-        """Prune if it is due. A failure is not retried early, since the credentials may not allow deleting."""
+        """Prune if it is due. After a failure, wait the full interval, since the credentials may not allow deleting."""
         if self._replica.now() >= self._prune_at:
             self._prune_at = self._replica.now() + PRUNE_SECONDS
             await _if_permitted(writer.prune())
@@ -326,7 +332,7 @@ class LogShipper:
             seconds = min(2 * seconds, seconds_max)
 
     async def _attempt(self, work: Callable[[], Awaitable[None]]) -> bool:
-        """Return whether the work succeeded. No failure of the backup store may stop the member."""
+        """Run `work` and return whether it succeeded. A failure of the destination must never stop the member."""
         try:
             try:
                 await work()
@@ -347,7 +353,7 @@ class LogShipper:
 
 
 async def _if_permitted(deleting: Awaitable[None]) -> None:
-    """A refusal to delete is a warning and not a failure, because write-only credentials are supported."""
+    """Await a deletion, and only warn if it is forbidden, because write-only credentials are supported."""
     try:
         await deleting
     except Forbidden as error:

@@ -31,7 +31,8 @@ log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-# A new base backup is due after this much log, unless the store is larger: then copying it would cost more than replay.
+# A new base backup is due after this many bytes of shipped log. If the last base backup is larger, its size applies
+# instead, since copying the store would cost more than replaying the log.
 RENEW_BYTES: Final = 256 << 20
 RENEW_PARTS: Final = 10_000
 RENEW_SECONDS: Final = 86_400.0
@@ -44,12 +45,15 @@ class Diverged(Exception):
 
 @final
 class TimelineWriter:
-    """Call `resume` first. The other methods may run side by side. They raise BackupError, KvError and OSError."""
+    """Writes one timeline. Call `resume` first; the other methods may run concurrently.
+
+    All methods may raise BackupError, KvError and OSError.
+    """
 
     def __init__(
         self, replica: Replica, storage: LogStorage, backups: Backups, coverage: Coverage, session: Background
     ) -> None:
-        self.shipped = 0  # the index of the last entry that needs no shipping
+        self.shipped = 0  # the entries up to this index have been shipped or skipped
         self._replica = replica
         self._store = replica.store
         self._storage = storage
@@ -59,8 +63,8 @@ class TimelineWriter:
         self._bucket = coverage.timeline.bucket
         self._session = session
         self._previous = ""  # the fingerprint of entry `shipped`, if it is known
-        # Each encryption key, with the entry after which it is used. Keys change at a base backup, so that any one
-        # moment can be restored with a single key.
+        # The encryption keys, each with the index after which it is used. The key changes only at a base backup, so
+        # that any one moment can be restored with a single key.
         self._keys: list[tuple[int, bytes | None]] = []
         self._wants_base = False  # set when the encryption key has changed, or a file cannot be read
         self._key_count: int | None = None
@@ -99,7 +103,8 @@ class TimelineWriter:
         """Read the last part, and the beginning of the newest usable base backup. Raises Diverged."""
         keys, coverage = await in_daemon_thread(self._backups.keys), self._coverage
         if (part := coverage.last_part) is not None:
-            # A part from before the base backup is not needed for the latest state, and may have an earlier key.
+            # A part that ends before the base backup is not needed for the latest state and may have an earlier
+            # encryption key, so only its header is read.
             is_needed = coverage.base is None or part.last > coverage.base.last
             if found := await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, is_needed)):
                 own = applied_entries(self._storage, self._store, part.last, part.last)
@@ -114,10 +119,11 @@ class TimelineWriter:
                 break
 
     async def _read(self, file: Base | Part, read: Callable[[], T]) -> T | None:
-        """Return the result of `read`, or None if the file cannot be restored; it then counts as missing."""
+        """Return the result of `read`. If the file is unusable, treat it as missing from now on and return None."""
         try:
             return await in_daemon_thread(read)
-        except KeyNeeded as error:  # a new base backup would put the whole store there as plaintext
+        # Do not treat the file as missing: without the key, a new base backup would upload the store unencrypted.
+        except KeyNeeded as error:
             raise missing_key(self._bucket.location) from error
         except BackupError as error:
             if not is_fault_of_file(error):
@@ -138,7 +144,8 @@ class TimelineWriter:
         applied = self._store.applied_index
         while self.shipped < applied:
             if self._lacks_room and self._coverage.restorable < self.shipped:
-                self._skip()  # no base backup leads to these entries, and they would take the room that one needs
+                # Without a base backup these entries cannot be restored, and they would use the space that it needs.
+                self._skip()
                 return
             async with self._shipping:
                 while self._keys[1:] and self._keys[1][0] <= self.shipped:
@@ -181,7 +188,7 @@ class TimelineWriter:
         self._coverage.add(stored)
 
     async def _count_keys(self) -> int | None:
-        """Count the keys, so that operators can tell timelines apart. Only the first count of a large store is slow."""
+        """Return the key count, which helps operators tell timelines apart. Only the first count can be slow."""
 
         async def count() -> None:
             self._key_count = await count_keys(self._store)
@@ -227,7 +234,7 @@ class TimelineWriter:
                 base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
                 await in_daemon_thread(lambda: self._bucket.put(base.name, checkpoint.encoded(key), base.size))
         finally:
-            self._use_key(key)  # the old key may have leaked, so it is given up even without a base backup
+            self._use_key(key)  # switch keys even if the backup failed, since the old key may have leaked
         self._wants_base = False
         self._coverage.add(base)
 
@@ -247,7 +254,8 @@ class TimelineWriter:
     async def drop_past(self) -> None:
         """Write a new base backup, and delete every file from before it."""
         async with self._renewing:
-            if await in_daemon_thread(self._timeline.bases):  # otherwise nothing can be restored, so nothing is lost
+            # Without a base backup nothing can be restored, so no new one is needed before deleting.
+            if await in_daemon_thread(self._timeline.bases):
                 await self._write_base()
             async with self._shipping:
                 index = self._coverage.base.last if self._coverage.base else self.shipped

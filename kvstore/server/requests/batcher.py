@@ -39,15 +39,19 @@ from raft.types import NodeId, Term
 
 log = structlog.get_logger(__name__)
 
-ENTRY_BYTES_MAX: Final = 512 * 1024  # followers append entries, and members apply them, in pieces of this size
-# An entry of this size is saved while the previous one is applied, and the next one keeps growing.
+ENTRY_BYTES_MAX: Final = 512 * 1024  # limits an entry, which is the unit that members append and apply
+# With this many bytes queued, an entry is made at once, and saved while the previous entry is applied. Later requests
+# queue for the entry after it.
 FULL_BYTES: Final = 128 * 1024
-ENTRY_REQUESTS_MAX: Final = 1_000  # apply writes their changes in one step, which takes 3 ms
+ENTRY_REQUESTS_MAX: Final = 1_000  # limits an entry's requests; their changes are written in one step of 3 ms
 WAITING_REQUESTS_MAX: Final = 10_000  # limits the requests of our own clients that have no response yet
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # limits our queued requests, and separately the forwarded ones
 FORWARDED_REQUESTS_MAX: Final = 20_000  # limits the forwarded requests that the node has not taken yet
-ENTRIES_UNAPPLIED_MAX: Final = 1  # beyond this, requests queue up; measured: twice the puts at half the CPU
-IDEMPOTENCY_TAG_BYTES_MAX: Final = 150  # an idempotency key must not make a request too large
+# With this many unapplied entries in the log, new requests wait in the queue. Measured against not waiting, this gives
+# twice the puts at half the CPU.
+ENTRIES_UNAPPLIED_MAX: Final = 1
+# Allowed on top of the size limit, so that a tag never makes a request too large.
+IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
 NOT_HANDED_OUT: Final = -1
 SLOT_SECONDS: Final = 0.25  # the interval at which deadlines are checked
 TOO_DEEP: Final = KvError(
@@ -78,15 +82,16 @@ class _Waiting:
         self.data = data  # encoded Request
         self.done = done
         self.arrival = arrival
-        self.term = NOT_HANDED_OUT  # the term in which the node took it
+        self.term = NOT_HANDED_OUT  # the term in which the Raft node took the request
 
 
 @final
 class Deadlines:
     """Request ids by deadline. An id is never returned early, and less than one slot late.
 
-    This is a wheel of coarse slots that one timer checks: a timer per request would cost more than everything else that
-    the batcher does for the request. The id of a request that completes in time stays until its slot has passed.
+    This is a timer wheel with coarse slots, which a single timer checks. A timer per request would cost more than
+    everything else that the batcher does for the request. The id of a completed request stays until its slot has
+    passed.
     """
 
     def __init__(self) -> None:
@@ -138,7 +143,7 @@ class Batcher(ProposalSource):
         self._linger = linger
         self._sequence = 0
         self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence
-        self._queue: deque[_Waiting] = deque()  # not taken by the node yet; some may have timed out meanwhile
+        self._queue: deque[_Waiting] = deque()  # requests that the node has not taken yet; some may have timed out
         self._queue_bytes = 0
         self._forwarded: deque[bytes] = deque()  # encoded Requests
         self._forwarded_bytes = 0
@@ -190,7 +195,7 @@ class Batcher(ProposalSource):
             )
             tag_bytes = (
                 len(proposal.idempotency_tag) + 2 if proposal.idempotency_tag else 0
-            )  # with the field's number and length
+            )  # the 2 bytes are protobuf's field number and length
             if len(data) - tag_bytes > self._request_bytes_max:
                 proposal.done(REQUEST_TOO_LARGE)
                 continue
@@ -213,8 +218,10 @@ class Batcher(ProposalSource):
         return len(self._queue) + len(self._forwarded)
 
     def _should_wait(self, leading: bool) -> bool:
-        """Whether an entry should wait for more requests: because our last entry has not been applied yet, or because
-        clients that have just received a response are about to send their next request.
+        """Whether the next entry should wait for more requests.
+
+        It waits while the leader's last entry is unapplied, or while clients that have just received a response are
+        about to send their next request.
         """
         if leading and self._unapplied() >= ENTRIES_UNAPPLIED_MAX:
             return True
@@ -235,8 +242,9 @@ class Batcher(ProposalSource):
                 return []
             self.may_begin = None
         taken = self._take(bytes_max, leading)
-        # A batch adds nesting levels to a request, and protobuf parses only 100 levels. An unreadable entry would stop
-        # every member, also after a restart. Forwarded requests have already been parsed inside a batch.
+        # Refuse requests that are nested too deeply. A batch adds nesting levels, and protobuf parses only 100. An
+        # unreadable entry would stop every member, even after a restart. Forwarded requests need no check, since they
+        # have already been parsed inside a batch.
         while taken and self._taken and not is_readable(taken[0]):
             self._fail([one for one in self._taken if not is_readable(encode_batch(0, [one.data]))], TOO_DEEP)
             self._put_back()
@@ -288,7 +296,8 @@ class Batcher(ProposalSource):
             size += len(data)
             requests.append(data)
             self._taken_forwarded.append(data)
-        if level and requests:  # sequence 0 precedes all of our requests, and nobody waits for its result
+        # The level request has sequence 0, which precedes all of our requests. Nobody waits for its result.
+        if level and requests:
             requests.insert(0, encode_tail(self._head, Op.FEATURE_LEVEL, level, 0, "", 0, ""))
         return [encode_batch(self._stamp(), requests)] if requests else []
 
@@ -306,7 +315,7 @@ class Batcher(ProposalSource):
                 continue
             for request in batch.requests:
                 identity = (request.boot, request.sequence)
-                # A follower forwards its own clients' requests only, each once and in their order.
+                # Drop duplicates and foreign requests: a follower forwards only its own requests, once and in order.
                 if request.member != sender or identity <= self._seen.get(sender, (0, 0)):
                     continue
                 self._seen[sender] = identity
@@ -350,7 +359,7 @@ class Batcher(ProposalSource):
         if self.may_begin is not None:
             return  # the results belong to an earlier process that had the same boot number
         arrival: _Arrival | None = None
-        together = 0  # requests of one `add` call are mostly adjacent, and are measured together
+        together = 0  # the number of consecutive results from one `add` call, which are measured at once
         for sequence, result in results:
             waiting = self._waiting.pop(sequence, None)
             if waiting is not None:
@@ -364,7 +373,10 @@ class Batcher(ProposalSource):
             self._linger.answered(len(results), self._queued)
 
     def applied(self, term: Term) -> None:
-        """An entry of `term` has been applied, and all results before it have been reported."""
+        """Fail the requests that were taken in an earlier term, since an entry of `term` has been applied.
+
+        The results of all earlier entries must have been reported.
+        """
         if term <= self._applied_term:
             return
         self._applied_term = term
@@ -372,9 +384,10 @@ class Batcher(ProposalSource):
         self._fail(lost, LEADER_CHANGED)
 
     def jumped(self, seen: tuple[int, int]) -> None:
-        """A snapshot has replaced entries that will never be applied here. `seen`: the newest of our requests in it.
+        """Fail our requests that an installed snapshot covers. `seen` is the newest one's (boot, sequence).
 
-        The results of our requests in it are lost, so their callers get an error that means "unknown".
+        Their entries will never be applied here, so their results are lost. The callers get an error that means
+        "outcome unknown".
         """
         boot, sequence = seen
         if boot == self._boot:

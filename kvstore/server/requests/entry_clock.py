@@ -1,20 +1,21 @@
 """The time that the leader writes into each entry.
 
-Apply never reads a clock but uses the time of the entry, so all members agree on it. This time never goes back. It is
-the time of the previous entry plus what has passed since on a monotonic clock. No single wall clock moves it: it only
-approaches the bounds that a majority of the voters confirms (members/clocks.py), at most one tenth faster or slower
-than real time.
+The applier never reads a clock but uses the time of the entry, so all members agree on the time. The entry time never
+goes back. It is the time of the previous entry plus what has passed since on a monotonic clock. No single wall clock
+moves it. It only approaches the bounds that a majority of the voters confirms (members/clocks.py), by running at most
+one tenth faster or slower than real time.
 
-A new leader may also jump forward, because the cluster may have been down for a night. It keeps that right until a
-majority has agreed on the time once in its term.
+A new leader may also make the time jump forward, because the cluster may have been down for a night. It may do so until
+a majority has agreed on the time once in its term.
 """
 
 from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
 SLEW_DIVISOR: Final = 10
-SLEW_MAX_NS: Final = 100_000_000  # limits one adjustment, since after a step back the time stands still for as long
-SKEW_MAX_NS: Final = 1_000_000_000  # clocks that differ by no more than this agree
+# Limits one adjustment, because entry times stand still for as long as the clock was set back.
+SLEW_MAX_NS: Final = 100_000_000
+SKEW_MAX_NS: Final = 1_000_000_000  # clocks count as agreeing if they differ by no more than this
 
 Nanoseconds = Callable[[], int]
 
@@ -44,13 +45,13 @@ class Bounds(NamedTuple):
 
 @final
 class EntryClock:
-    """Runs on every member, so that a new leader knows how much time has passed since the last entry."""
+    """The clock for entry times. It runs on every member, so a new leader knows the time since the last entry."""
 
     def __init__(self, monotonic: Nanoseconds) -> None:
         self._monotonic = monotonic
         self._steered_at = monotonic()
         self._base = -self._steered_at  # the entry time minus the monotonic time
-        self._last = 0  # the last stamp
+        self._last = 0  # the last result of `stamp`
         self._agreed_term = 0  # the last term of our leadership in which a majority has agreed on the time
 
     def stamp(self, applied_time: int) -> int:

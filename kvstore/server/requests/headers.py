@@ -14,7 +14,7 @@ class Headers:
     def set_term(self, term: int) -> None:
         self._after = b"\x20" + varint(term)
         size = len(self._ids) + len(self._after)
-        # Indexed by the length of the revision's varint.
+        # The header's bytes before the revision, indexed by the length of the revision's varint.
         self._before = [b"\x0a" + varint(size + width) + self._ids for width in range(11)]
 
     def encode(self, revision: int) -> bytes:

@@ -17,7 +17,7 @@ from kvstore.state.receipts import DIGEST_BYTES, OPAQUE, generation_of
 _TIMED: Final = re.compile(r"@[0-9a-f]{12}\.")
 _TIME_LENGTH: Final = 14
 _hasher: Final = blake2b(digest_size=DIGEST_BYTES).copy
-# The requests with transactions, by the method that their services pass to `idempotency_tag_of`.
+# The message types of the requests that hold a transaction, by the `method` argument of `idempotency_tag_of`.
 _MESSAGES: Final[dict[bytes, Any]] = {
     bytes([Op.PUT]): PutRequest,
     bytes([Op.DELETE_RANGE]): DeleteRangeRequest,
@@ -31,10 +31,12 @@ _MESSAGES: Final[dict[bytes, Any]] = {
 
 
 def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
-    """Return the idempotency tag, or b"" if the call has no key. Raises KvError.
+    """Return the idempotency tag, or b"" if the call has no idempotency key. Raises KvError.
 
-    method: tells apart requests of different methods that have the same bytes. None may be a prefix of another.
-    request: as the client sent it, since what a member fills in differs between attempts. It must not hold a password.
+    `method` distinguishes equal request bytes of different methods. No such value may be a prefix of another.
+
+    `request` must be the bytes that the client sent, since what a member fills in differs between attempts. It must not
+    hold a password.
     """
     key = caller.text(IDEMPOTENCY_KEY)
     if not key:
@@ -42,13 +44,17 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise BAD_KEY.fresh()
     digest, generation = _hasher(), _generation(key[:_TIME_LENGTH])
-    # A timed key never leaves the client that made it, so its request always has the same bytes.
+    # A key that begins with a time is used only by the client that made it, so its request always has the same bytes.
+    # Any other key may be repeated by a different client, so its request is normalised.
     digest.update(_canonical(method, request) if generation == OPAQUE and method in _MESSAGES else method + request)
     return digest.digest() + generation + key.encode()
 
 
 def _canonical(method: bytes, raw: bytes) -> bytes:
-    """Return a valid request with its method as our Python client sends it, since another client may repeat it."""
+    """Return the method and a valid request, encoded as our Python client would send them.
+
+    A repeat from another client, which may encode the request differently, then has the same digest.
+    """
     request = _MESSAGES[method].FromString(raw)
     ops = [op for op in all_ops(txn_of(request)) if isinstance(op, KeysOp) and op.HasField("request_increment")]
     for increment in [request] if isinstance(request, IncrementRequest) else [op.request_increment for op in ops]:
@@ -63,5 +69,8 @@ def _canonical(method: bytes, raw: bytes) -> bytes:
 
 @lru_cache(maxsize=256)
 def _generation(start: str) -> bytes:
-    """Return the generation of the keys that begin like this. Under load, many keys have the same millisecond."""
+    """Return the generation (state/receipts.py) of the idempotency keys that begin with `start`.
+
+    The result is cached because, under load, many keys begin with the same millisecond.
+    """
     return generation_of(int(start[1:-1], 16)) if _TIMED.fullmatch(start) else OPAQUE

@@ -15,8 +15,10 @@ from collections.abc import Callable
 from typing import Final, final
 
 WAIT_SECONDS: Final = 0.003  # about as long as an entry takes on a fast disk; uvloop's timers may be 1 ms early
-FEW: Final = 4  # with more clients the wait is doubled, or on a slow machine it would end just too early
-ENOUGH: Final = 100  # a batch never waits for more requests than this, at which its fixed cost is small
+# With more clients than this the wait is doubled, because on a slow machine it would otherwise time out just before
+# their requests arrive.
+FEW: Final = 4
+ENOUGH: Final = 100  # a batch of this many requests never waits, since its fixed cost per request is small
 SKIPPED_WAITS_MAX: Final = 64  # the most batches that are sent without waiting before another wait is tried
 Later = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
@@ -39,7 +41,7 @@ class BatchLinger:
         if self._skips:
             self._skips -= 1
             return
-        self._wanted = min(waiting + count - count // 4, ENOUGH)  # some clients may not send another request
+        self._wanted = min(waiting + count - count // 4, ENOUGH)  # wait for only 3/4, as some clients send no more
         self._timer = self._later(WAIT_SECONDS * (2 if count > FEW else 1), self._give_up)
 
     def should_wait(self, waiting: int) -> bool:
@@ -52,7 +54,7 @@ class BatchLinger:
         return False
 
     def is_filled(self, waiting: int) -> bool:
-        """Whether the requests that the batch waited for are here now."""
+        """Whether as many requests have arrived as the batch is waiting for."""
         return 0 < self._wanted <= waiting
 
     def _give_up(self) -> None:

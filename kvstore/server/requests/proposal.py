@@ -10,7 +10,7 @@ from kvstore.state.command import Op
 
 @final
 class Proposal:
-    """`done` is called exactly once, on the event loop, with a result or a KvError."""
+    """One request for the log. `done` is called exactly once, on the event loop, with a result or a KvError."""
 
     __slots__ = ("auth_revision", "done", "idempotency_tag", "op", "raw", "request_id", "timeout", "user")
 

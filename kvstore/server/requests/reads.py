@@ -56,7 +56,7 @@ class ReadBarrier:
         self.slow = 0  # rounds that took longer than SLOW_SECONDS
 
     def add(self, done: Done, now: float, reads: int = 1) -> None:
-        """Call `done(None)` once these reads may be served, or `done(error)`: exactly once."""
+        """Call `done` exactly once: with None when these reads may be served, or with an error."""
         if self._stopped:
             done(STOPPED)
         elif len(self._asked) + len(self._waiting) >= WAITING_MAX:

@@ -1,4 +1,7 @@
-"""Computes the next run of a schedule. Only the proposer evaluates cron, since time zone data may differ."""
+"""Computes the next run of a schedule.
+
+Only the proposing member evaluates cron expressions, since the members' time zone data may differ.
+"""
 
 from datetime import UTC, datetime
 from typing import Final
@@ -12,7 +15,7 @@ from kvstore.pb.tasks_pb2 import TaskSchedule
 EVERY_MS_MIN: Final = 1000
 CRON_BYTES_MAX: Final = 1024
 TIME_ZONE_BYTES_MAX: Final = 255
-NEXT_MS_MAX: Final = 7_000_000_000_000  # in the year 2191; timers hold nanoseconds in 63 bits
+NEXT_MS_MAX: Final = 7_000_000_000_000  # the latest run time, in the year 2191; timers hold nanoseconds in 63 bits
 
 
 def too_long(schedule: TaskSchedule) -> str:
@@ -27,9 +30,10 @@ def too_long(schedule: TaskSchedule) -> str:
 
 
 def first_time(wanted: TaskSchedule, stored: TaskSchedule | None, now_ms: int, offset_ms: int) -> int:
-    """Return the next time of a schedule that is being set. Raises KvError if the schedule is invalid.
+    """Return the next run time of a schedule that is being set. Raises KvError if the schedule is invalid.
 
-    Programs set their schedules at each start, which must neither cancel a run that is due nor postpone the next one.
+    Programs set their schedules at each start. Setting an unchanged schedule must therefore neither cancel a run that
+    is due nor postpone the next run.
     """
     following = next_time(wanted, now_ms, offset_ms)
     _zone(wanted.time_zone)  # an interval does not use the time zone, but an invalid one is still reported
@@ -43,10 +47,11 @@ def _calendar(schedule: TaskSchedule) -> tuple[str, str, int]:
 
 
 def next_time(schedule: TaskSchedule, after_ms: int, offset_ms: int = 0) -> int:
-    """Return the schedule's first time after `after_ms`. Raises KvError if the schedule is invalid.
+    """Return the schedule's first run time after `after_ms`. Raises KvError if the schedule is invalid.
 
-    Both are log times, which are `offset_ms` ahead of the calendar (mvcc/history/time_corrections.py).
-    What was missed is not made up for: after a pause of days comes one task, and then the next as the calendar says.
+    The argument and the result are log times, which are `offset_ms` ahead of the calendar
+    (mvcc/history/time_corrections.py). Missed runs are not made up for: after a pause of days, one task is created, and
+    then the schedule continues normally.
     """
     if reason := too_long(schedule):
         raise _bad(reason)
@@ -74,7 +79,8 @@ def _next_cron(schedule: TaskSchedule, after_ms: int) -> int:
     zone = _zone(schedule.time_zone)
     try:
         moments = CronSim(schedule.cron, datetime.fromtimestamp(after_ms // 1000, UTC).astimezone(zone))
-        # In the hour that repeats in autumn, a fixed time of day means its first occurrence, which may be over.
+        # Skip moments that are already past. When daylight saving time ends and an hour repeats, cronsim returns the
+        # first occurrence of a time of day.
         return next(found for moment in moments if (found := int(moment.timestamp()) * 1000) > after_ms)
     except CronSimError as error:
         raise _bad(f"cron {schedule.cron!r}: invalid {str(error).removeprefix('Bad ')}") from None
@@ -87,7 +93,7 @@ def _next_cron(schedule: TaskSchedule, after_ms: int) -> int:
 def _zone(name: str) -> ZoneInfo:
     try:
         return ZoneInfo(name or "UTC")
-    except Exception:  # the name is used as a path and as a module, so there is no short list of errors
+    except Exception:  # ZoneInfo uses the name as a path and as a module, so many errors are possible
         raise _bad(f"unknown time zone {name!r}; use a name such as Europe/Berlin") from None
 
 

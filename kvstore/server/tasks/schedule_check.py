@@ -1,8 +1,8 @@
 """The leader's check that the timer of each schedule matches its cron expression or interval.
 
 A timer is wrong after the cluster's time was corrected. A member of an earlier release may also have computed it from a
-wrong wall clock, or have left the schedule without a timer. The check runs once in each leadership and after each
-correction. It keeps no state, so a leader may be interrupted anywhere.
+wrong wall clock, or have left the schedule without a timer. The check runs once in each leader's term and after each
+correction. It keeps no state, so it may be interrupted at any point.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ from kvstore.state.tasks.schedules import list_schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 CHECK_SECONDS: Final = 1.0
-INTERVAL_SLACK_MS: Final = 60_000  # members' estimates of the time differ a little
+INTERVAL_SLACK_MS: Final = 60_000  # the tolerance for an interval's timer, since members' times differ a little
 
 log = structlog.get_logger(__name__)
 
 
 async def run(replica: Replica) -> None:
-    checked = (0, 0)  # the term and the offset of the last complete check
+    checked = (0, 0)  # the term and the time correction at the last complete check
     while True:
         await asyncio.sleep(CHECK_SECONDS)
         if not replica.leads or replica.store.feature_level < schema.LEVEL_GUARDED:
@@ -42,13 +42,13 @@ async def run(replica: Replica) -> None:
             except KvError as error:
                 log.info("could not check the schedules", reason=error.message)
                 continue
-            except Exception:  # every leader would meet the same state, so stopping the member would stop the cluster
+            except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
                 log.exception("could not check the schedules")
             checked = wanted
 
 
 async def check_schedules(replica: Replica) -> None:
-    """Raises KvError."""
+    """Correct the timer of each schedule whose next run time is wrong. Raises KvError."""
     after, pause_at = "", replica.now() + CALENDAR_SECONDS
     while replica.leads and (page := list_schedules(replica.store, after, 1)):
         schedule, after = page[0], page[0].name

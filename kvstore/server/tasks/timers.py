@@ -1,4 +1,4 @@
-"""The leader's task timers. It proposes those that are due, and apply checks them again against the entry's time."""
+"""The leader proposes the task timers that are due. The applier checks them again against the entry's time."""
 
 import asyncio
 import math
@@ -29,8 +29,9 @@ REFUSED_SECONDS: Final = 1.0
 TIMERS_MAX: Final = 500  # limits the timers in one proposal
 CALENDAR_SECONDS: Final = 0.02  # the time that one poll may spend on schedules; the next poll does the rest
 POSTPONED_MS: Final = 3_600_000
-PAUSE_SECONDS: Final = 2.0  # a longer gap between the leader's polls may be an outage that kept workers from reporting
-REPORT_SECONDS: Final = 5.0  # after such a gap, the time that workers get to report before their attempts time out
+# A longer gap between two of the leader's polls counts as an outage, which may have kept workers from reporting.
+PAUSE_SECONDS: Final = 2.0
+REPORT_SECONDS: Final = 5.0  # after an outage, how long workers get to report before their attempts time out
 
 log = structlog.get_logger(__name__)
 
@@ -42,7 +43,7 @@ class TaskClock:
         self._knows_time = knows_time
         self._tasks = tasks
         self._proposing = False
-        self._polled_at = -math.inf  # this and the next field are event loop times
+        self._polled_at = -math.inf  # when the last poll ran; this and `_timeouts_from` are event loop times
         self._timeouts_from = 0.0
         self._has_more = False  # whether timers are due that did not fit into the last proposal
 
@@ -58,7 +59,7 @@ class TaskClock:
             return
         try:
             due = self._due(self._replica.log_time())
-        except Exception:  # every leader would meet the same state, so stopping the member would stop the cluster
+        except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
             log.exception("could not find the timers that are due")
             self._proposing = True
             asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._resume)
@@ -84,7 +85,10 @@ class TaskClock:
         return due
 
     def _timed_out(self, now: int) -> list[int]:
-        """Return the tokens of attempts past their run timeout, unless an outage may have held up their completions."""
+        """Return the fencing tokens of the attempts that have exceeded their run timeout.
+
+        Returns none for REPORT_SECONDS after an outage, which may have delayed the workers' completions.
+        """
         ledger, moment = self._tasks.ledger, asyncio.get_running_loop().time()
         if moment - self._polled_at > PAUSE_SECONDS and ledger.overdue(now + int(REPORT_SECONDS * 1000) * MILLISECOND):
             self._timeouts_from = moment + REPORT_SECONDS
@@ -92,15 +96,16 @@ class TaskClock:
         return ledger.overdue(now)[:TIMERS_MAX] if moment >= self._timeouts_from else []
 
     def _next_time(self, name: str, now_ms: int) -> int:
-        """Return the time after the run that is due, or 0 if there is none."""
+        """Return the schedule's next run time after the run that is due, or 0 if there is none."""
         schedule = read_schedule(TaskRows(self._replica.store), name)
         if schedule is None:
-            return 0  # apply will find that it is gone
+            return 0  # the applier will also find that the schedule is gone
         try:
             return next_time(schedule, now_ms, read_offset(self._replica.store) // MILLISECOND)
         except KvError as error:
             log.error("could not compute the next run time of a schedule", schedule=name, reason=error.message)
-            # The next leader may know a time zone that this one lacks, but no member parses what is too long.
+            # Postpone the schedule, since the next leader may know a time zone that this one lacks. Give up on a
+            # schedule whose text is too long, since no member parses it.
             return 0 if too_long(schedule) else now_ms + POSTPONED_MS
 
     def _timers(self, now: int) -> list[tuple[bytes, bytes]]:
@@ -112,12 +117,12 @@ class TaskClock:
         return [(row[1:], value) for row, value in found]
 
     def _proposed(self, result: Result) -> None:
-        """Resume polling, which finds unprocessed timers again. After a refusal, such as by an alarm, wait first."""
+        """Resume polling, which finds any unprocessed timers again. If the proposal failed, wait first."""
         if isinstance(result, KvError):
             asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._resume)
         else:
             self._resume()
-            if self._has_more:  # otherwise timers would pile up if more become due than one proposal per poll holds
+            if self._has_more:  # Poll again at once. With only one proposal per POLL_SECONDS, due timers could pile up.
                 asyncio.get_running_loop().call_soon(self._poll)
 
     def _resume(self) -> None:

@@ -23,7 +23,7 @@ from kvstore.state.topics.gaps import message_revision, row_after
 from kvstore.state.topics.selection import is_reclaimed, is_wanted, pattern_of
 
 _ROWS: Final = 128  # rows that are read at once
-_CHUNK: Final = 4096  # events that are matched against all subscriptions together
+_CHUNK: Final = 4096  # how many events are read and then matched against all subscriptions at once
 
 
 async def queued(store: MvccStore, name: str, budget: Budget) -> AsyncGenerator[Delivery, None]:
@@ -87,10 +87,11 @@ class _Event(NamedTuple):
 
 
 async def search_all(store: MvccStore, searches: Sequence[Search], end_revision: int) -> None:
-    """Run the searches up to a revision, in one pass over the log, so that many idle subscriptions cost little.
+    """Run the searches up to a revision, in one pass over the events, so that many idle subscriptions cost little.
 
-    The pass also reads behind the horizon. Pruning leaves the newest put of every key there, which shows whether a
-    subscription has missed something. Only a key that was deleted before the horizon leaves no trace.
+    The pass also reads events from before the start of the history (the horizon). Pruning leaves the newest put of
+    every key there, which shows whether a subscription has missed something. Only a key that was deleted before the
+    horizon leaves no trace.
     """
     budget, end = store.background_budget(), schema.event_from(end_revision)
     later = sorted(searches, key=lambda one: one.start, reverse=True)
@@ -98,7 +99,7 @@ async def search_all(store: MvccStore, searches: Sequence[Search], end_revision:
     begin = b""
     while active or later:
         begin = begin if active else later[-1].start
-        # Most searches that find something find it at once, so the first chunk is small.
+        # A search that finds a change usually finds it in the first event, so begin with a chunk of one.
         events, begin = await _chunk(store, begin, end, _CHUNK if active else 1, budget)
         if not events:
             return
@@ -127,7 +128,7 @@ def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> byt
     first = bisect_left(events, (search.low,))
     end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
     if first == end:
-        return b""  # the case of every idle subscription, whose pattern is thus never compiled
+        return b""  # every idle subscription returns here, so its pattern is never compiled
     found, pattern = b"", pattern_of(search.source)
     begin = store.horizon.highest(search.low, search.high)
     for key, row, kind, reclaimed in events[first:end]:
@@ -135,13 +136,17 @@ def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> byt
             continue
         is_earlier = search.start <= row and (not found or row < found)
         if is_earlier and search.source.kind in (Change.ANY, kind) and is_wanted(pattern, key):
-            is_skipped = begin <= schema.split_event(row)[0] < store.pruned.at(key)  # as in `events_of`
+            # Skip the same pruned events as `events_of`.
+            is_skipped = begin <= schema.split_event(row)[0] < store.pruned.at(key)
             found = found if is_skipped else row
     return found
 
 
 def may_hide_unread(store: MvccStore, search: Search) -> bool:
-    """Whether the change that was found, which lies at the horizon, may have replaced an unread one that is pruned."""
+    """Whether the key of the change that was found may have had an earlier, unread change that is pruned.
+
+    The change that was found must lie at the start of the history.
+    """
     event = store.get(search.found)
     if event is None or is_delete(event):
         return event is None

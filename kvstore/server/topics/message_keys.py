@@ -1,10 +1,10 @@
 """Deletes the topic keys with the oldest messages, for the quota (reclaim.py) or a topic's limits (topic_limits.py).
 
 The newest message of a key is its value, which no compaction releases. So a topic whose keys do not repeat would grow
-without end. Deleting a key leaves its messages in the history, where subscriptions read them. The deletions are marked
-by their author, so that subscriptions to topics can skip them (common/topics.py).
+without end. Deleting a key leaves its messages in the history, where subscriptions read them. These deletions have a
+special author, by which subscriptions to topics recognise and skip them (common/topics.py).
 
-Keys are not stored in order of age. A first pass therefore adds up their sizes by age, and a second one deletes.
+Keys are not stored in order of age. A first pass therefore adds up their sizes by age, and a second pass deletes.
 """
 
 from collections import Counter
@@ -24,8 +24,8 @@ from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
 KEYS_MAX: Final = 500  # limits the keys in one proposal
-BYTES_MAX: Final = 1 << 20  # a proposal ends with the key that brings it to this size, since its compares read values
-AGE_BITS: Final = 8  # ages are rounded to this precision, so that there are only a few thousand of them
+BYTES_MAX: Final = 1 << 20  # limits the size of the keys and values in one proposal, whose compares read them
+AGE_BITS: Final = 8  # ages are rounded to this many significant bits, so only a few thousand ages exist
 _ROWS: Final = 256  # rows that are read at once
 
 
@@ -48,12 +48,12 @@ class TopicKeys:
         prefix: bytes = TOPIC_KEYS,
         revision: int | None = None,
     ) -> None:
-        """between: is called after each step, so that other work need not wait for a long pass."""
+        """between: called after each step of a pass, so that other work need not wait for the whole pass."""
         self._replica = replica
         self._between = between
         self._revision = replica.store.current_revision if revision is None else revision
         self._prefix = prefix
-        self._sizes: Counter[int] = Counter()  # by age
+        self._sizes: Counter[int] = Counter()  # the keys' total size, by age
 
     async def measure(self) -> int:
         """Return the size of the keys, as the quota counts it."""
@@ -111,7 +111,7 @@ class TopicKeys:
                 await self._between()
 
     async def _logged_keys(self, since: int) -> AsyncGenerator[_Key, None]:
-        """Yield the keys through their events from `since` on. Pruning keeps the newest event of each key."""
+        """Yield the keys that the events from revision `since` on name. Pruning keeps the newest event of each key."""
         store = self._replica.store
         budget, first, end = store.background_budget(), schema.event_from(since), schema.event_from(self._revision + 1)
         while first < end and (rows := store.scan(first, end).rows(_ROWS)):
@@ -124,7 +124,7 @@ class TopicKeys:
             await budget.pause_if_spent()
 
     async def _delete(self, keys: list[_Key]) -> None:
-        """Delete each key in a nested transaction, so that a key with a new message stays and the rest still go."""
+        """Delete each key in its own nested transaction, so that a key with a new message is skipped alone."""
         request = TxnRequest()
         for one in keys:
             nested = request.success.add().request_txn

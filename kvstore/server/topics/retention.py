@@ -2,9 +2,10 @@
 
     the policy's horizon --> what is unread? --> lower the horizon, down to a floor --> record the checks --> prune
 
-The checks (state/topics/gaps.py) are in the log before the pruning is. So an offset behind the horizon is normally
-explained by a check. If it is not, because an older version pruned or a subscription was moved back, the subscription
-is checked when it is read next, by the traces that pruning leaves (backlog.py).
+The *horizon* is the revision at which the history begins. A *check* (state/topics/gaps.py) records whether a
+subscription loses anything by a pruning, and enters the log before that pruning does. So a subscription whose offset is
+behind the horizon normally has a check. It has none if an older version pruned, or if the subscription was moved back.
+It is then checked when it is next read, from the traces that pruning leaves (backlog.py).
 """
 
 import asyncio
@@ -45,7 +46,8 @@ from kvstore.state.topics.selection import may_read
 
 log = structlog.get_logger(__name__)
 
-# Revisions beyond the horizon that a search covers, so that an idle subscription is not written at every pruning.
+# A search reads this many revisions beyond the point of pruning, so that an idle subscription does not need a new check
+# in the log at every pruning.
 LOOKAHEAD: Final = 100_000
 ITEMS_MAX: Final = 1000  # limits the checks and pruned messages in one request
 
@@ -59,18 +61,22 @@ class _Progress:
 
     source: Subscription  # a copy of the ledger's subscription
     search: Search
-    resume: int  # where reading would have continued
-    retained: int = 0  # the first revision that retention keeps, even if a topic's limit drops it
+    resume: int  # the revision at which reading would continue
+    retained: int = 0  # the first revision that the retention policy keeps, ignoring topics' limits
     unread: int = 0  # the first revision after the offset that may have a wanted change
     pending: int = 0  # the lowest revision that is unread, in the queue or deferred
-    needed: int = 0  # the lowest revision to keep, which may also be that of a dead letter
+    needed: int = 0  # the lowest revision to keep: that of a pending message or a dead letter
 
     @property
     def bounds(self) -> tuple[bytes, bytes | None]:
         return self.search.low, self.search.high
 
     def droppable(self, messages: list[tuple[int, Delivery]]) -> list[tuple[int, Delivery]]:
-        """A topic's limit spares the messages that consumers hold, or a group that lags could never finish one."""
+        """Return the messages that may be dropped.
+
+        A topic's limit does not drop messages that are assigned to consumers. If it did, a lagging group could never
+        finish a message.
+        """
         return [(revision, one) for revision, one in messages if not one.holder or revision < self.retained]
 
 
@@ -79,7 +85,7 @@ class SubscriptionRetention:
     def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
         self._features = features
-        self._behind: set[str] = set()  # the queues that wait for `catch_up`
+        self._behind: set[str] = set()  # the queues of the subscriptions that wait for `catch_up`
         self._catching_up = asyncio.Lock()
         self.oldest = ""  # the subscription that held back the most history at the last pruning
 
@@ -88,19 +94,20 @@ class SubscriptionRetention:
         return self._replica.tasks.ledger
 
     async def prepare(self, due: Horizon, floor: Horizon) -> Horizon:
-        """Return how much of `due` may be pruned, which is at least `floor`, and record the checks for that.
+        """Return how far the history may be pruned, between `floor` and `due`, and record the subscriptions' checks.
 
-        Raises KvError. Then nothing may be pruned.
+        If KvError is raised, nothing may be pruned.
         """
         store = self._replica.store
         strangers = await unregistered(store, self._ledger)
         ids = {queue: source.id for queue, source in self._ledger.sources.items()}
         found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD)
         holds = [(one.needed, *one.bounds, one.source.name) for one in found]
-        # The keys of an unregistered subscription are unknown. Once it is behind the horizon, nothing can help it.
+        # The keys of an unregistered subscription are unknown, so it holds back all keys. If its offset is pruned
+        # already, it holds back nothing, since that would not help.
         offsets = [(next_revision(one.place), one.name) for one in strangers]
         holds += [(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
-        # A subscription that was created or moved during the search has not been examined.
+        # A subscription that was created or moved during the search was not examined, so keep all after its offset.
         for queue, source in self._ledger.sources.items():
             if ids.get(queue) != source.id:
                 revision = resume_revision(source, offset_of(store, source))
@@ -114,15 +121,19 @@ class SubscriptionRetention:
         return allowed
 
     async def prepare_topics(self, starts: Horizon) -> None:
-        """Record the checks that let topics begin later. No subscription holds that back. Raises KvError."""
+        """Record the subscriptions' checks before topics' starts move to `starts`. Raises KvError.
+
+        Subscriptions cannot hold back such a move.
+        """
         sources, horizon = self._ledger.sources, starts.raised(self._replica.store.horizon)
         queues = [queue for queue, one in sources.items() if starts.highest(*range_bounds(one.key, one.range_end))]
         await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
 
     async def prunable_topics(self) -> dict[bytes, int]:
-        """Return how far the dropped messages of each topic may be pruned, if that is further than they are.
+        """Return, by topic, the revision up to which its dropped messages may be pruned, if any are left to prune.
 
-        A subscription to several topics has one offset, so it cannot have a gap in just one. Pruning waits for it.
+        A subscription to several topics has a single offset, so it cannot have a gap in just one of them. Pruning
+        therefore waits for such a subscription.
         """
         store, budget = self._replica.store, self._replica.store.background_budget()
 
@@ -131,7 +142,8 @@ class SubscriptionRetention:
 
         starts = advanced(store.horizon.topics, store.compact_revision)
         offsets = [next_revision(one.place) for one in await unregistered(store, self._ledger)] if starts else []
-        seen: set[tuple[str, int]] = set()  # subscriptions may be created or moved meanwhile
+        # Those already examined; subscriptions may be created or moved during the loop.
+        seen: set[tuple[str, int]] = set()
         while starts and (sources := [one for one in self._ledger.sources.values() if (one.name, one.id) not in seen]):
             for source in sources:
                 seen.add((source.name, source.id))
@@ -149,7 +161,7 @@ class SubscriptionRetention:
         return any(0 < revision < first for revision in resumed)
 
     async def catch_up(self, queue: str) -> None:
-        """Check a subscription that is behind the horizon. Concurrent calls share one search. Raises KvError."""
+        """Check a subscription whose offset is pruned. Concurrent calls share one search. Raises KvError."""
         self._behind.add(queue)
         async with self._catching_up:
             if queue in self._behind:
@@ -165,13 +177,20 @@ class SubscriptionRetention:
             raise CHANGED.fresh()
 
     async def _can_record(self, found: Sequence[_Progress], horizon: Horizon) -> bool:
-        """Whether the feature level allows checks. It is raised only for a gap, since that rules out a downgrade."""
+        """Whether the feature level allows checks in the log.
+
+        The level is raised only if there is a gap to record, because raising it rules out a downgrade.
+        """
         if any(one.pending < horizon.highest(*one.bounds) for one in found):
             await self._features.prefer_level()
         return self._replica.store.feature_level >= schema.LEVEL_DELIVERY
 
     async def _move_groups(self, found: Sequence[_Progress], horizon: Horizon) -> None:
-        """Below LEVEL_DELIVERY, a dispatch moves a group to the horizon, and a gap shows only in its list entry."""
+        """Move consumer groups to the start of the history, for feature levels below LEVEL_DELIVERY.
+
+        These levels have no checks, so a dispatch command moves the group. A gap then shows only where groups are
+        listed.
+        """
         for one in found:
             source, first = one.source, horizon.highest(*one.bounds)
             if one.resume < first:
@@ -199,7 +218,7 @@ class SubscriptionRetention:
             else:
                 one.unread = one.resume
             if one.resume < first and (one.unread < first or self._is_hidden(one)):
-                one.unread = one.resume  # earlier changes than the one that was found may be gone
+                one.unread = one.resume  # changes before the one that was found may have been pruned
             one.retained = Horizon(due.keys, due.revisions).highest(*one.bounds)
             await self._examine_queue(one, first, budget)
             await budget.pause_if_spent()
@@ -218,7 +237,11 @@ class SubscriptionRetention:
         return bool(is_at_horizon) and may_hide_unread(store, one.search)
 
     async def _examine_queue(self, one: _Progress, first: int, budget: Budget) -> None:
-        """Set `pending` and `needed`. Read the offset first: messages move from log to queue to dead letters."""
+        """Set `one.pending` and `one.needed`.
+
+        Messages move from the log to the queue and then to the dead letters. The three are read in that order, so that
+        no message is missed.
+        """
         store, name = self._replica.store, one.source.name
         one.needed = one.pending = min([one.unread, *_deferred_revisions(one.source)])
         queue = self._ledger.queues.get(SUBSCRIPTION_QUEUE + name)
@@ -269,10 +292,11 @@ class SubscriptionRetention:
 
 
 def _steps(pruned: list[Delivery]) -> list[list[str]]:
-    """Split the ids of pruned messages into one or more requests, each of which ends about ITEMS_MAX messages at most.
+    """Split the ids of pruned messages into requests, each of which removes at most about ITEMS_MAX messages.
 
-    The newest message of a key goes first, since removing the oldest would deliver the next one, which is pruned too.
-    Those that wait behind another are only marked as cancelled, and end with the oldest, so their work counts there.
+    The newest message of a key comes first, since removing the oldest would deliver the next one, which is pruned too.
+    A message that waits behind an older one is only marked as cancelled. It is removed together with the oldest message
+    of its key, so its cost is added to that message's.
     """
     behind = Counter([one.order for one in pruned if one.is_behind])
     steps: list[list[str]] = [[]]

@@ -19,7 +19,7 @@ _ROWS: Final = 128  # rows that are read at once
 
 class _Point(NamedTuple):
     row: bytes  # the row of a message's event
-    messages: int  # this and `size` are the totals before that message
+    messages: int  # `messages` and `size` are the topic's totals before that message
     size: int
 
 
@@ -39,7 +39,7 @@ class Series:
             self._thin_out()
 
     def _thin_out(self) -> None:
-        """Keep the memory logarithmic in the number of messages."""
+        """Drop some older points, so that memory grows only logarithmically with the number of messages."""
         kept = self._points[:1]
         for point, following in pairwise(self._points[1:]):
             if (following.messages - kept[-1].messages) * PRECISION > self._messages - following.messages:
@@ -54,11 +54,14 @@ class Series:
 
     @property
     def size(self) -> int:
-        """The bytes of the messages' keys and values, rounded down."""
+        """The bytes of the messages' keys and values. It may be slightly too low, since old points are thinned out."""
         return self._size - self._points[0].size if self._points else 0
 
     def first_to_keep(self, messages: int, size: int) -> int:
-        """Return the latest revision from which the messages reach either limit, or 0. A limit of 0 means no limit."""
+        """Return the latest revision from which the topic has at least `messages` messages or `size` bytes.
+
+        Returns 0 if the topic reaches neither limit. A limit of 0 means no limit.
+        """
         points = self._points
         by_count = bisect_right(points, self._messages - messages, key=lambda one: one.messages) if messages else 0
         by_size = bisect_right(points, self._size - size, key=lambda one: one.size) if size else 0
@@ -72,7 +75,7 @@ class Tally:
 
     def __init__(self, prefixes: frozenset[bytes] = frozenset(), start: bytes = schema.EVENT) -> None:
         self.prefixes = prefixes
-        self.series: dict[tuple[bytes, bytes], Series] = defaultdict(Series)  # by prefix, and the topic's own prefix
+        self.series: dict[tuple[bytes, bytes], Series] = defaultdict(Series)  # by `prefixes` entry and topic prefix
         self._lengths = {len(prefix) for prefix in prefixes}
         self._next = start
 
@@ -83,7 +86,10 @@ class Tally:
         await self._read(store, schema.event_from(store.current_revision + 1))
 
     async def set_topics(self, store: MvccStore, prefixes: frozenset[bytes]) -> None:
-        """Change the prefixes, which must be those of topics. Only a new one with many messages needs the whole log."""
+        """Change the prefixes, which must be those of topics.
+
+        All events are read again only if a newly added topic has many messages.
+        """
         for prefix in self.prefixes - prefixes:
             self.series.pop((prefix, prefix), None)
         added, large, budget = prefixes - self.prefixes, set(), store.background_budget()
@@ -114,5 +120,6 @@ class Tally:
             for prefix in self.covering(key):
                 if is_delete(event):
                     self.series[prefix, topic].last_deletion = schema.split_event(row)[0]
-                elif not store.horizon.at(key) <= schema.split_event(row)[0] < store.pruned.at(key):  # by a limit
+                # Skip messages that were pruned early because a topic's limit dropped them.
+                elif not store.horizon.at(key) <= schema.split_event(row)[0] < store.pruned.at(key):
                     self.series[prefix, topic].add(row, stored_bytes(event_kv(event)))
