@@ -16,7 +16,7 @@ COMPILED_TESTS := tests/test_builds.py tests/raft/test_codec.py $(addprefix test
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)
 NEWEST_TESTS := tests/kvstore/rpc/test_trust.py tests/kvstore/contrib/test_django.py $(addprefix tests/e2e/test_tls.py::test_, \
-	three_members_let_in_who_shows_a_certificate[native] the_ca_is_replaced_without_a_restart[relayed])
+	tls_cluster_serves_clients_with_a_valid_certificate[native] the_ca_is_replaced_without_a_restart[relayed])
 ENGINE ?= docker
 IMAGE ?= kvstore
 COMPILE_KVSTORE ?= 1

@@ -17,7 +17,7 @@ from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.rpc.server import rate_limits
 from kvstore.server import passwords, user_quotas
 from kvstore.server.data import backups
-from kvstore.server.maintenance import alarms, history_retention, quota
+from kvstore.server.maintenance import alarms, history_retention, space_quota
 from kvstore.server.members import membership
 from kvstore.server.requests import batcher
 from kvstore.server.tasks import cron
@@ -57,7 +57,7 @@ ENTRY: Final = (entry_cost.ENTRY_KEYS, size(entry_cost.ENTRY_BYTES))
 
 NUMBERS: Final[dict[str, list[float | str]]] = {
     # Cluster
-    "`--quota-backend-bytes` ({})": [size(quota.DEFAULT_BYTES)],
+    "`--quota-backend-bytes` ({})": [size(space_quota.DEFAULT_BYTES)],
     "`--voters-max` ({})": [DEFAULTS.voters_max],
     "| learners | {}; `--max-learners` ({})": [membership.JOINED_LEARNERS_MAX, DEFAULTS.max_learners],
     "`--snapshot-bytes-per-second` ({} per second)": [size(SPEED_MAX)],

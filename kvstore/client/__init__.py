@@ -7,7 +7,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from kvstore.client.former_names import FormerNames
+from kvstore.client.former_names import CURRENT_NAMES, FormerNames
 
 if TYPE_CHECKING:
     from kvstore.client import errors, txn
@@ -134,7 +134,7 @@ _MODULES = "errors types history history.erasure quotas lease watch recipes cons
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("errors", "txn"):
+    if name in ("errors", "txn") or f"kvstore.client.{name}" in CURRENT_NAMES:
         return importlib.import_module(f"kvstore.client.{name}")
     if name not in __all__:
         raise AttributeError(f"module 'kvstore.client' has no attribute {name!r}")

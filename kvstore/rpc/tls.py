@@ -270,7 +270,7 @@ class LiveTls:
             if self.load_if_changed():
                 self._logged_error = ""
                 log.info("reloaded certificates", certificate=str(self.tls.cert_file))
-        except (OSError, ValueError) as error:
+        except Exception as error:  # whatever a parser raises, reloading must go on
             if str(error) != self._logged_error:
                 self._logged_error = str(error)
                 log.warning("new certificates cannot be read; keeping the previous ones", reason=self._logged_error)

@@ -52,10 +52,10 @@ from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.erasure import Eraser
 from kvstore.server.maintenance.expiry import KeyExpiry
 from kvstore.server.maintenance.history_retention import HistoryPruner
-from kvstore.server.maintenance.quota import Quota
 from kvstore.server.maintenance.quota_backlog import BacklogMeter
 from kvstore.server.maintenance.quota_usage import count_usage
 from kvstore.server.maintenance.reclaim import Reclaimer
+from kvstore.server.maintenance.space_quota import Quota
 from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop

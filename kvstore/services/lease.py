@@ -39,7 +39,7 @@ from kvstore.services.permissions import check, check_leases
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.services.writes import REQUEST_ID, Writes
 from kvstore.state.command import Op
-from kvstore.state.quota import LEASE_BYTES
+from kvstore.state.space_cost import LEASE_BYTES
 from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # the most leases, which take about 190 MB of memory; further grants are refused

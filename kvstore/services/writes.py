@@ -35,7 +35,7 @@ from kvstore.state.applier import Result
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.draining import only_progress
-from kvstore.state.quota import txn_cost
+from kvstore.state.space_cost import txn_cost
 from kvstore.state.txn import is_read_only, measure_txn
 
 MEASURED_MAX: Final = 16  # concurrent measurements; each holds a view, and takes a slice in every turn of the loop

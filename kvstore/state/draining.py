@@ -14,7 +14,7 @@ from kvstore.mvcc.quotas import QuotaTable
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.state.quota import op_cost
+from kvstore.state.space_cost import op_cost
 from kvstore.state.topics.selection import may_read
 
 OFFSET_BYTES_MAX: Final = 32

@@ -161,10 +161,13 @@ class Change:
         for delete in self._ranges:
             _check_outside(delete, write)
         earlier, expires = self._writes.get(write.key), []
-        if earlier is None:
+        # A program may have removed the earlier write from `operations`.
+        position = (
+            None if earlier is None else next((at for at, one in enumerate(self.operations) if one is earlier), None)
+        )
+        if earlier is None or position is None:
             self._append(write)
         else:
-            position = next(at for at, one in enumerate(self.operations) if one is earlier)
             between = [one for one in self.operations[position + 1 :] if _uses(one, write.key)]
             # If only range deletes of this key came in between, the merged write moves to the end, so that it runs
             # after them.

@@ -333,7 +333,7 @@ def accepts(port: int, certificates: Certificates, pair: Pair) -> bool:
         return False
 
 
-def test_s74_peer_port_rejects_a_client_certificate(
+def test_peer_port_rejects_a_client_certificate(
     make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
     """The trusted CA has signed the certificate, but its name is not a member's."""
@@ -345,7 +345,7 @@ def test_s74_peer_port_rejects_a_client_certificate(
         cluster.kv(member).Put(rpc_pb2.PutRequest(key=b"k"), timeout=10)
 
 
-def test_s76_revoked_certificate_is_rejected_without_a_restart(
+def test_revoked_certificate_is_rejected_without_a_restart(
     make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
     """Once a certificate is on the port's revocation list, it cannot connect. Members and other clients continue."""

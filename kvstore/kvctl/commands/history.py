@@ -264,7 +264,8 @@ async def history_restore(
         raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(prefix)
     async with session.client() as client:
-        found, wanted, skipped = await _differences(client, raw, point("from_", at, is_state=True))
+        past = point("", at, is_state=True)  # parsed once, since a time such as "2h ago" moves
+        found, wanted, skipped = await _differences(client, raw, {f"from_{unit}": past[unit] for unit in past})
         for reason, count in skipped.items():
             say(f"Keys skipped because they {reason}: {count}")
         then = revision_text(found.from_revision, found.from_time_ns)
@@ -274,7 +275,7 @@ async def history_restore(
                 say(f"  with a TTL of {one.after_ttl:.13g}s, which starts again")
         if unknown := [one for one in wanted if one.after and one.after_ttl is None]:
             say(f"Keys that get no TTL, because the history does not know whether they had one: {len(unknown)}")
-        await _report_other_ttls(client, raw, at, found.to_revision)
+        await _report_other_ttls(client, raw, {f"to_{unit}": past[unit] for unit in past}, found.to_revision)
         if not wanted:
             say(f"Nothing to restore: the {'other ' * bool(skipped)}keys have the values that they had at {then}")
             return
@@ -317,8 +318,8 @@ async def _differences(
     return found, wanted, skipped
 
 
-async def _report_other_ttls(client: "Client", prefix: bytes, at: str, revision: int) -> None:
-    """Print the keys that have the same value as at the point `at`, but another TTL. A diff omits such keys."""
+async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, Any], revision: int) -> None:
+    """Print the keys that have the same value as at the point `past`, but another TTL. A diff omits such keys."""
 
     async def read_ttls(**to: Any) -> dict[tuple[bytes, int], float]:
         # Revision 1 is the empty store, so this diff lists every key with its TTL.
@@ -329,7 +330,7 @@ async def _report_other_ttls(client: "Client", prefix: bytes, at: str, revision:
             if one.after and one.after_ttl is not None
         }
 
-    then, now = await read_ttls(**point("to_", at)), await read_ttls(to_revision=revision)
+    then, now = await read_ttls(**past), await read_ttls(to_revision=revision)
     if others := [(same[0], ttl, now[same]) for same, ttl in then.items() if now.get(same, ttl) != ttl]:
         say(f"Keys left alone because only their TTL differs: {len(others)}; set it with `kvctl expire`")
     for key, *ttls in others:

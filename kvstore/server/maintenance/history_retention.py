@@ -22,7 +22,7 @@ from kvstore.mvcc.history.size import HistorySize
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
-from kvstore.server.maintenance.quota import DEFAULT_BYTES
+from kvstore.server.maintenance.space_quota import DEFAULT_BYTES
 from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
 from kvstore.server.replica import Replica
 from kvstore.server.topics.retention import SubscriptionRetention

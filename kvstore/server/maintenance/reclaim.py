@@ -20,7 +20,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.live import NO_MARK, mark_at
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType, CompactionRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
-from kvstore.server.maintenance.quota import HIGH_SHARE, Quota
+from kvstore.server.maintenance.space_quota import HIGH_SHARE, Quota
 from kvstore.server.replica import Replica
 from kvstore.server.topics.message_keys import TopicKeys
 from kvstore.state.command import Op

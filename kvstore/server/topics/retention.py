@@ -51,6 +51,8 @@ log = structlog.get_logger(__name__)
 LOOKAHEAD: Final = 100_000
 ITEMS_MAX: Final = 1000  # limits the checks and pruned messages in one request
 
+_NOTHING: Final = Horizon()
+
 CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: a subscription changed while it was being checked")
 
 
@@ -101,7 +103,7 @@ class SubscriptionRetention:
         store = self._replica.store
         strangers = await unregistered(store, self._ledger)
         ids = {queue: source.id for queue, source in self._ledger.sources.items()}
-        found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD)
+        found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD, floor)
         holds = [(one.needed, *one.bounds, one.source.name) for one in found]
         # The keys of an unregistered subscription are unknown, so it holds back all keys. If its offset is pruned
         # already, it holds back nothing, since that would not help.
@@ -201,8 +203,12 @@ class SubscriptionRetention:
                     _log_gap(one, first)
                 await self._replica.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
 
-    async def _examine(self, queues: Collection[str], due: Horizon, lookahead: int) -> list[_Progress]:
+    async def _examine(
+        self, queues: Collection[str], due: Horizon, lookahead: int, floor: Horizon = _NOTHING
+    ) -> list[_Progress]:
+        """floor: how far retention is about to prune, whatever the subscriptions have not read."""
         store = self._replica.store
+        forced = floor.raised(store.horizon)
         latest = max([due.highest(), *due.topics.values()])
         budget, end = store.background_budget(), min(latest + lookahead, store.current_revision + 1)
         found: list[_Progress] = []
@@ -219,7 +225,7 @@ class SubscriptionRetention:
                 one.unread = one.resume
             if one.resume < first and (one.unread < first or self._is_hidden(one)):
                 one.unread = one.resume  # changes before the one that was found may have been pruned
-            one.retained = Horizon(due.keys, due.revisions).highest(*one.bounds)
+            one.retained = Horizon(forced.keys, forced.revisions).highest(*one.bounds)
             await self._examine_queue(one, first, budget)
             await budget.pause_if_spent()
         return found

@@ -14,7 +14,7 @@ from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskSchedule
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
-from kvstore.state.quota import task_cost
+from kvstore.state.space_cost import task_cost
 from kvstore.state.tasks.attempts import is_completed
 from kvstore.state.tasks.lifecycle import TASK_BYTES
 from kvstore.state.tasks.rows import TaskRows

@@ -193,7 +193,7 @@ class Marks:
             self.hit("read_waited_for_noop")
 
     def refuses_change(self, error: ProposalDropped) -> None:
-        if "is under way" in str(error):
+        if "in progress" in str(error):
             self.hit("change_refused_pending")
         elif "not committed" in str(error):
             self.hit("change_refused_no_commit")

@@ -20,7 +20,7 @@ from kvstore.server.leases import Leases
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.history_retention import HistoryPruner
-from kvstore.server.maintenance.quota import Quota
+from kvstore.server.maintenance.space_quota import Quota
 from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import LeaderCalls

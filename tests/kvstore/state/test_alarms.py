@@ -11,7 +11,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.cluster.alarms import UNKNOWN_ALARM, read_alarms
-from kvstore.state.quota import put_cost, txn_cost
+from kvstore.state.space_cost import put_cost, txn_cost
 from tests.kvstore.state.support import State, entry, response, state_hash
 
 GET, ACTIVATE, DEACTIVATE = pb.AlarmRequest.GET, pb.AlarmRequest.ACTIVATE, pb.AlarmRequest.DEACTIVATE

@@ -23,7 +23,7 @@ from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.rpc.server.base import Call
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.replica import Replica
-from kvstore.state.quota import PUT_OVERHEAD
+from kvstore.state.space_cost import PUT_OVERHEAD
 
 DEFAULT_BYTES: Final = 2 << 30
 DRAINING_SHARE: Final = 2  # At this multiple of the quota, even the writes that drain a backlog are refused.
