@@ -7,9 +7,14 @@ RUN_READY := $(VENV)/.run-ready
 DEV_READY := $(VENV)/.dev-ready
 CODE := setup.py raft kvstore proto tests bench tools docs examples .ci
 TYPED := raft kvstore
+# No test needs a real disk (power cuts use disk images), and on a slow one the tests wait for fsyncs.
+SCRATCH = $(shell df -m /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 6000 {print "TMPDIR=/dev/shm"}')
+# The tests start thousands of processes: without bytecode on the disk, each would compile every module again.
+unexport PYTHONDONTWRITEBYTECODE
 PYTEST := $(BIN)/pytest -rfEs
 # One more than there are cores: tests often wait for their members.
 WORKERS ?= $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
+FAST_TESTS := tests/raft/paper $(addprefix tests/kvstore/, state mvcc auth gossip backup)
 COMPILED_TESTS := tests/test_builds.py tests/raft/test_codec.py $(addprefix tests/kvstore/, client/test_keyed_writes.py \
 	state/test_determinism.py state/test_ttls.py state/test_plain_puts.py services/test_subscriptions.py mvcc/test_watch.py)
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
@@ -74,11 +79,11 @@ clean: ## remove .venv and all build output; data directories stay
 
 ##@ Edit
 
-test-fast: $(DEV_READY) ## the tests that take seconds, for the edit loop
-	$(PYTEST) -m "not slow and not long" -x $(ARGS)
+test-fast: $(DEV_READY) ## the quick tests of Raft, the state and the store; a minute
+	$(SCRATCH) $(PYTEST) -n $(WORKERS) -m "not slow and not long" -x $(if $(filter tests%,$(ARGS)),,$(FAST_TESTS)) $(ARGS)
 
 test: $(DEV_READY) ## the whole suite, in WORKERS processes
-	$(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder -m "not long" --durations=10 $(ARGS)
+	$(SCRATCH) $(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder -m "not long" --durations=10 $(ARGS)
 
 test-all: $(DEV_READY) ## the whole suite with many more random cases, and new seeds
 	JEPSEN_SECONDS=$${JEPSEN_SECONDS:-140} $(PYTEST) --durations=20 --timeout=1800 --hypothesis-profile=thorough $(ARGS)
@@ -238,7 +243,7 @@ first-hour: $(DEV_READY) ## bench: a new user's steps from a wheel: the web UI w
 # -- make more
 
 test-newest-python: $(NEWEST)/.ready ## more: TLS, real members and Django 6 on NEWEST_PYTHON from conda-forge (micromamba)
-	set -f; $(NEWEST)/bin/pytest -rfEs -o cache_dir=.pytest_cache/newest $(NEWEST_TESTS) $(ARGS)
+	set -f; $(SCRATCH) $(NEWEST)/bin/pytest -rfEs -o cache_dir=.pytest_cache/newest $(NEWEST_TESTS) $(ARGS)
 
 # The copy has its own .venv, so that the programs that the tests start also come from the wheel.
 test-compiled: build ## more: the whole suite on the compiled wheel
@@ -248,7 +253,7 @@ test-compiled: build ## more: the whole suite on the compiled wheel
 # tcc makes slow code, but needs seconds where gcc needs minutes.
 test-compiled-fast: $(DEV_READY) ## more: many kinds of requests on an unoptimized compiled build, in a minute (tcc)
 	CC=tcc LDSHARED="tcc -shared" $(BIN)/python -m tools.build_compiled build/unoptimized
-	cd build/compiled && PYTHONPATH=$$PWD ../../$(PYTEST) -m "not long" $(COMPILED_TESTS) $(ARGS)
+	cd build/compiled && PYTHONPATH=$$PWD $(SCRATCH) ../../$(PYTEST) -m "not long" $(COMPILED_TESTS) $(ARGS)
 
 fuzz-compiled: build ## more: replay the corpora of `make fuzz` on the compiled modules
 	cd build/compiled && ../../$(BIN)/python -m tests.fuzz.guided $(TARGET) --minutes 0 --corpora ../fuzz

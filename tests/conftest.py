@@ -37,21 +37,19 @@ os.environ.update({"GOMAXPROCS": "1", "GOGC": "400"} | os.environ)
 
 # The slowest test files, slowest first. `make test` prints the slowest tests.
 LONGEST = (
-    "conformance/differential/test_differential.py",
-    "conformance/test_transcripts.py",
+    "compat/conformance/test_transcripts.py",
+    "e2e/test_tls.py",
+    "docs/test_pages.py",
+    "properties/test_apply.py",
     "jepsen/test_run.py",
-    "e2e/test_crash_points.py",
     "sim/test_member.py",
+    "compat/conformance/test_grpc_proxy.py",
+    "e2e/test_crash_points.py",
+    "e2e/test_joining.py",
     "sim/test_sim.py",
     "kvstore/services/test_rbac.py",
-    "e2e/test_snapshot_round_trip.py",
-    "bench/test_processes.py",
-    "e2e/test_tls.py",
-    "conformance/test_grpc_proxy.py",
-    "kvstore/kvctl/test_as_etcdctl.py",
-    "docs/test_pages.py",
-    "clients/test_go.py",
-    "fuzz/test_fuzz.py",
+    "compat/clients/test_go.py",
+    "compat/conformance/differential/test_differential.py",
 )
 
 
@@ -67,12 +65,17 @@ def repeatable_examples() -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run slow files first, then files with many tests, so that a parallel run does not end with idle cores."""
+    """Run slow files first, then files with many tests, so that a parallel run does not end with idle cores.
+
+    Tests marked `alone` come before all others, where they need not wait for long tests to finish.
+    """
     here = Path(__file__).parent
     rank = {here / name: place for place, name in enumerate(LONGEST)}
     counts = Counter([item.path for item in items])
     slow = {item.path for item in items if item.get_closest_marker("slow")}
+    alone = Counter([item.path for item in items if item.get_closest_marker("alone")])
     items.sort(key=lambda item: (rank.get(item.path, len(rank)), item.path not in slow, -counts[item.path]))
+    items.sort(key=lambda item: -alone[item.path] / counts[item.path])
 
 
 def pytest_collection_finish() -> None:
