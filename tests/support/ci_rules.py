@@ -86,8 +86,8 @@ def _refuse_skip(report: pytest.TestReport | pytest.CollectReport) -> None:
     if not reason.startswith(ALLOWED_SKIPS):
         report.outcome = "failed"
         report.longrepr = (
-            f"skipped in CI: {reason}\nInstall what is missing in .ci/install-tools. If no tool is missing, begin the reason "
-            f"with {' or '.join(map(repr, ALLOWED_SKIPS))}."
+            f"skipped in CI: {reason}\nInstall what is missing in .ci/install-tools. If no tool is missing, "
+            f"begin the reason with {' or '.join(map(repr, ALLOWED_SKIPS))}."
         )
 
 
