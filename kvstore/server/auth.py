@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 log = structlog.get_logger(__name__)
 
 LOGIN_ATTEMPTS: Final = 5  # a login is retried if users or roles change during its password check
-WAITING_MAX: Final = 1000  # limits the callers that wait until this member knows their token
-HELD_MESSAGES_MAX: Final = 1000  # limits the messages buffered for a stream that waits for its token to be known
+WAITING_MAX: Final = 1000  # limits the calls that wait for this member to apply the entry that issued their token
+HELD_MESSAGES_MAX: Final = 1000  # limits the messages that a stream buffers during that wait
 TOKEN_WAIT_SECONDS: Final = 5.0  # how long a call waits for this member to apply the entry that issued its token
 BEARER: Final = "Bearer "
 
@@ -81,9 +81,10 @@ class Auth:
         self._jwt = jwt_tokens(settings.jwt)
         self._simple = SimpleTokens(settings.token_ttl)
         self.passwords = Passwords(settings.bcrypt_cost)
-        self._waiting = 0  # the number of callers that wait until this member knows their token
+        self._waiting = 0  # how many calls wait for this member to apply the entry that issued their token
         self._background = Background()
-        # Callbacks that run when users or roles change, before any later change is delivered. They must not raise.
+        # Callbacks for a change of users or roles. They run before any later change reaches a client, and must not
+        # raise.
         self.on_change: list[Callable[[], None]] = []
         self._announced = self.table
         self._delegated: WeakValueDictionary[str, Login] = WeakValueDictionary()  # the logins from `delegate`, by token
@@ -153,7 +154,7 @@ class Auth:
         return parts[1] if parts is not None else 0
 
     async def caught_up(self, caller: Caller) -> None:
-        """Wait until this member knows the caller's token, or until waiting longer would not help."""
+        """Wait until this member has applied the entry that issued the caller's token. Gives up without an error."""
         if not self.is_on or not self.is_ahead(caller) or self._waiting >= WAITING_MAX:
             return
         self._waiting += 1
@@ -279,7 +280,10 @@ class Auth:
 
 @final
 class Login:
-    """The user of a stream. A login outlasts its token, and ends when the user is deleted or gets a new password."""
+    """The logged-in user of a stream.
+
+    The login stays valid after its token expires. It ends when the user is deleted or gets a new password.
+    """
 
     def __init__(self, auth: Auth, caller: Caller) -> None:
         self._auth = auth

@@ -62,7 +62,8 @@ NO_LEASE: Final = -1  # the TTL that etcd returns for a lease that does not exis
 TRANSIENT: Final = frozenset({NO_LEADER, NOT_LEADER, LEADER_CHANGED, TIMEOUT_LEADER_FAIL, TIMEOUT_CONNECTION_LOST})
 NOT_PROPOSED: Final = frozenset({TOO_MANY_REQUESTS, STOPPED})
 
-Renewed = Callable[[list[int] | KvError], None]  # receives each lease's TTL, or 0 for a lease that does not exist
+# A callback that gets each lease's TTL (0 if the lease does not exist), or an error
+Renewed = Callable[[list[int] | KvError], None]
 
 
 def ttl_min(config: ServerConfig) -> int:
@@ -92,7 +93,8 @@ class _KeepAlive:
         self.ids = ids
         self.done = done
         self.since = since
-        self.forwarded = forwarded  # whether a follower sent it; that follower retries if this member is not the leader
+        # Whether a follower forwarded this keep-alive. If this member is not the leader, that follower retries.
+        self.forwarded = forwarded
         self.ttls = [0] * len(ids)
         self.left = 0  # how many leases have no outcome yet
 
@@ -119,7 +121,7 @@ class Leases:
         # The timeout of one forwarded call. It is an election timeout, because after that the leader may have changed.
         self._call_timeout = replica.config.election_timeout / 1000
         self.expired = 0  # how many expired leases this member has found
-        self.applied_term = 0  # the term of the last entry applied before the next call of `changed`
+        self.applied_term = 0  # the term of the last applied entry; later lease changes have at least this term
         self.lessor = Lessor(replica.config.election_timeout / 1000, replica.config.lease_checkpoint)
         self.ttl_min = ttl_min(replica.config)
         self._asked: list[_KeepAlive] = []
@@ -128,7 +130,8 @@ class Leases:
         self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
         self._leads = asyncio.Event()
         self._proposing: set[Op] = set()  # the kinds of proposals in flight
-        self._loading: set[int] | None = None  # during a load of the table: the leases that have changed meanwhile
+        # While the table is loading: the ids of the leases that changed meanwhile
+        self._loading: set[int] | None = None
         self._reload: asyncio.Task[None] | None = None
         self._stopped = False
         calls.methods[KEEP_ALIVE_LEASES] = self._answer_keep_alive
@@ -195,7 +198,8 @@ class Leases:
         if self._stopped:
             done(STOPPED)
         elif not ids:
-            done([])  # if queued, it would never complete: `done` is called when the last lease is renewed
+            # Respond at once. The queue calls `done` after the last lease is renewed, so never for an empty list.
+            done([])
         elif self._asked_ids + len(ids) > KEEP_ALIVES_MAX:
             done(TOO_MANY_REQUESTS)
         else:

@@ -52,11 +52,13 @@ STALL_SECONDS: Final = 1.0  # a longer gap between two ticks means that this pro
 RETRY_SECONDS: Final = 3.0  # the delay before a failed revocation is proposed again
 BYTES_PER_LEASE: Final = 200  # measured: the object, its numbers, and its entries in the table and the wheel
 
-UNKNOWN: Final = 0  # this and the next two are the results of `renew` that are not a TTL
+UNKNOWN: Final = 0  # `renew` returns UNKNOWN, REVOKING or CHECKPOINTED when it cannot return a TTL.
 REVOKING: Final = -1
 CHECKPOINTED: Final = -2
 
-Outcome = Callable[[int | KvError], None]  # completes a keep-alive that waits for a revocation
+# A keep-alive for a lease that is being revoked must wait to see whether the revocation succeeds. This callback gives
+# it the result: UNKNOWN if the lease is gone, or the revocation's error.
+Outcome = Callable[[int | KvError], None]
 
 
 @final
@@ -88,7 +90,7 @@ class Lessor:
     """Tracks the leases and their expiry. All times are in seconds of one monotonic clock."""
 
     def __init__(self, extend: float, checkpoints: bool = False) -> None:
-        self._extend = extend  # an election timeout; a new leader adds it to each lease for the time without a leader
+        self._extend = extend  # a new leader extends each lease by this election timeout, to make up for the election
         self._checkpoints = checkpoints
         self._leases: dict[int, Lease] = {}
         self.term = 0  # the term in which this member leads; 0 if it does not
@@ -100,14 +102,14 @@ class Lessor:
         self._floor = now + self._extend
         self._slots: dict[int, list[Lease]] = {}
         self._next_slot = int(now / SLOT_SECONDS)
-        self._visits: Iterator[Lease] = iter(())  # the leases still to check in the due slot taken last from `_turns`
+        self._visits: Iterator[Lease] = iter(())  # the unchecked leases of the timer wheel's current slot
         self._turns: deque[list[Lease]] = deque()
         self._expired: deque[Lease] = deque()
         # Leases proposed for revocation, with the callbacks that wait for the outcome.
         self._revoking: dict[int, list[Outcome]] = {}
         self._due_checkpoints: deque[Lease] = deque()
         self._checkpointing: set[int] = set()  # leases whose checkpoint may be on its way through the log
-        # Leases renewed while they had a checkpoint. No further checkpoint is proposed until that one is cleared.
+        # Leases whose checkpoint a keep-alive is clearing. They get no new checkpoint until that is done.
         self._clearing: set[int] = set()
         self._allowance = 0.0  # revocations that the rate limit permits now
         self._last_tick = now
@@ -127,7 +129,7 @@ class Lessor:
         self._leases = {}
 
     def changed(self, changes: list[LeaseChange], now: float, term: int) -> None:
-        """Process applied lease changes in order. None of them is from a term before `term`."""
+        """Process applied lease changes in order. All of them were made in `term` or later."""
         for id_, row, granted in changes:
             if row is None:
                 self.revoked += 1
@@ -141,13 +143,14 @@ class Lessor:
                 lease = self._leases[id_] = Lease(id_, row)
                 lease.expiry = now + row.ttl
                 if self.term:
-                    # A lease from an earlier leader keeps the extra time, in which its client can find this leader.
+                    # Setting `lease.term` ends the extra time that a new leader gives. A lease granted by an earlier
+                    # leader keeps that time, so that its client can find this leader.
                     if term == self.term:
                         lease.term = term
                     self._place(lease, now)
             elif id_ in self._leases:
                 lease = self._leases[id_]
-                # Freeze the expiry: a checkpoint counts only after the next promotion.
+                # Store the current expiry first: the new checkpoint must not move it until the leader changes.
                 lease.expiry = self._expiry(lease)
                 lease.remaining = row.remaining
                 self._checkpointing.discard(id_)
@@ -163,7 +166,7 @@ class Lessor:
         return BYTES_PER_LEASE * len(self._leases)
 
     def ids(self) -> list[int]:
-        """Return the lease ids: by expiry on the leader, as in etcd, and by id on a follower, which tracks no time."""
+        """Return the lease ids. The leader sorts them by expiry, as etcd does. A follower sorts them by id."""
         if not self.term:
             return sorted(self._leases)
         return [lease.id for lease in sorted(self._leases.values(), key=self._expiry)]
@@ -209,7 +212,7 @@ class Lessor:
         return lease.ttl
 
     def when_revoked(self, id_: int, outcome: Outcome) -> None:
-        """Call `outcome` after the pending revocation: with UNKNOWN if it succeeded, else with its error."""
+        """Call `outcome` when the lease's pending revocation ends: with UNKNOWN on success, or with the error."""
         self._revoking[id_].append(outcome)
 
     def time_to_live(self, id_: int, now: float) -> tuple[int, int] | None:

@@ -40,7 +40,7 @@ class Passwords:
         """Whether the password is right. hashed: a bcrypt string, b"" if there is no such user. Raises KvError."""
         return await self.run(lambda: self._fits(password.encode()[:BYTES_MAX], hashed))
 
-    # These run in a thread, and import bcrypt only when it is first needed
+    # Methods that run in a thread. They import bcrypt on first use.
 
     def _hash(self, password: bytes) -> bytes:
         import bcrypt

@@ -338,7 +338,8 @@ class KvServer:
 
     @property
     def is_learner(self) -> bool:
-        own = self.peers.member(self.member_id)  # unlike `peers.own`, known before our own addition is applied
+        # Use `peers.member`, because `peers.own` is None until this member has applied its own addition.
+        own = self.peers.member(self.member_id)
         return own is not None and own.is_learner
 
     @property
@@ -543,7 +544,7 @@ class KvServer:
             self.versions.leader_changed()
 
     def _timeout_error(self, since: float) -> KvError:
-        """Return etcd's error for the most likely cause of a timeout of a request that has waited from `since` on."""
+        """Return etcd's error for the likeliest reason why a request that arrived at `since` has timed out."""
         elections = 2 * self.config.election_timeout / 1000
         if self._leader_since - elections < since < self._leader_since:
             return TIMEOUT_LEADER_FAIL

@@ -118,7 +118,9 @@ class Housekeeper:
                 with COMPACTIONS.time():
                     await self._compactor.run()
                 self.compacted_at = time.time()
-            self.visible()  # the sweeper may have waited for the compactor, or the reverse
+            # The lease sweeper or the compactor may have had to wait for the other. Run again if either has work
+            # left.
+            self.visible()
 
 
 @final

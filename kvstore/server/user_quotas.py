@@ -43,7 +43,8 @@ UNCOUNTED_STREAMS: Final = frozenset(
 SLOTS: Final = (1_000, 2_000)
 SLOTS_BY_METHOD: Final = {
     "/kvstore.v1.History/Diff": (16, 32),  # each may take 5 MB of memory
-    # No limit here: the applier limits the workers, and callers without a login must not use up their slots.
+    # Work streams have no limit here, because callers without a login could exhaust it and lock workers out. The
+    # applier limits the number of workers instead.
     "/kvstore.v1.Tasks/Work": None,
 }
 
@@ -139,7 +140,7 @@ class UserQuotas:
         return self._streams[owner] + sum(map(len, self._watches.get(owner, {}).values()))
 
     def admit_watch(self, user: str, sender: Sender, watches: Sized) -> None:
-        """Check that a stream may add a watch to its `watches`, which count from now on. Raises KvError."""
+        """Check the watch quota before a stream adds a watch, and start counting its `watches`. Raises KvError."""
         known = self._owners.get(id(watches))
         owner = known if known is not None and known[0] == user else _owner(user, sender)
         if owner is not known:  # it is the stream's first watch, or authentication was switched on or off

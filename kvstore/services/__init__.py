@@ -109,8 +109,9 @@ def _refusal(server: KvServer, method: str) -> KvError | None:
 
 
 def _make(servicer: Any, *arguments: object) -> Any:
-    """Create a servicer, hidden from type checkers.
+    """Create a servicer without type checking.
 
-    They take its generated base class for abstract, although a missing method merely responds with UNIMPLEMENTED.
+    Type checkers would reject its generated base class as abstract, although a missing method just responds with
+    UNIMPLEMENTED.
     """
     return servicer(*arguments)

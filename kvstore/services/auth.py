@@ -50,7 +50,7 @@ class AuthService(AuthServicer):
     async def _change(
         self, op: Op, request: Message, context: Any, password: str = "", hashed: str = ""
     ) -> pb.ResponseHeader:
-        """Propose a change. If it sets a password, the caller removes that from `request`, and `hashed` is added here.
+        """Propose a change of users or roles. The caller has removed any password from `request`; `hashed` is its hash.
 
         The idempotency tag leaves out the password, whose fast digest could be brute-forced. It also leaves out the
         hash, which differs in each attempt. So for a repeated request, apply returns the first attempt's hash, and the

@@ -23,7 +23,7 @@ CHECK_SECONDS: Final = 1.0
 
 
 async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
-    """Yield the parts, but close their generator if the client stops reading. Raises KvError if the client resumes.
+    """Yield the parts. If the client stops reading, close their generator, and raise KvError if it later reads on.
 
     A separate task closes the generator, because no generator code runs while the transport waits for the client.
     """

@@ -44,7 +44,8 @@ class ElectionService(ElectionServicer):
                 except KvError:
                     await contender.delete()  # etcd also resigns here, so the next contender can lead
                     raise
-            # The lease may have expired during the wait. etcd does not check this, and tells the caller that it leads.
+            # Check that the key still exists, since its lease may have expired during the wait. etcd omits this check,
+            # and tells the caller that it leads.
             if not (await queue.wait_first(contender)).kvs:
                 raise NOT_LEADER.fresh()
         leader = pb.LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)

@@ -16,8 +16,8 @@ from kvstore.services.calls import parsed
 
 PREFIX: Final = "/grpc.health.v1.Health/"
 SERVING: Final = HealthCheckResponse(status=HealthCheckResponse.SERVING)
-# An encoded HealthListResponse(statuses={"": SERVING}). Only releases of grpcio-health-checking that need protobuf 7
-# have that class.
+# HealthListResponse(statuses={"": SERVING}), encoded by hand. That class exists only in the releases of
+# grpcio-health-checking that require protobuf 7.
 ALL_SERVING: Final = b"\n\x06\n\x00\x12\x02\x08\x01"
 UNKNOWN_SERVICE: Final = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
 NO_SUCH_SERVICE: Final = KvError(Code.NOT_FOUND, "unknown service")

@@ -46,13 +46,15 @@ from kvstore.state.txn import read_txn
 log = structlog.get_logger(__name__)
 
 LONG_READS_MAX: Final = 64  # concurrent long reads; each holds a view and its response in memory
-FIRST_READS: Final = 10  # reads of a list that are served as a first batch, so that their clients continue sooner
-TURN_BYTES_MAX: Final = 4 << 20  # bytes of large responses per list of reads; further reads wait for a later loop turn
-MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS  # a read's wait for memory; stalled clients are dropped within this time
+FIRST_READS: Final = 10  # the first batch of a list of reads is this small, so that its clients continue sooner
+# After a list of reads has produced this many bytes of large responses, the rest wait for a later event loop turn.
+TURN_BYTES_MAX: Final = 4 << 20
+# How long a read waits for memory. That is long enough for stalled clients to be dropped, which frees theirs.
+MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS
 MEMORY_POLL_SECONDS: Final = 0.1
 COMPACTION_POLL_SECONDS: Final = 0.02
 
-# The metadata in which a read states how stale its result may be. A server that does not know it reads linearizably.
+# The metadata key for how stale a read's result may be. A server without support for it reads linearizably.
 MAX_STALENESS: Final = "max-staleness-ms"
 MAX_STALENESS_DIGITS: Final = 12
 BAD_STALENESS: Final = KvError(
@@ -219,7 +221,7 @@ class KvService:
         header = self._server.header(store.current_revision)
         guarded = store.auth.enabled
         since = Histogram.now()
-        together = len(reads)  # the reads whose latency is recorded once for the whole list
+        together = len(reads)  # how many reads are served right here; their latency is recorded together
         ahead: dict[bytes, bytes | None] = {}
         upto = large_bytes = 0
         later: list[tuple[Call, Read]] = []

@@ -44,7 +44,7 @@ from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # the most leases, which take about 190 MB of memory; further grants are refused
 QUEUED_BYTES_MAX: Final = 4 << 20  # the limit on a stream's unread responses
-CHECKING_MAX: Final = 1000  # lists of keep-alives per stream that may wait for their permission check
+CHECKING_MAX: Final = 1000  # limits a stream's batches of keep-alives that wait for a permission check
 LISTED_MAX: Final = 4000  # leases encoded in one step
 _ID_BYTES: Final = 11  # the largest size of a keep-alive request that has only an id
 UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this number
@@ -71,8 +71,8 @@ class LeaseService:
     def grant(self, calls: list[Call]) -> None:
         server = self._server
         if (server.quota.tight or server.alarms.active) and server.store.feature_level >= LEVEL_DELIVERY:
-            # Workers get leases even when the store is full. Only they can free space by completing tasks, and a worker
-            # cannot start without a lease.
+            # Grant workers their leases even when the store is full. Workers free space by completing tasks, and cannot
+            # start without a lease.
             self._grant([call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE], WORKER_LEASE)
             calls = [call for call in calls if call.text(REQUEST_ID) != WORKER_LEASE]
         self._grant(calls, "")
@@ -80,7 +80,8 @@ class LeaseService:
     def _grant(self, calls: list[Call], request_id: str) -> None:
         granted: list[tuple[Call, bytes]] = []
         room = LEASES_MAX - len(self._leases.lessor)
-        good = parsed(calls, LeaseGrantRequest.FromString)  # apply validates the requests, after the alarms
+        # Only parse the requests. Apply validates them, after it has checked the alarms.
+        good = parsed(calls, LeaseGrantRequest.FromString)
         if self._server.quota.tight and not request_id:
             good = self._server.quota.admit(good, lambda _: LEASE_BYTES)
         for call, request in good:
@@ -98,9 +99,7 @@ class LeaseService:
             self._propose(Op.LEASE_GRANT, granted, request_id)
 
     def revoke(self, calls: list[Call]) -> None:
-        """Revoke leases. Each request is re-encoded, so that a client cannot set fields that only the leader
-        may use.
-        """
+        """Revoke leases. Requests are re-encoded, so that a client cannot set fields reserved for the leader."""
         good = parsed(calls, LeaseRevokeRequest.FromString)
         self._propose(
             Op.LEASE_REVOKE, [(call, LeaseRevoke(ids=[request.ID]).SerializeToString()) for call, request in good]
@@ -130,7 +129,7 @@ class LeaseService:
 
     async def _time_to_live(self, call: Call, keys: bool) -> bytes:
         body = await self._leases.time_to_live(call.request)
-        if keys:  # the leader has listed the keys, so catch up before checking permissions for them
+        if keys:  # The keys come from the leader, so catch up with it before checking the permissions for them.
             await self._server.linearizable()
         if keys and self._server.auth.is_on:
             table, who = self._server.auth.table, self._server.auth.identify(call)

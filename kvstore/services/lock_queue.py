@@ -37,7 +37,7 @@ from kvstore.services.loopback import InnerClient, unknown
 
 log = structlog.get_logger(__name__)
 
-SESSION_TTL: Final = 60  # seconds, of the lease granted to a caller without a lease; as in etcd, it is never renewed
+SESSION_TTL: Final = 60  # the TTL in seconds of the lease made for a caller without one; never renewed, as in etcd
 # How many Lock and Election calls may wait or observe: per client, and in total. Each has a task and a watch.
 WAITER_SLOTS: Final = (10_000, 12_000)
 TIDY_SECONDS: Final = 1.0  # how long a stopping member spends on deleting the keys of cancelled calls
@@ -139,7 +139,7 @@ class Queue:
         return await self._inner.range(self._first())
 
     async def wait_first(self, contender: Contender) -> RangeResponse:
-        """Wait until the contender's key is the oldest, then read that key. It is missing if its lease has expired.
+        """Wait until the contender's key is the oldest, and read it. The result is empty if the lease has expired.
 
         If this call fails or is cancelled, the contender's key is deleted.
         """

@@ -31,12 +31,15 @@ from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalCall, LocalMethods, Origin
 from kvstore.server.auth import Auth
 
-# Metadata that inner calls omit, so that only the client's call fails without a leader.
+# The metadata that makes a call fail when there is no leader. It applies to the client's call, not to inner calls.
 LEADER_WANTED: Final = "hasleader"
 
 
 def unknown(error: KvError) -> KvError:
-    """Give an error the code Unknown, as etcd's Lock and Election do, whose Go client errors have no gRPC status."""
+    """Return the error with the code Unknown.
+
+    etcd's Lock and Election services do the same, because they pass on Go client errors that have no gRPC status.
+    """
     return KvError(Code.UNKNOWN, error.message)
 
 
@@ -83,7 +86,7 @@ class InnerClient:
             raise unknown(error) from None
 
     async def watch(self, request: WatchCreateRequest) -> AsyncGenerator[WatchResponse, None]:
-        """Yield the watch responses that have events, until a compaction cancels the watch. Close the generator."""
+        """Yield the responses with events until a compaction cancels the watch. Close the generator after use."""
         create = WatchRequest(create_request=request).SerializeToString()
         try:
             async with aclosing(

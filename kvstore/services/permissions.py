@@ -60,7 +60,7 @@ def is_only_learner(server: KvServer) -> bool:
 
 
 async def check_root(server: KvServer, context: Any) -> None:
-    """Check that the caller is root, for a request whose permissions apply does not check. Raises KvError.
+    """Check that the caller is root. Use this for requests that the applier does not authorise. Raises KvError.
 
     A read barrier comes first, because a lagging member might not even know that authentication is enabled.
     """

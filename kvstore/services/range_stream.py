@@ -14,7 +14,7 @@ from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 from kvstore.state.checks import check_range
 
-READS_MAX: Final = 8  # chunks that are read at the same time; the memory budget counts a chunk only afterwards
+READS_MAX: Final = 8  # limits concurrent chunk reads, because the memory budget counts a chunk only once it is read
 
 
 @final

@@ -91,7 +91,8 @@ class WatchHandler:
         self._watches = watches
         self._on_closed = on_closed
         self._login = Login(server.auth, stream)
-        # The hub does not limit control responses, since they are small. This limit stops a client that never reads.
+        # A stream with more unread bytes than this is closed. The hub limits only events, so a client that never reads
+        # could otherwise pile up control responses.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
 
     def received(self, messages: list[bytes]) -> None:
@@ -129,8 +130,9 @@ class WatchHandler:
         return ""
 
     def check_again(self) -> None:
-        """Cancel the watches whose user may no longer read their keys after a change of users or roles. etcd
-        does not.
+        """After a change of users or roles, cancel the watches whose user may no longer read their keys.
+
+        etcd does not do this.
         """
         if not self._watches.watchers:
             self._login = Login(self._server.auth, self.stream)  # the stream's next watch authenticates again

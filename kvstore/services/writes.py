@@ -38,7 +38,7 @@ from kvstore.state.draining import only_progress
 from kvstore.state.space_cost import txn_cost
 from kvstore.state.txn import is_read_only, measure_txn
 
-MEASURED_MAX: Final = 16  # concurrent measurements; each holds a view, and takes a slice in every turn of the loop
+MEASURED_MAX: Final = 16  # limits concurrent cost measurements; each holds a view and runs in every loop turn
 CHUNK: Final = 1024  # keys counted in one step
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -99,8 +99,9 @@ class Writes:
         return reads
 
     def _has_space(self, call: Call, txn: AnyTxn) -> bool:
-        """Check the storage quota. Apply accepts a subscriber's progress in a full store, so only this check
-        limits it.
+        """Check the storage quota, and refuse the call if the txn does not fit.
+
+        Apply accepts a subscriber's progress even in a full store, so this check is the only limit on such writes.
         """
         store, quota = self._server.store, self._server.quota
         if not (txn_cost(txn) and only_progress(store.quotas, store.feature_level, txn)):
@@ -111,9 +112,11 @@ class Writes:
         return False
 
     def admit(self, call: Call, txns: Sequence[AnyTxn], is_costly: bool, level: int, later: Callable[[], None]) -> bool:
-        """Return whether a call with these valid txns may be proposed now. If not, it is refused or `later` is called.
+        """Return whether a call with these valid txns may be proposed at once.
 
-        is_costly: what `check_txn` has returned for any of them.
+        If not, the call is either refused, or checked further in the background and then proposed through `later`.
+
+        is_costly: whether `check_txn` has returned True for any of the txns.
         level: the feature level that this kind of call needs.
         """
         try:
@@ -158,7 +161,10 @@ class Writes:
             call.reply(self._headers.encode(result.revision) + result.body)
 
     def _is_permitted(self, call: Call, txn: AnyTxn) -> bool:
-        """Whether the caller may run the txn. If not, no error may reveal the size of its keys. Raises KvError."""
+        """Whether the caller may run the txn. Raises KvError.
+
+        A caller who may not must get no error that reveals the number or size of the keys.
+        """
         table = self._server.store.auth
         return not table.enabled or refuse_txn(table, self._server.auth.identify(call), txn) is None
 
@@ -183,7 +189,8 @@ class Writes:
                 cost = await self._measure(
                     [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
                 )
-            # Raising the level rules out a downgrade, so requests that no limit can affect do not raise it.
+            # Raise the feature level for the cost limits only if they could affect this request, because raising it
+            # rules out a downgrade.
             is_limited = cost.compares.exceeds_share or cost.copies.exceeds_share
             if level:
                 await self._server.features.require_level(_FEATURES[level], level)
@@ -207,7 +214,10 @@ class Writes:
 
 
 def _check_kept_ttls(txn: AnyTxn) -> None:
-    """Refuse keep_ttl with ttl_ms. Apply cannot, since it must treat older members' proposals as those members do."""
+    """Refuse a put that has both keep_ttl and ttl_ms.
+
+    Apply cannot refuse it, because older members accept such a put and all members must get the same result.
+    """
     if any(isinstance(op, KeysOp) and op.request_put.keep_ttl and op.request_put.ttl_ms for op in all_ops(txn)):
         raise TTL_AND_KEEP.fresh()
 

@@ -114,7 +114,8 @@ class Bucket:
         try:
             put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
         except TimedOut:
-            # Shrink the window rather than raise the timeout, which the next small request would reset.
+            # Count this as a slow upload, which shrinks `link.window`. A raised timeout would not last, since the next
+            # small request resets it.
             self.link.timed_out(max(chunk_bytes, self.link.window))
             raise
 
@@ -127,7 +128,7 @@ class Bucket:
 
         try:
             put()
-        except Transient:  # retry with the deadline and the headers that the failed attempt has adjusted
+        except Transient:  # Retry once: the failure has adjusted the deadline, or turned checksums on.
             put()
 
     @contextmanager
@@ -191,7 +192,7 @@ class Bucket:
 
 
 def _whole_if_below(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[bytes]:
-    """Join the pieces if they have at most `limit` bytes, so that a small file is sent in one repeatable request."""
+    """Join the pieces if they total at most `limit` bytes, so that a small file is one request and can be retried."""
     start: list[bytes] = []
     for piece in pieces:
         start.append(piece)

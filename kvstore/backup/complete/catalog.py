@@ -86,7 +86,7 @@ class File(NamedTuple):
 
     @property
     def source(self) -> str:
-        """The name under which a lineage refers to this file."""
+        """The name by which a lineage (lineage.py) refers to this backup: its timeline, or else its file name."""
         return self.header.timeline or self.header.file_name
 
     @property
@@ -96,8 +96,9 @@ class File(NamedTuple):
     def is_covered_by(self, one: Summary) -> bool:
         header = self.header
         if not header.timeline and header.time_ns < started_at(one.name):
-            # An earlier release wrote this file before the timeline began, and recorded no timeline in it. If the
-            # timeline's cluster began empty, the first base backup has a lower index and revision than the file.
+            # An earlier release wrote this file before the timeline began, so the file names no timeline. Compare it
+            # with the first base backup instead. A cluster that began empty fails this test, since its index and
+            # revision are lower.
             if any(base.last >= header.index and base.revision >= header.revision for base in one.bases[:1]):
                 return True
             return one.lineage.settles(self.source, self.end)
@@ -141,7 +142,10 @@ class Catalog:
         return [one for one in self.files if not one.is_covered_by(chosen)]
 
     def _complete(self, time: int | None) -> Summary | None:
-        """Return the timeline that has restored or deliberately discarded all writes of the others, or None."""
+        """Return a timeline whose cluster restored or deliberately discarded all writes of the other timelines.
+
+        Returns None if there is no such timeline.
+        """
         begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
         for one in reversed(begun):
             if all(other is one or one.lineage.settles(other.name, other.end) for other in begun):

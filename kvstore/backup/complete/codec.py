@@ -121,7 +121,9 @@ class _Chain:
 
 @final
 class Encoder:
-    """Encodes a file around a compressed body. Write `start`, then each result of `add`, then that of `finish`."""
+    """Turns compressed data into a file. The caller writes `start`, each result of `add`, and the result of
+    `finish`.
+    """
 
     def __init__(self, kind: str, header: dict[str, Any], key: bytes | None) -> None:
         first_line = f"kvstore {kind} {_VERSION}\n".encode()
@@ -176,7 +178,7 @@ class Decoder:
             raise self.corrupt("its header is invalid") from error
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield the body in pieces of at most PIECE_BYTES. Truncation is ruled out only after the last piece."""
+        """Yield the body in pieces of at most PIECE_BYTES. Only reading to the end proves that the file is complete."""
         from zstandard import ZstdDecompressor, ZstdError
 
         source = PieceFile(self._decrypted() if self.is_encrypted else self.blocks())

@@ -65,7 +65,7 @@ def _is_named(file: IO[bytes], path: Path) -> bool:
 
 
 def write_behind(file: IO[bytes], data: bytes | memoryview) -> None:
-    """Append `data` and ask the kernel to write it out, so that little is left for the final fsync to wait for."""
+    """Append `data` and have the kernel start writing it to the disk, so that the final fsync is short."""
     start = file.tell()
     file.write(data)
     if sys.platform == "linux" and data:

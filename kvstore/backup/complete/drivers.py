@@ -232,7 +232,8 @@ class ObjectDriver:
                 raise Transient(text) from error
             raise _classified(error, text, details, permission) from error
         except BaseException as error:
-            # Convert a panic in obstore, which would end the thread silently. Its class cannot be imported.
+            # A Rust panic in obstore would end the thread silently, so raise BucketError instead. The panic is matched
+            # by name, because its class cannot be imported.
             if type(error).__name__ != "PanicException":
                 raise
             raise BucketError(f"{self._url}: cannot make a request; check the variables AWS_*") from error

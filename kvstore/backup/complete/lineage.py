@@ -34,8 +34,9 @@ class Lineage:
         return known is not None and end.entry <= known.entry and end.term <= known.term
 
     def branch(self, parent: str, at: Position, left_behind: Mapping[str, Position]) -> "Lineage":
-        """Return the lineage of a cluster that continues the timeline `parent` ("" if the old cluster shipped
-        no log).
+        """Return the lineage of a new cluster that continues the timeline `parent` from the position `at`.
+
+        `parent` is "" if the old cluster shipped no log.
         """
         settled = dict(self.settled)
         for name, end in [*left_behind.items(), *([(parent, at)] if parent else [])]:
@@ -48,8 +49,9 @@ class Lineage:
 
     @classmethod
     def decode(cls, text: str) -> Self:
-        """Decode a lineage. A missing or invalid one counts as empty; at worst, an operator must choose the
-        timeline.
+        """Decode a lineage. Missing or invalid text gives an empty lineage.
+
+        At worst, an operator then has to choose the timeline to restore.
         """
         try:
             found = json.loads(text)

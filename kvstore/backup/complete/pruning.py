@@ -42,7 +42,8 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
     counted separately, and with `has_failed` only such files are deleted. Files dated after `newest` are kept and not
     counted, so that files dated by a wrong clock cannot displace the really newest backups.
     """
-    later, kept = newest, Counter([has_failed])  # `kept` counts the kept files, keyed by whether their job failed
+    # `kept[True]` counts the kept files of failed jobs, and `kept[False]` those of successful jobs.
+    later, kept = newest, Counter([has_failed])
     for name, _ in reversed(job_files(bucket)):
         is_uncopied = name.startswith(UNCOPIED)
         if name.removeprefix(UNCOPIED) >= newest.file_name or (has_failed and not is_uncopied):
@@ -59,7 +60,10 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
 
 
 def _is_same_cluster(header: Header, own: Header) -> bool:
-    """Whether two backups come from one cluster. Ids cannot tell: members that restart on empty disks reuse the id."""
+    """Whether two backups come from the same cluster.
+
+    The cluster id alone does not show that, because members that restart on empty disks get the same id again.
+    """
     if not own.timeline or header.timeline:
         return bool(own.timeline) and header.timeline == own.timeline
     # Earlier releases do not write the timeline into the header.

@@ -61,7 +61,8 @@ class Part(NamedTuple):
 class PartHeader(NamedTuple):
     """The header of a part, which is a file of consecutive log entries.
 
-    An entry's fingerprint is TERM/TIME. Fingerprints reveal that histories have diverged, as a cloned cluster's does.
+    An entry's fingerprint is TERM/TIME. Different fingerprints at one index show that two histories have diverged, for
+    example because the cluster was cloned.
     """
 
     timeline: str
@@ -183,7 +184,10 @@ class Timeline:
 
 
 def body_of(part: Part, decoder: codec.Decoder) -> bytes:
-    """Read a part's entries, up to the size in its file name: a few compressed bytes can expand to gigabytes."""
+    """Read a part's entries.
+
+    Fails if they exceed the size in the file name, because a few compressed bytes can expand to gigabytes.
+    """
     left = part.data_bytes + ENTRY_HEAD.size * (part.last - part.first + 1)
     pieces = []
     for piece in decoder.pieces():

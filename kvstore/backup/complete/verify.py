@@ -111,7 +111,9 @@ class Verifier:
             return header
 
     def _can_decode(self, decoder: Decoder) -> bool:
-        """Whether the body can be decoded. If it is encrypted and there is no key, this verifies its checksums."""
+        """Whether the body can be decoded. An encrypted body without a key cannot, so its checksums are
+        checked here.
+        """
         if self._keys and not decoder.is_encrypted:
             self._warn("some files are not encrypted, so the key does not prove who wrote them")
         if self._keys or not decoder.is_encrypted:

@@ -114,7 +114,7 @@ class _Loading:
         # This row tells readers of the history that the authors and times of the loaded revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
         self._batch.put(rows.record_row(revision), record.SerializeToString(deterministic=True))
-        # In an older format, this row is written later, by the log entry that raises the feature level.
+        # Older store formats get this row later, from the log entry that raises the feature level.
         if self._format >= rows.FORMAT_TRANSACTIONS:
             self._batch.put(rows.TTLS_UNRECORDED, rows.pack_u64(revision))
         self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact))
@@ -157,7 +157,10 @@ class _Loading:
             self._put(alarm_row(alarm), b"")
 
     def _put_live(self, keys_bytes: int, revision: int, *, is_compacted: bool) -> None:
-        """Write the size that the quota counts (mvcc/live.py). The file has the keys as of the compact revision."""
+        """Write the live size, which the quota counts (mvcc/live.py).
+
+        The size at the compact revision is known too, because the snapshot file has the keys as of that revision.
+        """
         keys = keys_bytes + len(self._leases) * LEASE_BYTES
         if is_compacted:
             live = LiveBytes(keys=keys, base_keys=keys)
@@ -186,7 +189,8 @@ class _Loading:
             self._write()
             tasks = TaskRows(self._store)
             try:
-                ledger = Ledger(tasks)  # reading the rows validates them: a member would not start with invalid ones
+                # Building a Ledger validates the task rows. A member could not start with invalid rows.
+                ledger = Ledger(tasks)
                 totals = count_totals(tasks, ledger.totals.number)
             except (AssertionError, DecodeError, KeyError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the rows of tasks are invalid: {error}") from error
@@ -235,8 +239,8 @@ class _Loading:
     def _load_messages(self, meta: dict[bytes, bytes], compact: int) -> None:
         """Add the compacted messages to the history."""
         if meta.get(schema.MESSAGES_COMPACTION) != schema.pack_u64(compact):
-            # Since the messages were written, etcd has compacted the file's database, and may have dropped later
-            # deletions of their keys. So the messages are not loaded.
+            # etcd has compacted this database since kvstore wrote the messages, and may have dropped later deletions of
+            # their keys. So do not load the messages.
             return
         for row, value in self._rows(schema.MESSAGES):
             revision, sub, is_tombstone = schema.split_revision(row)
@@ -256,7 +260,7 @@ class _Loading:
                 self._written += 2 * len(row) + len(value) + _ROW_BYTES
             elif not is_tombstone:
                 self._base_bytes += len(value) + KEY_BYTES
-            # Skip the row with an empty value that etcdutl writes and compacts for --bump-revision.
+            # Skip the empty placeholder row that etcdutl's --bump-revision leaves at the compact revision.
             if value or revision > compact:
                 self._load_event(row, value, revision, sub, is_tombstone, is_latest=True)
 

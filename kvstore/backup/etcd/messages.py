@@ -64,7 +64,8 @@ class Messages:
 
     def intervals(self) -> Iterable[tuple[int, int]]:
         """Return intervals [low, high) of revisions that together contain all messages."""
-        # An earlier release has deleted the index rows before `indexed_revision`, so `find` misses those revisions.
+        # If an earlier release has deleted old rows of the key index, `find` has missed their revisions. The interval
+        # then has to cover all revisions.
         is_indexed = self._view.indexed_revision <= self._view.first_revision
         return self._revisions.intervals() if is_indexed else [(0, self._end)]
 

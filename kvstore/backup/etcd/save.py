@@ -47,7 +47,7 @@ log = structlog.get_logger(__name__)
 
 BLOB_BYTES: Final = 32 << 10  # the bytes in each message to the client, as in etcd
 FILES_MAX: Final = 4  # limits the files that are being made or sent at the same time
-FILE_PREFIX: Final = "snapshot-file-"  # on some file systems the temporary file has a name for a moment
+FILE_PREFIX: Final = "snapshot-file-"  # the name prefix of temporary files, visible briefly on some file systems
 ROOM_BYTES: Final = DISK_RESERVE_BYTES
 _PIECE_BYTES: Final = 1 << 20  # bytes that are read or written at once
 _CHUNK: Final = 256  # rows that are read from the store at once
@@ -88,9 +88,7 @@ class SpooledFile:
 
 @final
 class Pinned:
-    """A fixed view of the store as of this object's creation, which yields rows in etcd's format. Close it
-    after use.
-    """
+    """A frozen view of the store, which yields its rows in etcd's format. Close it after use."""
 
     def __init__(self, store: MvccStore, cluster: ClusterTable) -> None:
         self.view = store.view()
@@ -198,7 +196,10 @@ class Pinned:
     async def _event_rows(
         self, intervals: Iterable[tuple[int, int]], holds: Callable[[bytes, int, int, bool], bool]
     ) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
-        """Yield the events in the revision intervals [low, high). `holds` filters those up to the compact revision."""
+        """Yield the events in the revision intervals [low, high).
+
+        An event at or before the compact revision is included only if `holds` returns True for it.
+        """
         compact = self.view.compact_revision
         for low, high in intervals:
             scan = self.view.scan(rows.event_from(low), rows.event_from(high))
@@ -229,7 +230,7 @@ class SnapshotFiles:
         self._store = store
         self._cluster = cluster
         self._folder = folder
-        self.open: set[str] = set()  # labels that stand for the unnamed files being made or sent
+        self.open: set[str] = set()  # one label for each unnamed file that is being made or sent
         self._numbers = count(1)
         self._making = asyncio.Lock()
 

@@ -110,7 +110,7 @@ class Backups:
         return codec.read_key(self._replica.config.backup_key_file)
 
     async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
-        """Yield an unencrypted backup as pairs of a part and the store's bytes still to be read. Raises KvError."""
+        """Yield an unencrypted backup in parts, each with the number of store bytes left to read. Raises KvError."""
         try:
             async with self.checkpoint() as checkpoint:
                 read = partial(asyncio.get_running_loop().run_in_executor, None, next, checkpoint.encoded(None), None)
@@ -121,7 +121,8 @@ class Backups:
                         reading = read()  # the next part is made while this one is sent
                         yield part, remaining
                 finally:
-                    reading.cancel()  # the read may outlive the checkpoint, which is safe since it writes nothing
+                    # A read that is already running may outlive the checkpoint. That is safe, since it writes nothing.
+                    reading.cancel()
         except BackupError as error:
             raise KvError(Code.ABORTED, f"kvstore: {error}") from error
 
@@ -134,7 +135,7 @@ class Backups:
         try:
             checkpoint = await self._take(labels)
             guard = asyncio.create_task(checkpoint.guard())
-            # The guard frees the slot too, because a stalled reader may never reach the `finally` below.
+            # Also free the slot when the guard abandons the backup: a stalled reader may never reach `finally`.
             guard.add_done_callback(lambda _: self._running.discard(slot))
             try:
                 yield checkpoint
@@ -156,7 +157,8 @@ class Backups:
             folder = await self._snapshots.checkpoint()
         except StoreError as error:
             raise BackupError(str(error)) from error
-        state = replica.store.state  # nothing has been applied since the checkpoint, because nothing was awaited
+        # This state matches the checkpoint, because there has been no `await` since the checkpoint was taken.
+        state = replica.store.state
         header = Header(
             cluster_id=replica.cluster_id,
             member=replica.config.name,

@@ -97,7 +97,7 @@ class CatchUp:
 
     async def _fetch(self, wanted: CatchUpRequest) -> KvError | None:
         async def begin(header: SnapshotHeader) -> SnapshotArrival:
-            """Receive the snapshot under the leader's id and term, since the leader waits for the acknowledgement."""
+            """Receive the snapshot as if the leader had sent it, since the leader waits for the acknowledgement."""
             return await self._replica.node.receiver.begin(replace(header, sender=wanted.leader, term=wanted.term))
 
         try:

@@ -185,9 +185,10 @@ async def open_member(
 
 
 def adopt_restored(path: Path) -> Identity | None:
-    """Move a restored directory's files into the data directory, which may be a mount point and so cannot be replaced.
+    """If a finished restore is waiting in RESTORED_DIRECTORY, move its files up into the data directory.
 
-    member.json is moved last, so the next start resumes an interrupted move.
+    The data directory itself is not replaced, because it may be a mount point. member.json is moved last, so the next
+    start resumes an interrupted move.
     """
     restored = path / RESTORED_DIRECTORY
     if not (restored / MEMBER_FILE).exists() or ((own := read_identity(path)) is not None and own.bootstrapped):
@@ -324,7 +325,10 @@ def _identify(
 async def _with_reported_members(
     config: ServerConfig, member: OpenMember, joining: Joining | None, channel_factory: ChannelFactory
 ) -> OpenMember:
-    """Attach a peer's member list if this member's own may lack addresses, as it does until it applies its own join."""
+    """Attach a peer's member list if this member has joined but has not yet applied its own addition.
+
+    Until then, its own member list may lack addresses.
+    """
     identity = member.identity
     if joining is not None:
         return replace(member, reported=joining.reported)
@@ -469,7 +473,7 @@ def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loa
     """Reset the log if the process ended after installing a snapshot and before resetting the log to it."""
     began_here = folders.installed_index == store.applied_index > 0
     if not began_here or not loaded.configuration.voters:
-        return loaded  # Either the log was already reset (entries were applied after the snapshot), or there is no log.
+        return loaded  # Nothing to reset: this state is not a freshly installed snapshot, or there is no log.
     configuration, context = configuration_of(store)
     return repair_log(storage, loaded, SnapshotMeta(store.applied_index, store.applied_term, configuration, context))
 

@@ -149,13 +149,13 @@ class _Transfer:
             self._here[at] = 0
             if not began:
                 raise
-            # Retry from the start: the bytes of an earlier transfer may be the corrupt ones.
+            # The corrupt bytes may come from an earlier, interrupted transfer, so fetch the whole file again.
             await self._take(at, member)
 
     async def _read_some(self, at: int, member: int) -> bytes:
         """Read about WRITE_BYTES more of a file, requesting the pieces in parallel."""
         here = self._here[at]
-        # The piece size depends on the source's release, so the first piece determines the offsets of the rest.
+        # The source's release decides the piece size, so read one piece first to learn the other pieces' offsets.
         first = await self._read(at, here, member)
         end = min(here + WRITE_BYTES, self._files[at].size)
         rest = range(here + len(first), end, len(first))

@@ -83,9 +83,9 @@ def settle(path: Path) -> None:
 
 
 async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
-    """Return the other voters whose keys agree, if they form a majority without this member.
+    """Return the other voters whose key hashes are equal.
 
-    Raises KvError: NO_MAJORITY if they do not.
+    Raises NO_MAJORITY unless those voters form a majority without this member.
     """
     voters = [member.id for member in members if not member.is_learner]
     others = [voter for voter in voters if voter != own]

@@ -35,12 +35,12 @@ class RollbackGuard:
         self._has_failed = False
 
     def may_propose(self) -> bool:
-        """Whether this process may propose: its first request must be distinguishable from all requests in the log."""
+        """Whether this process may start proposing: it has caught up, and the log shows no reuse of its boot number."""
         self.check(0)
         return self._is_current() and not self._has_failed
 
     def check(self, sequence: int) -> None:
-        """Exit if the log has a request of this member that is newer than request `sequence` of the current boot."""
+        """Make the member exit if the log has one of its requests that is newer than (this boot, `sequence`)."""
         replica = self._replica
         seen = replica.store.seen.get(replica.member_id, (0, 0))
         if seen <= (self._identity.boot, sequence) or self._has_failed or not self._is_current():
@@ -71,7 +71,7 @@ class RollbackGuard:
             "(docs/operations/membership.md#a-member-lost-its-disk)"
         )
         file = replica.config.data_dir / LOST_ENTRIES_FILE
-        with suppress(OSError):  # reporting the lost entries matters more than this write
+        with suppress(OSError):  # report the lost entries even if the file cannot be written
             write_synced(file, f"{reason}\n")
             sync_directory(file.parent)
         return RolledBack(reason)

@@ -58,7 +58,7 @@ UNFLUSHED_BYTES_MAX: Final = 512 * 1024
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free besides the snapshot, since the log grows meanwhile
 NO_CONFIGURATION: Final = (Configuration(()), b"")
 _HASH_BYTES: Final = 1 << 20
-_SYNC_BYTES: Final = 256 << 10  # the bytes between two fsyncs; syncing a whole file would delay all other fsyncs
+_SYNC_BYTES: Final = 256 << 10  # fsync after this many bytes; one fsync of a whole file would delay all others
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last change, size
 PART: Final = ".part"  # the suffix of an incomplete file
@@ -361,11 +361,12 @@ class Snapshots:
         assert isinstance(writer, FolderWriter)
         assert writer.finished, "a snapshot that was not verified is to be installed"
         if index <= store.applied_index:
-            await in_thread(writer.discard)  # keep the local state: it is newer and acknowledged (scenario S-26)
+            # Discard the snapshot. The local state is at least as new, and has been acknowledged (scenario S-26).
+            await in_thread(writer.discard)
             return
         self.installing = True
         before = folders.current
-        # After this flush, closing the old database has nothing left to write.
+        # Flush now, so that closing the old database later has nothing to write.
         await store.flush()
         other = await in_thread(lambda: MvccStore.open(writer.folder, store.options))
         await in_thread(lambda: folders.switch_to(index))

@@ -28,7 +28,7 @@ class Alarms:
     def __init__(self, replica: Replica, versions: ClusterVersions) -> None:
         self._replica = replica
         self._versions = versions
-        # By member and type: the callbacks that wait for an alarm that is being raised.
+        # For each alarm that is being raised, keyed by (member, type): the callbacks that wait for it.
         self._raising: dict[tuple[int, int], list[Callable[[], None]]] = {}
         self._early: set[tuple[int, AlarmType.ValueType]] = set()  # alarms to raise once the cluster has a version
         self.active: list[AlarmMember] = read_alarms(replica.store)  # sorted by type, then by member

@@ -106,7 +106,7 @@ class Comparison:
         """Find the keys of this range that differ."""
         answers = {self._replica.member_id: await self._own(wanted)} | await self._others(wanted, found)
         by_member = {member: {one.end: one for one in answer.ranges} for member, answer in answers.items()}
-        # A truncated response says nothing about later keys.
+        # A truncated response says nothing about later keys, so compare only up to the earliest truncation.
         last = min([answer.ranges[-1].end for answer in answers.values() if answer.more], default=None)
         for key in sorted(set().union(*by_member.values())):
             if last is not None and key > last:
@@ -128,7 +128,7 @@ class Comparison:
     async def _others(self, wanted: HashRangesRequest, found: Found) -> dict[int, HashRangesResponse]:
         """Return the responses of all other members, and record their errors in `found`. Raises COMPACTED."""
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
-        # Only the first request waits for a connection. Otherwise a member that is down would delay every request.
+        # Retry the connection only in a comparison's first request, or a member that is down would delay them all.
         ask = self._ask if wanted.key or wanted.by_key else self._ask_until_connected
         answers = await asyncio.gather(*[ask(member, wanted) for member in members])
         given: dict[int, HashRangesResponse] = {}
@@ -161,7 +161,7 @@ class Comparison:
         wanted = HashRangesRequest.FromString(request)
         store = self._replica.store
         if wanted.revision > store.current_revision or wanted.erasures > store.erasures:
-            await self._replica.linearizable()  # the caller has applied those entries, so they will arrive here too
+            await self._replica.linearizable()  # catch up with the caller, which has applied more entries
         return (await self._own(wanted)).SerializeToString()
 
     async def _own(self, wanted: HashRangesRequest) -> HashRangesResponse:

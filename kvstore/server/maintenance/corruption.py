@@ -39,7 +39,7 @@ log = structlog.get_logger(__name__)
 RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its data
 KEY_BYTES: Final = 100  # how much of a key is logged
 RETRY_SECONDS: Final = 1.0
-START_SECONDS: Final = 60.0  # replaces RESPONSE_SECONDS at startup, where waiting keeps this member from serving
+START_SECONDS: Final = 60.0  # the response timeout at startup; short, because this member does not serve meanwhile
 
 
 @final
@@ -85,7 +85,7 @@ class Corruption:
         """Serve the RPC HashKV. Raises KvError: CORRUPT if this member's store is inconsistent."""
         revision = parse_request(HashKVRequest, request).revision
         if revision > self._replica.store.current_revision:
-            await self._replica.linearizable()  # the caller has applied that revision, so it will arrive here too
+            await self._replica.linearizable()  # catch up with the caller, which has applied that revision
         return (await self._own(revision)).SerializeToString()
 
     async def _own(self, revision: int) -> MemberHash:

@@ -124,7 +124,7 @@ class Eraser:
         activity = "erasing the values" if self._store.erased < self._store.erasures else self._activity
         found = ErasureProgress(finished=self.finished, activity=activity, problem=self._problem)
         if self._store.erasures and any(name.startswith("state-") for name in self._other_folders()):
-            # The snapshot may contain erased values, since its sender may not have finished the erasure.
+            # Report no progress while a snapshot arrives: its sender may not have erased the values yet.
             found.finished, found.activity = 0, "receiving a snapshot"
         found.no_room = self._no_room()
         return found
@@ -146,14 +146,15 @@ class Eraser:
         return number if state == self._store.engine.path.name and number <= self._store.erasures else 0
 
     def refresh(self) -> None:
-        """Wake step 1 if an erasure is unfinished. Call this when the cluster's rows have changed."""
+        """Wake `run_rows` if an erasure is unfinished. Call this when the cluster's rows have changed."""
         if self.finished < self._store.erasures:
             self._rows_due.set()
 
     async def run_rows(self, hub: WatchHub) -> None:
-        """Run step 1, emptying the values in the rows.
+        """Empty the erased values in the store's rows (step 1 of an erasure).
 
-        It has its own task, so that values become unreadable even while an earlier erasure waits in a later step.
+        This step has its own task, so that values become unreadable even while an earlier erasure is still cleaning the
+        files.
         """
         self.refresh()
         while True:
@@ -166,7 +167,7 @@ class Eraser:
             self._files_due.set()
 
     async def run_files(self, compactor: Compactor, shipper: LogShipper) -> None:
-        """Run steps 2 to 5, which clean the files, for erasures that passed step 1. A disk error ends the process."""
+        """Remove erased values from the files (steps 2 to 5), after `run_rows`. A disk error makes the process exit."""
         store = self._store
         while True:
             await self._files_due.wait()

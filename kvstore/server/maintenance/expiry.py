@@ -23,7 +23,8 @@ POLL_SECONDS: Final = 0.1
 GATHER_SECONDS: Final = 0.02
 REFUSED_SECONDS: Final = 1.0
 BUSY_KEYS: Final = 48  # keys per proposal under load; deleting them delays each write in flight by 0.5 ms
-# The time between proposals under load. Most log entries then have no deletion and can take the fast path.
+# The time between proposals under load. It is long enough that most log entries contain no deletion, and so can be
+# applied on the fast path.
 BUSY_SECONDS: Final = 0.02
 IDLE_KEYS: Final = 128
 IDLE_SECONDS: Final = 0.1  # the cluster counts as idle after this long without another request
@@ -33,7 +34,7 @@ SWEEP_KEYS: Final = 128
 SWEEP_BYTES: Final = 64 << 10
 SWEEP_SECONDS: Final = 0.1  # the pause between two steps of a sweep for cancelled TTLs
 SWEEP_REST_SECONDS: Final = 60.0  # the pause between two sweeps
-# A sweep skips deadlines that are nearer than this, since their rows are removed anyway when they pass.
+# A sweep skips TTLs that are due sooner than this, since their rows are removed at the deadline anyway.
 SWEEP_AFTER_NS: Final = 600 * SECOND
 
 

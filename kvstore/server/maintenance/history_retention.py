@@ -44,7 +44,7 @@ class HistoryPruner:
         self._features = features
         self.subscriptions = SubscriptionRetention(replica, features)
         self.held_bytes = 0  # history kept beyond the policy for subscriptions; known only on the leader
-        # The history's measured size. It is set only while some keys are pruned further than others.
+        # The history's measured size, or None while all keys are pruned to the same revision.
         self._size: HistorySize | None = None
         self._refused = ""  # the error message of the last attempt to prune; "" if it succeeded
         self._holder = ""  # the subscription that was last logged as preventing pruning
@@ -126,7 +126,7 @@ class HistoryPruner:
                 await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
             except KvError as error:
                 log.warning("could not prune the messages that topics have dropped", reason=error.message)
-                # Stop here, or other history would be pruned to make up for the size of those messages.
+                # Do not go on: those messages still count towards the size, so other history would be pruned instead.
                 return
         before, due = self.bytes, await self._due()
         if due.raised(store.horizon) == store.horizon:
@@ -158,7 +158,10 @@ class HistoryPruner:
         self._holder = holder
 
     def now(self) -> int:
-        """Return the time for age limits: the earlier of cluster time and agreed time, as pruning is irreversible."""
+        """Return the time against which age limits are checked.
+
+        Pruning cannot be undone, so this is the earlier of the cluster time and the agreed time (members/clocks.py).
+        """
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
     async def _due(self) -> Horizon:
@@ -172,17 +175,18 @@ class HistoryPruner:
         if self.budget != budget:  # the policy changed during the measurement, and pruning cannot be undone
             return Horizon()
         if self._size is not None and budget.bytes:
-            # The measurement only estimates each change's overhead, so it may be too high. Never prune more than the
-            # store's running totals of written bytes (its marks) require.
+            # The measured size may be too high, since it only estimates each change's overhead. So never prune more
+            # than the store's running totals of written bytes (`by_marks`) call for.
             by_marks = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
             due = due.raised(Horizon(revisions=(min(self._size.due_revision(limit), by_marks),)))
             budget.ClearField("bytes")
         return due.raised(Horizon(revisions=(due_revision(store, budget, now),)))
 
     async def _measure(self, horizon: Horizon) -> None:
-        """Measure the history that would remain after pruning to `horizon`, if that prunes some keys further.
+        """Measure the history that would remain after pruning to the revisions in `horizon`.
 
-        Below LEVEL_TRANSACTIONS nothing is measured: pruned changes keep their history records, so all of them count.
+        Nothing is measured if all keys are pruned to the same revision. Nothing is measured below LEVEL_TRANSACTIONS
+        either: there, pruned changes keep their history records, so all of them count.
         """
         store, size = self._replica.store, None
         if len(horizon.keys) > 1 and store.feature_level >= schema.LEVEL_TRANSACTIONS:
@@ -191,7 +195,10 @@ class HistoryPruner:
         self._size = size
 
     def full_seconds(self) -> int:
-        """Estimate the seconds until the disk is full at the last day's rate; 0 if history is limited or idle."""
+        """Estimate the seconds until the disk is full, at the last day's growth rate.
+
+        Returns 0 if the history has a limit or does not grow.
+        """
         budget = self.budget
         if budget.HasField("bytes") or budget.HasField("age_seconds") or self._replica.store.compacted_revision:
             return 0

@@ -59,7 +59,7 @@ class BacklogMeter:
         self._task_bytes: dict[bytes, int] = {}  # by prefix: the bytes of its tasks
         self._tasks: dict[str, tuple[bytes, int]] = {}  # by task id: the queue's key and the size of each counted task
         self._tally = Tally()
-        # The ids of the subscriptions that `_tally` was built for; a seek changes an id.
+        # The ids of the subscriptions that `_tally` was built for. Seeking gives a subscription a new id.
         self._tallied_for: list[int] = []
         self._queued: dict[bytes, tuple[bytes, int]] = {}  # by event row: the key and size of a dispatched message
 
@@ -141,7 +141,7 @@ class BacklogMeter:
         return sizes
 
     def _first_unread(self, source: Subscription) -> bytes:
-        """Return the first unread event row: it and later rows are neither acknowledged nor queued for consumers."""
+        """Return the first event row from which no message is acknowledged or queued for the subscription."""
         offset = offset_of(self._store, source)
         head = max(row_after(offset), schema.event_from(resume_revision(source, offset)))
         kept = schema.event_from(self._store.horizon.highest(*range_bounds(source.key, source.range_end)))
@@ -180,7 +180,7 @@ class BacklogMeter:
         return size
 
     async def count_tasks(self) -> None:
-        """Update the sizes of the tasks that have changed. With a new leader or prefix, read all unfinished tasks."""
+        """Update the sizes of the changed tasks. After a change of leader or quotas, recount all unfinished tasks."""
         prefixes = self._prefixes(QUEUE_KEYS) if self._replica.leads else frozenset()
         applied, rows, budget = self._replica.tasks.lifecycle.rows, TaskRows(self._store), self._store.budget()
         changed, applied.committed_rows = applied.committed_rows, set() if prefixes else None

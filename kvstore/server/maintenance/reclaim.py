@@ -35,12 +35,12 @@ FOLLOWER_SHARE: Final = 0.9  # followers begin at this share of the quota, and t
 TARGET_SHARE: Final = 0.7  # tasks are deleted until the store is down to this share of the quota
 # The target share when deleting topic keys. It is below TARGET_SHARE because each round has to read all topic keys.
 TOPIC_TARGET_SHARE: Final = 0.6
-RECENT_SHARE: Final = 0.25  # the share of the free space left to recent revisions, which watchers may need
+RECENT_SHARE: Final = 0.25  # compaction keeps recent revisions for watchers, up to this share of the free space
 TASK_AGE_MS_MIN: Final = 60_000  # younger tasks are kept, so that their results can be fetched and retries recognised
 TIMERS_MAX: Final = 500  # limits the timers in one proposal
 PAUSE_SECONDS: Final = 0.05
 SCAN_SECONDS: Final = 5.0  # the pause between two searches for finished tasks
-# If a search for topic keys finds little to delete, the next one waits this many times the search's duration.
+# After a search that finds few topic keys to delete, pause this many times as long as the search took.
 TOPIC_REST: Final = 10
 
 
@@ -55,7 +55,8 @@ class Reclaimer:
     async def run(self) -> None:
         quota = self._quota
         while True:
-            if not quota.was_full:  # during an alarm, do not wait: no write would arrive to set the event
+            # During an alarm writes are refused, so none would set `quota.high`. Do not wait for it then.
+            if not quota.was_full:
                 await quota.high.wait()
             quota.high.clear()
             if self._replica.leads or quota.was_full or quota.stored_bytes >= FOLLOWER_SHARE * quota.flag:

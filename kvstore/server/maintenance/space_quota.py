@@ -26,7 +26,8 @@ from kvstore.server.replica import Replica
 from kvstore.state.space_cost import PUT_OVERHEAD
 
 DEFAULT_BYTES: Final = 2 << 30
-DRAINING_SHARE: Final = 2  # At this multiple of the quota, even the writes that drain a backlog are refused.
+# Subscribers may write their progress beyond the quota, until the store reaches this multiple of the quota.
+DRAINING_SHARE: Final = 2
 HIGH_SHARE: Final = 0.8  # reclaiming starts when the store reaches this share of the quota
 SLACK_PARTS: Final = 16  # amounts below 1/SLACK_PARTS of the quota are not worth reclaiming
 Message = TypeVar("Message")
@@ -46,7 +47,7 @@ class Quota:
         self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
         self._alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
-        # Whether this member's alarm is active because its store was full, so that reclaim.py may disarm it.
+        # True while this member's alarm is active and was caused by a full store. Only then may reclaim.py disarm it.
         self.was_full = False
         self._note_alarm(self.is_high)
 
@@ -85,10 +86,11 @@ class Quota:
         if self.is_high:
             self.high.set()
         self.tight = self._is_tight()
-        if self.was_full or self.tight:  # after a restart, the alarm may come from replaying the log
+        # Also check when the store is `tight`: after a restart, replaying the log may have activated the alarm.
+        if self.was_full or self.tight:
             self._note_alarm(self.tight and self.is_high)
-        # `admit` is not enough, because clients may write through another member that has a larger quota. Only growth
-        # raises the alarm, so a disarmed alarm returns with the next write and not at once.
+        # Raise the alarm here as well as in `admit`, because clients may write through a member with a larger quota.
+        # Raise it only when the size has grown, so that a disarmed alarm stays off until the next write.
         if self.tight and before < self._used >= self.flag:
             self._raise(lambda: None)
 

@@ -46,7 +46,8 @@ class TaskHashes:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._found: dict[int, asyncio.Task[int]] = {}  # the hash computation for the newest mark, keyed by that mark
+        # The id of the newest mark entry, with the task that hashes the state there
+        self._found: dict[int, asyncio.Task[int]] = {}
         calls.methods[HASH_TASKS] = self._answer
 
     def marked(self, mark: int) -> None:
@@ -63,7 +64,7 @@ class TaskHashes:
         return _HASH.pack(await self.own(_MARK.unpack(request)[0]))
 
     async def own(self, mark: int) -> int:
-        """Return this member's hash at the mark. Raises KvError if a newer mark has replaced it."""
+        """Return this member's hash as of the log entry `mark`. Raises KvError if a newer mark has been applied."""
         found = self._found.get(mark)
         if found is not None:
             await asyncio.wait([found])

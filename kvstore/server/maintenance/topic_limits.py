@@ -63,7 +63,7 @@ class TopicLimiter:
         for prefix, limit in limits.items():
             series = self._tally.series[prefix, prefix]
             start = self._start(series, limit)
-            # A deleted key's last value is pruned only once the topic's start has moved past the deletion too.
+            # Move the start if that takes it past a deletion, because only then is the deleted key's last value pruned.
             frees_keys = store.horizon.highest(prefix, schema.after(prefix)) < series.last_deletion < start
             if limit in store.history.topics and (frees_keys or series.has_before(schema.event_from(start))):
                 keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
@@ -89,9 +89,9 @@ class TopicLimiter:
         return start
 
     def _remembered_start(self, limit: TopicLimits, oldest: int) -> int:
-        """Return the start revision that the age limit requires, according to the samples in `_times`.
+        """Return the revision at which the topic must begin to meet its age limit, from the samples in `_times`.
 
-        Samples are needed because a key's newest message remains after the history with its time has been pruned.
+        The history is not enough for this: a key's newest message outlives the pruned record of when it was written.
         """
         store, times, start = self._replica.store, self._times[limit.topic], 0
         if not times or last_time(store) >= times[-1][0] + limit.max_age_ms * MILLISECOND // SLACK:

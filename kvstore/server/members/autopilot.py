@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 CUT_OFF: Final = "the leader does not reach it, but others do"
-PAUSE_SECONDS: Final = 5.0  # after a longer gap between two polls, earlier observations are discarded
+PAUSE_SECONDS: Final = 5.0  # if two polls are further apart than this, what was seen before is discarded
 STEADY_SECONDS: Final = 3.0  # how long the other voters must keep up before a reachable voter is demoted
 
 
@@ -182,7 +182,7 @@ class Autopilot:
 def _spreads(learner: Seen, voters: list[Seen]) -> bool:
     """Whether promoting the learner and demoting some voter would spread the votes more evenly over the zones."""
     zones = [one.zone for one in voters]
-    # The other zone needs at least two more voters. With only one more, the two zones would just swap their counts.
+    # Another zone must have at least two more voters than the learner's. With one more, they would just swap counts.
     least = zones.count(learner.zone) + 2
     able = [one.zone for one in voters if one.zone and one.forwards and not one.leads]
     return bool(learner.zone) and any(zones.count(zone) >= least for zone in able)

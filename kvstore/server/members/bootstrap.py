@@ -134,8 +134,8 @@ def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
 def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Step:
     """Decide the next step when some initial members already belong to a cluster.
 
-    With `may_restore`, the cluster's id is not checked here. A restored cluster's id differs from the id of the
-    promised list, so the restore checks the id itself.
+    With `may_restore`, any cluster id is accepted, because a restored cluster does not have the id that the promised
+    member list would give it. The restore checks the id later.
     """
     if not own.promise:
         return Step(Action.JOIN)

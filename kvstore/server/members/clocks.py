@@ -54,7 +54,9 @@ class _Reading(NamedTuple):
     answered: int
 
     def at(self, now: int, own_wall: int) -> int:
-        """Estimate the peer's clock now. Return `own_wall` if the round trip can explain the difference."""
+        """Estimate the peer's clock at `now`. If it is within the measurement error of `own_wall`, return
+        `own_wall`.
+        """
         return min(max(own_wall, self.wall + now - self.answered), self.wall + now - self.asked)
 
 
@@ -87,7 +89,7 @@ class Clocks:
         self._offset = read_offset(self._replica.store)
 
     def saw_fresh_entry(self) -> None:
-        """Note that an entry made after this member's start has been applied, so the log's time is current."""
+        """Note that this member has applied an entry made since it started, so that entry's time is up to date."""
         self._is_set = True
 
     # The times
@@ -154,7 +156,7 @@ class Clocks:
         return Bounds.of(self._voter_clocks(offset), len(self._voters))
 
     def _led_term(self) -> int:
-        """Return the term in which this member leads, or 0. Also 0 until it has caught up and knows the voters."""
+        """Return the current term if this member leads and has applied an entry of that term, and otherwise 0."""
         replica = self._replica
         return replica.node.term if replica.leads and replica.store.applied_term == replica.node.term else 0
 

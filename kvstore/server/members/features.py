@@ -37,7 +37,7 @@ QUERY_SECONDS: Final = 1.0  # timeout for one member's response
 RETRY_SECONDS: Final = 5.0  # the least time between background attempts
 CHECK_SECONDS: Final = 1.0  # how often a leader at an older level checks whether there are tasks
 BOOTSTRAP_RETRY_SECONDS: Final = 0.05
-BOOTSTRAP_SECONDS: Final = 3.0  # how long the first entry waits for a member that is connected but does not respond
+BOOTSTRAP_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
 
 _NEWEST: Final = FeatureLevel(level=schema.LEVEL_NEWEST).SerializeToString()
 
@@ -46,10 +46,11 @@ _NEWEST: Final = FeatureLevel(level=schema.LEVEL_NEWEST).SerializeToString()
 class Feature:
     name: str  # for error messages
     is_reported: Callable[[MemberView], bool]  # whether a member's response says that it supports the feature
-    store_format: int = schema.FORMAT_FEATURE_LEVEL  # no member without the feature can open a store of this format
+    store_format: int = schema.FORMAT_FEATURE_LEVEL  # a store of this format proves that all members have the feature
     # Whether to try raising the level first, because the feature is safer at the newest level.
     prefers_level: bool = False
-    skips_unreachable: bool = False  # whether to ignore unreachable members; safe if older releases ignore the feature
+    # If true, unreachable members are not checked. That is safe only if older releases ignore the feature.
+    skips_unreachable: bool = False
 
 
 TASKS: Final = Feature("tasks", lambda view: view.has_tasks, schema.FORMAT_TASKS, prefers_level=True)
@@ -164,10 +165,10 @@ class FeatureGate:
             return
         feature = Feature(name, supports_level)
         await self.catch_up()
-        # Note who is queried. A member that starts during the query has not been checked.
+        # Remember which members are queried, to detect below a member that starts meanwhile and goes unchecked.
         queried = {member.id for member in self._peers.table() if member.name}
         await self._check_members(feature)
-        # Do not cache the result: if the proposal fails, a member may be downgraded before the next attempt.
+        # Forget that all members support the level: if the proposal fails, one may be downgraded before the retry.
         self._confirmed.discard(feature)
         if self.has_level:
             return
@@ -224,7 +225,10 @@ class FeatureGate:
                 attempt.set_result(None)
 
     async def run(self) -> None:
-        """Raise the level of a cluster that has tasks, since timers and subscriptions run without client requests."""
+        """While this member leads a cluster that has tasks, try to raise the feature level.
+
+        Timers and subscriptions run without the client requests that would otherwise raise it.
+        """
         while not self.has_level:
             if self._replica.leads and self._replica.store.task_bytes:
                 await self.prefer_level()

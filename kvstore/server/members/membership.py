@@ -57,7 +57,7 @@ log = structlog.get_logger(__name__)
 # A member counts as healthy after being connected for this long. etcd uses 5 s, and its tests change the membership 5 s
 # after the start. A connection takes a moment to open, above all with TLS, so 5 s would fail those tests.
 HEALTH_SECONDS_MAX: Final = 4.0
-HEALTH_ELECTIONS: Final = 5  # the same limit as a number of election timeouts; the shorter of the two applies
+HEALTH_ELECTIONS: Final = 5  # the connection time that counts as healthy, in election timeouts, if that is shorter
 READY_PERCENT: Final = 90  # the share of the leader's log that a learner must have before it is promoted
 RETRY_SECONDS: Final = 0.05
 WAITING_MAX: Final = 16  # limits the changes that wait at the leader
@@ -65,7 +65,7 @@ WAITING_MAX: Final = 16  # limits the changes that wait at the leader
 # Learners that are added by hand keep etcd's limit, since etcd's users expect the refusal.
 JOINED_LEARNERS_MAX: Final = 16
 VOTERS_MAX: Final = 100  # the highest target number of voters, as for --voters-max
-SEEN_SECONDS: Final = 1.0  # how long the member that got the request waits to apply the change itself
+SEEN_SECONDS: Final = 1.0  # how long the member that received the request waits until it has applied the change
 
 
 Ids = tuple[int, ...]
@@ -168,7 +168,8 @@ class Membership:
             known = next((one for one in self._peers.table() if not set(peer_urls).isdisjoint(one.peer_urls)), None)
             if known is not None:
                 self._check_unstarted(known, peer_urls)
-                # Accepting the member under another id would leave the token unused, and valid for another member.
+                # The known member's id must be the token's. Otherwise the token would stay unused, and another member
+                # could join with it.
                 if token and known.id != invited_id(token):
                     raise KvError(
                         Code.FAILED_PRECONDITION,
@@ -220,8 +221,8 @@ class Membership:
         async with self._turn():
             if seen != {one.id: self._peers.answers(one.id) for one in self._peers.voters()}:
                 raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
-            # Encode the demotion as "promote the leader in place of `voter`". Releases that do not know demotions then
-            # see only a promotion of the leader, which is a voter already.
+            # Encode the demotion as "promote the leader in place of `voter`". An older release without demotions sees
+            # only the promotion, which changes nothing because the leader is already a voter.
             own = rpc_pb2.Member(ID=self._replica.member_id)
             demotion = MemberChange(op=MemberChange.PROMOTE, member=own, replaces=voter)
             await self._configure(demotion, learners=(voter,))
@@ -364,7 +365,7 @@ class Membership:
         removed = self._replica.cluster.removed()
         seconds = self._replica.wall_clock() // 1_000_000_000
         while (new := member_id(peer_urls, str(seconds))) in removed or not new:
-            seconds += 1  # the member was removed and is added again within a second
+            seconds += 1  # a member with these URLs was added and removed within this second
         return new
 
     def _check_remove(self, removed: int) -> None:
@@ -379,7 +380,8 @@ class Membership:
             # A member that is down contributes nothing to the quorum, so removing it is always allowed.
             if not away and self._connected_voters(self._health_seconds) - 1 < 1 + (len(voters) - 1) // 2:
                 self._reject("too few members have been connected for long enough", UNHEALTHY)
-        if member is None and removed not in replica.node.status().configuration.members():  # see Peers.refresh
+        # A removed member that Raft still counts may be removed again (see Peers.refresh).
+        if member is None and removed not in replica.node.status().configuration.members():
             raise MEMBER_NOT_FOUND.fresh()
         if [voter.id for voter in voters] == [removed]:
             raise NOT_ENOUGH_STARTED.fresh()  # even without strict checks: no voter would be left

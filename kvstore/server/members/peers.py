@@ -49,8 +49,8 @@ LEAVING_ELECTIONS: Final = 2  # for how many election timeouts the streams to a 
 NEVER: Final = 2**64
 LOOK_UP_SECONDS: Final = 1.0  # the timeout of a Members call, and the pause between two rounds of such calls
 EMPTY_START: Final = "start it with an empty --data-dir and --initial-cluster-state=existing"
-# A refused member recognises the reason by these prefixes. Older releases look for the exact text that they know, so do
-# not change these words, and add anything new after them.
+# A rejected member recognises the reason by these prefixes. Older releases match the exact text, so do not change it;
+# only append to it.
 _REMOVED: Final = "this member has been removed from the cluster, for ever"
 _LOST_DATA: Final = "this member has started from another data directory before"
 _OF_ANOTHER_CLUSTER: Final = "belongs to cluster"  # part of the refusal in raft/transport/identity.py
@@ -135,7 +135,8 @@ class Peers:
         is_initial = any(one.id == replica.member_id for one in replica.cluster.first())
         self._was_voter = is_initial or (replica.config.data_dir / VOTED_FILE).exists()
         self.traffic = PeerTraffic(transport)
-        self._pending: list[tuple[Index, Member]] = []  # each member is pending until the index beside it is applied
+        # Members being added, each with the log index that completes its addition
+        self._pending: list[tuple[Index, Member]] = []
         self._to_ask: set[NodeId] = set()
         self._wanted = asyncio.Event()  # set while `_to_ask` is not empty
         # Removed members, each with the time until which its streams stay open.
@@ -171,7 +172,10 @@ class Peers:
 
     @property
     def forwards_as_learner(self) -> bool:
-        """Whether this member serves clients while it is a learner. A former voter may, since clients still call it."""
+        """Whether this member serves clients while it is a learner.
+
+        A demoted voter may do so, because its clients still call it.
+        """
         config = self._replica.config
         return config.learner_forwards or (config.demoted_forwards and self._was_voter)
 
@@ -236,7 +240,7 @@ class Peers:
         before, self._table = self._table, {one.id: _with_vote(one, configuration) for one in cluster.members()}
         self._note_own_vote()
         self._removed = set(cluster.removed())
-        # This can happen because an earlier release allowed the promotion of a removed member.
+        # An earlier release could promote a removed member, which put that member back into Raft's configuration.
         for gone in sorted(self._removed.intersection(configuration.members())):
             log.warning("a removed member still counts for the quorum; remove it again", member=f"{gone:x}")
         self._members = dict(self._table)
@@ -264,7 +268,10 @@ class Peers:
                 (self._replica.config.data_dir / VOTED_FILE).touch()
 
     def _keep_streams_to(self, removed: list[Member]) -> None:
-        """Keep streams to removed members open briefly, for the leader to notify them (raft/core/membership.py)."""
+        """Keep the streams to removed members open briefly, so that the leader can tell them of their removal.
+
+        See raft/core/membership.py.
+        """
         replica = self._replica
         now = replica.now()
         self._leaving = {one: left for one, left in self._leaving.items() if left[1] > now}
@@ -369,7 +376,7 @@ class Peers:
         view = await query(self._calls.ask, node_id, MEMBERS, request, LOOK_UP_SECONDS, MemberView)
         if isinstance(view, KvError):
             log.debug("could not query the member list", peer=self.name_of(node_id), reason=str(view))
-            # Retry, because one of the two may still need the leader's address from the other.
+            # Retry, because this member or the peer may still need the other's list to find the leader.
             if node_id in self._connected:
                 self._ask([node_id])
             return

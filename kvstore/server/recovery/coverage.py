@@ -9,7 +9,7 @@ from typing import Final, final
 from kvstore.backup.complete.timeline import Base, Part, Timeline, chain_after
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
-AUDIT_SECONDS: Final = 15.0  # the time between complete listings, for each page of _PAGE_NAMES parts
+AUDIT_SECONDS: Final = 15.0  # the time between full listings of the timeline; added again per _PAGE_NAMES parts
 _PAGE_NAMES: Final = 1000
 
 
@@ -25,7 +25,7 @@ class Coverage:
         self.base: Base | None = None  # the newest usable base backup
         self.parts: list[Part] = []  # the parts after that base backup
         self.data_bytes = 0  # the bytes of the entries in those parts
-        self.point: Base | Part | None = None  # the file with which the newest restorable state ends
+        self.point: Base | Part | None = None  # the last file that a restore of the newest state needs
         self.last = 0  # the index of the last entry in any file
         self.last_part: Part | None = None  # the newest part, which may end before the base backup
         self.unusable: set[str] = set()  # the files that this member could not read
@@ -39,7 +39,7 @@ class Coverage:
 
     @property
     def next_part_after(self) -> int:
-        """The index after which the next part must begin.
+        """The log index after which the next part (file of entries) must begin.
 
         It may lie before the newest base backup, so that the moments before that backup can be restored too.
         """
@@ -98,7 +98,10 @@ class Coverage:
 
 
 def _newest_files(timeline: Timeline, unusable: set[str]) -> tuple[list[Base], list[Part]]:
-    """List the usable base backups, and the parts after the newest base backup that has parts after it."""
+    """List the usable base backups, and the parts that follow the newest of them.
+
+    If no parts follow it, the next older base backup is tried, and so on.
+    """
     bases = [base for base in timeline.bases() if base.size and base.name not in unusable]
     starts = [base.last for base in reversed(bases)] or [0]
     return bases, next(filter(None, map(timeline.parts, starts)), [])

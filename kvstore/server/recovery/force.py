@@ -91,7 +91,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         await replay(store, [tail.entries])
         before, own = ClusterTable(store).members(), _own_member(config, identity, store)
         if before == [own] and not (tail.entries or tail.abandoned):
-            return  # nothing would change; the next start removes the copy
+            return  # Nothing would change. The next start removes the unused copy of the store.
         if len(before) > 1 and (path / FORCED_FILE).exists():
             raise BootstrapError(
                 "--force-new-cluster was also set at the last start, and the cluster has other members now; remove "
@@ -102,7 +102,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         replace_members(group, identity.cluster_id, [own], next_lineage(store, {}), is_same_cluster=True)
         group.commit(index, term)
     sync_directory(path)
-    # Set `joined`, because the member's id can no longer be derived from its settings.
+    # Mark the member as `joined`, so that later starts do not expect its id to follow from its settings.
     write_identity(path, replace(identity, joined=True))
     folders.switch_to(index)
     log.warning(

@@ -35,7 +35,8 @@ _CHUNK: Final = 4096
 # The summary counts at most this many keys, since counting a large store takes longer than unpacking it.
 COUNTED_MAX: Final = 100_000
 
-# A source creates a store in the given folder, and returns notes on what the store has and what may be missing.
+# A Source is a function that creates a store in the given folder. It returns notes for the operator on what the store
+# has and what may be missing.
 Source: TypeAlias = Callable[[Path], Awaitable[list[str]]]
 
 
@@ -70,7 +71,8 @@ async def _build(
     members = first_members(config)
     async with opened(folder) as store:
         drop_unfinished(store)
-        # The log must not begin at index 1, so that a member that is added later gets this state as a snapshot.
+        # Use an index of at least 1. A member that is added later then cannot replay the log from its start, and gets
+        # this state as a snapshot.
         index, term = max(store.applied_index, 1), max(store.applied_term, 1)
         position = (ClusterTable(store).cluster_id, index, term, store.current_revision, store.last_entry_time, bump)
         cluster = cluster_id([*(member.id for member in members), *position])
@@ -138,7 +140,8 @@ def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
     if revision > schema.RESTORED_REVISION_MAX:
         raise RestoreError(f"revision {revision} is too large; give a smaller --bump-revision")
     group.current_revision = revision
-    # Every revision needs a history record. It needs an origin, or the history before it would count as unknown.
+    # The new revision needs a history record with an origin. Without an origin, all earlier history would count as
+    # unknown.
     record = EntryRecord(index=index, term=term, time=group.entry_time, origins=[Origin(revision=revision)])
     group.put_record(record.SerializeToString(deterministic=True))
     group.compact(revision)

@@ -143,8 +143,8 @@ class _Rebuilding:
 
     async def _replay_to_time(self, store: MvccStore, time: int) -> bool:
         """Apply the entries up to `time`. Returns whether there is a later one."""
-        # After a time correction, the entries' times are not in order. So first find the last part that ends at or
-        # before `time`: all entries up to its end are applied, whatever their own time.
+        # A time correction leaves the entries' times out of order. So find the last file of entries that ends at or
+        # before `time`, and apply all entries up to its end without checking their times.
         certain = max([part.last for part in self._chain if part.time <= time], default=0)
 
         def is_due(entry: Entry) -> bool:
@@ -220,7 +220,7 @@ class _Rebuilding:
     # The result
 
     def _check_end(self, store: MvccStore) -> None:
-        """Called if the parts end before the target. Raises RestoreError unless the timeline ends there too."""
+        """Check that the timeline really ends where the replay stopped, short of the target. Raises RestoreError."""
         index, revision = store.applied_index, self._target.revision
         later = [(part.first - 1, part.time) for part in self._parts if part.last > index]
         later += [(base.last, base.time) for base in self._bases if base.last > index]

@@ -160,7 +160,7 @@ def read_tail(path: Path, store: MvccStore) -> LogTail:
         return LogTail(commit=store.applied_index, problems=[f"{error.filename}: {error.strerror}"])
     entries = _run(committed, store.applied_index + 1)
     tail = LogTail(entries, store.applied_index + len(entries), problems=image.problems)
-    # After a snapshot, the log may still hold entries of an older term that the cluster has replaced.
+    # Stop at an entry of an older term: after a snapshot, the log may still hold entries that the cluster replaced.
     term = entries[-1].term if entries else store.applied_term
     rest = list(takewhile(lambda entry: entry.term >= term, _run(pending, tail.commit + 1)))
     if _ends_with_step_down(path, image) and all(entry.term == image.hard_state.term for entry in rest):

@@ -54,7 +54,7 @@ READ_BACK_SECONDS: Final = 3600.0
 STOP_SECONDS: Final = 2.0  # how long a stopping member may take to ship its last entries
 NAME_SECONDS: Final = 3.0
 RETRY_SECONDS_MAX: Final = 4.0
-RENEW_RETRY_SECONDS_MAX: Final = 60.0  # the longest pause between tries of a base backup; each flushes the store
+RENEW_RETRY_SECONDS_MAX: Final = 60.0  # the longest pause before a base backup is retried; each try flushes the store
 WARN_SECONDS: Final = 60.0
 STALE_SECONDS: Final = 60.0  # a larger lag counts as stale, as in the alert KvstoreLogShippingLags
 STANDBY_CHECKS: Final = 3  # a follower starts shipping after this many checks in a row find no new entries
@@ -92,7 +92,7 @@ class LogShipper:
         self._coverage: Coverage | None = None  # what the cluster's timeline can restore, once there is a timeline
         self._started = replica.now()
         self._oldest_write = (0, 0)  # a cache: an index, and the log time of the first write after that index
-        self._stepped_in = (0, 0.0)  # the term in which this follower took over shipping, and until when
+        self._stepped_in = (0, 0.0)  # the term in which this follower took over shipping, and when it will stop
         self._prune_at = replica.now() + PRUNE_SECONDS
         self._warn_at = 0.0
         self._warn_stale_at = self._started + WARN_SECONDS  # no warning at first: the first base backup takes time
@@ -175,10 +175,10 @@ class LogShipper:
                 self._supervisor.start(self._check_choice(self._root))
 
     async def name_timeline(self) -> None:
-        """Give the cluster a timeline name before a backup, even if it ships no log, to identify the backup's cluster.
+        """Before a backup, try to give the cluster a timeline name, which identifies the cluster in its backups.
 
-        The cluster may stay without a name, because a backup must work without a quorum and must not prevent a rollback
-        to an older release.
+        This is done even if no log is shipped. It is skipped without a quorum, where a backup must still work, and at
+        an older feature level, where it would prevent a rollback to an older release.
         """
         replica = self._replica
         if (
@@ -227,12 +227,15 @@ class LogShipper:
             )
 
     async def _check_permission(self, root: Bucket) -> None:
-        """Test the permission to delete at startup. Shipping itself deletes nothing for days, so would notice late."""
+        """Test at startup whether deleting is permitted. Shipping itself would find out only days later."""
         with suppress(BackupError):  # shipping reports all other errors
             await _if_permitted(in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check")))
 
     async def _check_choice(self, root: Bucket) -> None:
-        """Warn early if an unattended restore could not choose a timeline, e.g. after restoring a backup file."""
+        """Warn now if --backup-on-bootstrap=restore could not choose a timeline later.
+
+        That happens, for example, after the cluster was restored from a backup file.
+        """
         while not self.restorable_time:  # noqa: ASYNC110
             await asyncio.sleep(SHIP_SECONDS)
         with suppress(BackupError):  # shipping reports the destination's errors
@@ -315,7 +318,7 @@ class LogShipper:
             self._prune_at = 0.0
 
     async def _prune(self, writer: TimelineWriter) -> None:
-        """Prune if it is due. After a failure, wait the full interval, since the credentials may not allow deleting."""
+        """Prune the shipped log if that is due. A failure is not retried early: deleting may be forbidden."""
         if self._replica.now() >= self._prune_at:
             self._prune_at = self._replica.now() + PRUNE_SECONDS
             await _if_permitted(writer.prune())

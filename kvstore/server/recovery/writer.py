@@ -31,8 +31,8 @@ log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-# A new base backup is due after this many bytes of shipped log. If the last base backup is larger, its size applies
-# instead, since copying the store would cost more than replaying the log.
+# A new base backup is due once the log shipped since the last one exceeds both this size and the size of that backup.
+# With less log, copying the store would cost more than replaying the log.
 RENEW_BYTES: Final = 256 << 20
 RENEW_PARTS: Final = 10_000
 RENEW_SECONDS: Final = 86_400.0
@@ -122,7 +122,8 @@ class TimelineWriter:
         """Return the result of `read`. If the file is unusable, treat it as missing from now on and return None."""
         try:
             return await in_daemon_thread(read)
-        # Do not treat the file as missing: without the key, a new base backup would upload the store unencrypted.
+        # Fail if the encryption key is missing. Treating the file as lost would trigger a new base backup, which would
+        # be uploaded unencrypted.
         except KeyNeeded as error:
             raise missing_key(self._bucket.location) from error
         except BackupError as error:
@@ -144,7 +145,8 @@ class TimelineWriter:
         applied = self._store.applied_index
         while self.shipped < applied:
             if self._lacks_room and self._coverage.restorable < self.shipped:
-                # Without a base backup these entries cannot be restored, and they would use the space that it needs.
+                # Skip these entries. They are useless without a new base backup, and would take the disk space that the
+                # backup needs.
                 self._skip()
                 return
             async with self._shipping:
@@ -254,7 +256,7 @@ class TimelineWriter:
     async def drop_past(self) -> None:
         """Write a new base backup, and delete every file from before it."""
         async with self._renewing:
-            # Without a base backup nothing can be restored, so no new one is needed before deleting.
+            # Write a new base backup only if an old one exists. Otherwise the deletion loses nothing restorable.
             if await in_daemon_thread(self._timeline.bases):
                 await self._write_base()
             async with self._shipping:

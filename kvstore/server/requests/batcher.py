@@ -40,17 +40,17 @@ from raft.types import NodeId, Term
 log = structlog.get_logger(__name__)
 
 ENTRY_BYTES_MAX: Final = 512 * 1024  # limits an entry, which is the unit that members append and apply
-# With this many bytes queued, an entry is made at once, and saved while the previous entry is applied. Later requests
-# queue for the entry after it.
+# Once this many bytes are queued, they become an entry without waiting for the previous entry to be applied. Later
+# requests queue for the next entry.
 FULL_BYTES: Final = 128 * 1024
 ENTRY_REQUESTS_MAX: Final = 1_000  # limits an entry's requests; their changes are written in one step of 3 ms
 WAITING_REQUESTS_MAX: Final = 10_000  # limits the requests of our own clients that have no response yet
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # limits our queued requests, and separately the forwarded ones
 FORWARDED_REQUESTS_MAX: Final = 20_000  # limits the forwarded requests that the node has not taken yet
-# With this many unapplied entries in the log, new requests wait in the queue. Measured against not waiting, this gives
-# twice the puts at half the CPU.
+# While the log has this many unapplied entries, new requests wait in the queue. In measurements, waiting doubled the
+# put rate and halved the CPU use.
 ENTRIES_UNAPPLIED_MAX: Final = 1
-# Allowed on top of the size limit, so that a tag never makes a request too large.
+# A request may exceed the size limit by this much, so that its idempotency tag never makes it too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
 NOT_HANDED_OUT: Final = -1
 SLOT_SECONDS: Final = 0.25  # the interval at which deadlines are checked
@@ -155,10 +155,10 @@ class Batcher(ProposalSource):
         self._applied_term = 0
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
-        # Set in a new cluster until its first request has been applied (members/features.py). It returns an encoded
-        # FeatureLevel to put in front of the leader's entry, b"" for none, or None if the entry has to wait.
+        # A callback that a new cluster has until its first request is applied (members/features.py). It returns an
+        # encoded FeatureLevel to put in front of the leader's entry, b"" for none, or None if the entry has to wait.
         self.first_request: Callable[[], bytes | None] | None = None
-        # Set after a restart. No request is proposed until it has returned True once (data/rollback.py).
+        # A check that is set after a restart. Nothing is proposed until it first returns True (data/rollback.py).
         self.may_begin: Callable[[], bool] | None = None
 
     @property
@@ -296,7 +296,7 @@ class Batcher(ProposalSource):
             size += len(data)
             requests.append(data)
             self._taken_forwarded.append(data)
-        # The level request has sequence 0, which precedes all of our requests. Nobody waits for its result.
+        # The request that sets the feature level gets sequence 0, before all of ours. Nobody waits for its result.
         if level and requests:
             requests.insert(0, encode_tail(self._head, Op.FEATURE_LEVEL, level, 0, "", 0, ""))
         return [encode_batch(self._stamp(), requests)] if requests else []
@@ -357,9 +357,10 @@ class Batcher(ProposalSource):
     def results(self, results: list[tuple[int, Result]]) -> None:
         """Deliver the results of our own requests, by sequence. Requests that have already failed are skipped."""
         if self.may_begin is not None:
-            return  # the results belong to an earlier process that had the same boot number
+            # This process has proposed nothing yet, so the results belong to an earlier one with the same boot number.
+            return
         arrival: _Arrival | None = None
-        together = 0  # the number of consecutive results from one `add` call, which are measured at once
+        together = 0  # consecutive results from one `add` call, whose latency is recorded together
         for sequence, result in results:
             waiting = self._waiting.pop(sequence, None)
             if waiting is not None:
@@ -384,10 +385,10 @@ class Batcher(ProposalSource):
         self._fail(lost, LEADER_CHANGED)
 
     def jumped(self, seen: tuple[int, int]) -> None:
-        """Fail our requests that an installed snapshot covers. `seen` is the newest one's (boot, sequence).
+        """Fail our requests whose log entries were skipped by installing a snapshot.
 
-        Their entries will never be applied here, so their results are lost. The callers get an error that means
-        "outcome unknown".
+        `seen` is the (boot, sequence) of our newest request in the snapshot. Those entries will never be applied here,
+        so their results are lost. The callers get an error that means "outcome unknown".
         """
         boot, sequence = seen
         if boot == self._boot:

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
 SLEW_DIVISOR: Final = 10
-# Limits one adjustment, because entry times stand still for as long as the clock was set back.
+# The largest single adjustment of the clock. It is small because after a step back, entry times stand still until the
+# clock has caught up.
 SLEW_MAX_NS: Final = 100_000_000
 SKEW_MAX_NS: Final = 1_000_000_000  # clocks count as agreeing if they differ by no more than this
 

@@ -44,8 +44,8 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise BAD_KEY.fresh()
     digest, generation = _hasher(), _generation(key[:_TIME_LENGTH])
-    # A key that begins with a time is used only by the client that made it, so its request always has the same bytes.
-    # Any other key may be repeated by a different client, so its request is normalised.
+    # An idempotency key that begins with a time is used only by the client that made it, so a repeat has the same
+    # bytes. Other keys may be repeated by a client that encodes differently, so their requests are normalised.
     digest.update(_canonical(method, request) if generation == OPAQUE and method in _MESSAGES else method + request)
     return digest.digest() + generation + key.encode()
 

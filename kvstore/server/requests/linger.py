@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 WAIT_SECONDS: Final = 0.003  # about as long as an entry takes on a fast disk; uvloop's timers may be 1 ms early
-# With more clients than this the wait is doubled, because on a slow machine it would otherwise time out just before
+# With more than FEW clients, WAIT_SECONDS is doubled. Otherwise, on a slow machine, the wait would time out just before
 # their requests arrive.
 FEW: Final = 4
 ENOUGH: Final = 100  # a batch of this many requests never waits, since its fixed cost per request is small

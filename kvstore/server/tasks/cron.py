@@ -36,7 +36,7 @@ def first_time(wanted: TaskSchedule, stored: TaskSchedule | None, now_ms: int, o
     is due nor postpone the next run.
     """
     following = next_time(wanted, now_ms, offset_ms)
-    _zone(wanted.time_zone)  # an interval does not use the time zone, but an invalid one is still reported
+    _zone(wanted.time_zone)  # Validate the time zone even for an interval schedule, which does not use it.
     if stored is None or not stored.next_ms or _calendar(stored) != _calendar(wanted):
         return following
     return min(stored.next_ms, following) if wanted.every_ms or stored.next_ms <= now_ms else following

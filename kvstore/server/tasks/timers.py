@@ -29,7 +29,7 @@ REFUSED_SECONDS: Final = 1.0
 TIMERS_MAX: Final = 500  # limits the timers in one proposal
 CALENDAR_SECONDS: Final = 0.02  # the time that one poll may spend on schedules; the next poll does the rest
 POSTPONED_MS: Final = 3_600_000
-# A longer gap between two of the leader's polls counts as an outage, which may have kept workers from reporting.
+# If the leader's polls are further apart than this, it assumes an outage in which workers could not report.
 PAUSE_SECONDS: Final = 2.0
 REPORT_SECONDS: Final = 5.0  # after an outage, how long workers get to report before their attempts time out
 
@@ -104,8 +104,8 @@ class TaskClock:
             return next_time(schedule, now_ms, read_offset(self._replica.store) // MILLISECOND)
         except KvError as error:
             log.error("could not compute the next run time of a schedule", schedule=name, reason=error.message)
-            # Postpone the schedule, since the next leader may know a time zone that this one lacks. Give up on a
-            # schedule whose text is too long, since no member parses it.
+            # Postpone the run, since the next leader may know a time zone that this member lacks. If the schedule's
+            # text is too long, return 0 (no next run) instead, since no member will parse it.
             return 0 if too_long(schedule) else now_ms + POSTPONED_MS
 
     def _timers(self, now: int) -> list[tuple[bytes, bytes]]:

@@ -99,7 +99,7 @@ async def search_all(store: MvccStore, searches: Sequence[Search], end_revision:
     begin = b""
     while active or later:
         begin = begin if active else later[-1].start
-        # A search that finds a change usually finds it in the first event, so begin with a chunk of one.
+        # Read only one event when no search is under way yet, since a search usually matches its first event.
         events, begin = await _chunk(store, begin, end, _CHUNK if active else 1, budget)
         if not events:
             return
@@ -128,7 +128,7 @@ def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> byt
     first = bisect_left(events, (search.low,))
     end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
     if first == end:
-        return b""  # every idle subscription returns here, so its pattern is never compiled
+        return b""  # Return before compiling the pattern, so that idle subscriptions cost little.
     found, pattern = b"", pattern_of(search.source)
     begin = store.horizon.highest(search.low, search.high)
     for key, row, kind, reclaimed in events[first:end]:
@@ -136,16 +136,16 @@ def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> byt
             continue
         is_earlier = search.start <= row and (not found or row < found)
         if is_earlier and search.source.kind in (Change.ANY, kind) and is_wanted(pattern, key):
-            # Skip the same pruned events as `events_of`.
+            # Ignore a pruned event if `events_of`, which subscribers read through, would skip it too.
             is_skipped = begin <= schema.split_event(row)[0] < store.pruned.at(key)
             found = found if is_skipped else row
     return found
 
 
 def may_hide_unread(store: MvccStore, search: Search) -> bool:
-    """Whether the key of the change that was found may have had an earlier, unread change that is pruned.
+    """Whether pruning may have removed an earlier, unread change of the key that the search found.
 
-    The change that was found must lie at the start of the history.
+    Call this only if the change that was found is at the first revision of the history.
     """
     event = store.get(search.found)
     if event is None or is_delete(event):

@@ -24,7 +24,7 @@ from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
 KEYS_MAX: Final = 500  # limits the keys in one proposal
-BYTES_MAX: Final = 1 << 20  # limits the size of the keys and values in one proposal, whose compares read them
+BYTES_MAX: Final = 1 << 20  # limits the key and value bytes per proposal, because its compares read them all
 AGE_BITS: Final = 8  # ages are rounded to this many significant bits, so only a few thousand ages exist
 _ROWS: Final = 256  # rows that are read at once
 
@@ -111,7 +111,7 @@ class TopicKeys:
                 await self._between()
 
     async def _logged_keys(self, since: int) -> AsyncGenerator[_Key, None]:
-        """Yield the keys that the events from revision `since` on name. Pruning keeps the newest event of each key."""
+        """Find the keys through their events from revision `since` on. Pruning keeps each key's newest event."""
         store = self._replica.store
         budget, first, end = store.background_budget(), schema.event_from(since), schema.event_from(self._revision + 1)
         while first < end and (rows := store.scan(first, end).rows(_ROWS)):
@@ -124,7 +124,7 @@ class TopicKeys:
             await budget.pause_if_spent()
 
     async def _delete(self, keys: list[_Key]) -> None:
-        """Delete each key in its own nested transaction, so that a key with a new message is skipped alone."""
+        """Delete the keys. Each has its own nested transaction, so a key with a new message does not stop the rest."""
         request = TxnRequest()
         for one in keys:
             nested = request.success.add().request_txn

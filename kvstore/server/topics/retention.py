@@ -46,8 +46,8 @@ from kvstore.state.topics.selection import may_read
 
 log = structlog.get_logger(__name__)
 
-# A search reads this many revisions beyond the point of pruning, so that an idle subscription does not need a new check
-# in the log at every pruning.
+# The search for unread changes goes this many revisions beyond the point of pruning. The result then covers later
+# prunings too, so an idle subscription does not need a log entry for each of them.
 LOOKAHEAD: Final = 100_000
 ITEMS_MAX: Final = 1000  # limits the checks and pruned messages in one request
 
@@ -66,7 +66,7 @@ class _Progress:
     resume: int  # the revision at which reading would continue
     retained: int = 0  # the first revision that the retention policy keeps, ignoring topics' limits
     unread: int = 0  # the first revision after the offset that may have a wanted change
-    pending: int = 0  # the lowest revision that is unread, in the queue or deferred
+    pending: int = 0  # the lowest revision of a message that is unread, queued, or held back for a slow key
     needed: int = 0  # the lowest revision to keep: that of a pending message or a dead letter
 
     @property
@@ -96,20 +96,21 @@ class SubscriptionRetention:
         return self._replica.tasks.ledger
 
     async def prepare(self, due: Horizon, floor: Horizon) -> Horizon:
-        """Return how far the history may be pruned, between `floor` and `due`, and record the subscriptions' checks.
+        """Return how far the history may be pruned, and log for each subscription whether it loses changes by that.
 
-        If KvError is raised, nothing may be pruned.
+        The result is at most `due`, which the policy asks for, and at least `floor`, which subscriptions cannot hold
+        back. If KvError is raised, nothing may be pruned.
         """
         store = self._replica.store
         strangers = await unregistered(store, self._ledger)
         ids = {queue: source.id for queue, source in self._ledger.sources.items()}
         found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD, floor)
         holds = [(one.needed, *one.bounds, one.source.name) for one in found]
-        # The keys of an unregistered subscription are unknown, so it holds back all keys. If its offset is pruned
-        # already, it holds back nothing, since that would not help.
+        # An unregistered subscription's key range is unknown, so keep the history of all keys from its offset on. If
+        # that offset is already pruned, keeping more would not help.
         offsets = [(next_revision(one.place), one.name) for one in strangers]
         holds += [(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
-        # A subscription that was created or moved during the search was not examined, so keep all after its offset.
+        # A subscription that was created or moved meanwhile was not examined, so keep everything after its offset.
         for queue, source in self._ledger.sources.items():
             if ids.get(queue) != source.id:
                 revision = resume_revision(source, offset_of(store, source))
@@ -123,19 +124,19 @@ class SubscriptionRetention:
         return allowed
 
     async def prepare_topics(self, starts: Horizon) -> None:
-        """Record the subscriptions' checks before topics' starts move to `starts`. Raises KvError.
+        """Log what each subscription loses when topic limits move the topics' starts to `starts`. Raises KvError.
 
-        Subscriptions cannot hold back such a move.
+        Subscriptions cannot delay that move.
         """
         sources, horizon = self._ledger.sources, starts.raised(self._replica.store.horizon)
         queues = [queue for queue, one in sources.items() if starts.highest(*range_bounds(one.key, one.range_end))]
         await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
 
     async def prunable_topics(self) -> dict[bytes, int]:
-        """Return, by topic, the revision up to which its dropped messages may be pruned, if any are left to prune.
+        """Return, by topic, how far to prune the messages that the topic's limits have dropped.
 
-        A subscription to several topics has a single offset, so it cannot have a gap in just one of them. Pruning
-        therefore waits for such a subscription.
+        Topics with nothing to prune are left out. A subscription to several topics has a single offset, so it cannot
+        have a gap in just one of them. Pruning therefore waits until it has read the messages.
         """
         store, budget = self._replica.store, self._replica.store.background_budget()
 
@@ -144,7 +145,8 @@ class SubscriptionRetention:
 
         starts = advanced(store.horizon.topics, store.compact_revision)
         offsets = [next_revision(one.place) for one in await unregistered(store, self._ledger)] if starts else []
-        # Those already examined; subscriptions may be created or moved during the loop.
+        # The subscriptions examined so far, as (name, id). The loop repeats for any that are created or moved
+        # meanwhile.
         seen: set[tuple[str, int]] = set()
         while starts and (sources := [one for one in self._ledger.sources.values() if (one.name, one.id) not in seen]):
             for source in sources:
@@ -156,14 +158,17 @@ class SubscriptionRetention:
         return advanced(starts, min([store.compact_revision, *[at for at in offsets if at >= store.first_revision]]))
 
     def is_behind(self, source: Subscription) -> bool:
-        """Whether the history at which a subscription would continue is pruned."""
+        """Whether the revision at which the subscription would resume has been pruned."""
         store = self._replica.store
         first = store.horizon.highest(*range_bounds(source.key, source.range_end))
         resumed = [resume_revision(source, offset_of(store, source)), *_deferred_revisions(source)]
         return any(0 < revision < first for revision in resumed)
 
     async def catch_up(self, queue: str) -> None:
-        """Check a subscription whose offset is pruned. Concurrent calls share one search. Raises KvError."""
+        """Move a subscription whose offset is pruned to the retained history, and record any gap. Raises KvError.
+
+        Concurrent calls share one search.
+        """
         self._behind.add(queue)
         async with self._catching_up:
             if queue in self._behind:
@@ -179,19 +184,19 @@ class SubscriptionRetention:
             raise CHANGED.fresh()
 
     async def _can_record(self, found: Sequence[_Progress], horizon: Horizon) -> bool:
-        """Whether the feature level allows checks in the log.
+        """Whether the feature level allows logging what subscriptions lose by pruning.
 
-        The level is raised only if there is a gap to record, because raising it rules out a downgrade.
+        This tries to raise the level only if there is a gap to record, because raising it rules out a downgrade.
         """
         if any(one.pending < horizon.highest(*one.bounds) for one in found):
             await self._features.prefer_level()
         return self._replica.store.feature_level >= schema.LEVEL_DELIVERY
 
     async def _move_groups(self, found: Sequence[_Progress], horizon: Horizon) -> None:
-        """Move consumer groups to the start of the history, for feature levels below LEVEL_DELIVERY.
+        """Move lagging consumer groups to the start of the history. Used below LEVEL_DELIVERY.
 
-        These levels have no checks, so a dispatch command moves the group. A gap then shows only where groups are
-        listed.
+        Those levels have no SubscriptionCheck, so a TasksFeed command moves the group. Any gap is then visible only in
+        the list of groups.
         """
         for one in found:
             source, first = one.source, horizon.highest(*one.bounds)
@@ -206,7 +211,10 @@ class SubscriptionRetention:
     async def _examine(
         self, queues: Collection[str], due: Horizon, lookahead: int, floor: Horizon = _NOTHING
     ) -> list[_Progress]:
-        """floor: how far retention is about to prune, whatever the subscriptions have not read."""
+        """Return how far each of these subscriptions has read, and which revisions it still needs.
+
+        floor: how far the history is about to be pruned even if it is unread.
+        """
         store = self._replica.store
         forced = floor.raised(store.horizon)
         latest = max([due.highest(), *due.topics.values()])
@@ -267,7 +275,7 @@ class SubscriptionRetention:
         ]
 
     async def _record(self, found: Sequence[_Progress], due: Horizon, horizon: Horizon) -> None:
-        """Propose the checks that let the history begin at `horizon`. Raises KvError."""
+        """Log each subscription's gap, or that it has none, for a history that begins at `horizon`. Raises KvError."""
         checks: list[SubscriptionCheck] = []
         for one in found:
             first = horizon.highest(*one.bounds)
@@ -300,9 +308,9 @@ class SubscriptionRetention:
 def _steps(pruned: list[Delivery]) -> list[list[str]]:
     """Split the ids of pruned messages into requests, each of which removes at most about ITEMS_MAX messages.
 
-    The newest message of a key comes first, since removing the oldest would deliver the next one, which is pruned too.
-    A message that waits behind an older one is only marked as cancelled. It is removed together with the oldest message
-    of its key, so its cost is added to that message's.
+    A key's newest messages come first. Removing its oldest message first would deliver the next one, which is pruned
+    too. A message that waits behind an older one is only marked as cancelled, and is removed together with the key's
+    oldest message. So it also counts towards the request that has that oldest message.
     """
     behind = Counter([one.order for one in pruned if one.is_behind])
     steps: list[list[str]] = [[]]

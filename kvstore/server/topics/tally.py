@@ -39,7 +39,7 @@ class Series:
             self._thin_out()
 
     def _thin_out(self) -> None:
-        """Drop some older points, so that memory grows only logarithmically with the number of messages."""
+        """Drop some older samples, so that memory grows only logarithmically with the number of messages."""
         kept = self._points[:1]
         for point, following in pairwise(self._points[1:]):
             if (following.messages - kept[-1].messages) * PRECISION > self._messages - following.messages:
@@ -54,7 +54,7 @@ class Series:
 
     @property
     def size(self) -> int:
-        """The bytes of the messages' keys and values. It may be slightly too low, since old points are thinned out."""
+        """The bytes of the messages' keys and values. Old messages are only sampled, so this may be slightly low."""
         return self._size - self._points[0].size if self._points else 0
 
     def first_to_keep(self, messages: int, size: int) -> int:
@@ -75,7 +75,8 @@ class Tally:
 
     def __init__(self, prefixes: frozenset[bytes] = frozenset(), start: bytes = schema.EVENT) -> None:
         self.prefixes = prefixes
-        self.series: dict[tuple[bytes, bytes], Series] = defaultdict(Series)  # by `prefixes` entry and topic prefix
+        # Keyed by (prefix in `prefixes`, topic prefix)
+        self.series: dict[tuple[bytes, bytes], Series] = defaultdict(Series)
         self._lengths = {len(prefix) for prefix in prefixes}
         self._next = start
 

@@ -67,7 +67,7 @@ async def _changes(
         async for changes in lists:
             if waiting.changes:
                 yield waiting
-            # Report progress only up to the previous revision: the next list may have more changes of the last one.
+            # The last change's revision may continue in the next list, so report only the revision before it as done.
             waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1)
     waiting.revision = last
     yield waiting
@@ -113,8 +113,9 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
 
 @final
 class Mailbox:
-    """Queues the watch messages of one reader (a WatchSink). If the memory budget drops them, the watch is
-    cancelled.
+    """A WatchSink that queues the messages of one reader.
+
+    If the memory budget drops the queued messages, the reader is told that its watch is cancelled.
     """
 
     def __init__(self, budget: ResponseBudget) -> None:

@@ -234,7 +234,7 @@ def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revisi
 
 
 async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
-    """Yield lists of up to `limit` items in total (0: no limit), each with whether the limit has cut off items.
+    """Yield each list with a flag that says whether items were cut off, up to `limit` items in total (0: no limit).
 
     An empty list is a heartbeat.
     """

@@ -239,8 +239,8 @@ class TaskService:
         wanted = min(request.limit or 100, LISTED_MAX)
         found: list[pb.TaskStatus] = []
         seen, after = self._cursors.read(request.after)
-        # `after` is None if another member made the cursor. The page must then not end among tasks that are hidden from
-        # the caller, or a client that keeps changing members might never get past them.
+        # `after` is None if another member made the cursor. In that case the page must end at a task that the caller
+        # may see. Otherwise a client that keeps changing members might never get past a long run of hidden tasks.
         may_end_hidden = after is not None
         after, looked, size = after or seen, 0, 0
         budget, is_full, auth = store.budget(), False, store.auth
@@ -264,7 +264,7 @@ class TaskService:
             if page and not is_full:
                 await budget.pause_if_spent()
             if store.auth is not auth:
-                # Permissions have changed and may forbid the tasks found; clients retry.
+                # The permissions have changed and may now hide tasks that were found. Clients retry on this error.
                 raise AUTH_OLD_REVISION.fresh()
         cursor = self._cursors.make(seen, after) if page else seen
         self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=cursor))

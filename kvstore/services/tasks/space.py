@@ -31,9 +31,9 @@ def admit(
     def cost(request: Any) -> int:
         return sum([_cost(server, command) for command in commands(request)])
 
-    # During a NOSPACE alarm, apply refuses only commands that have a `task_cost`, so costs are checked here too. A call
-    # with an idempotency key may repeat a write that has succeeded. If all its commands have a `task_cost`, it is
-    # passed on: apply either recognises the repeat or refuses the call.
+    # During a NOSPACE alarm, refuse here every call that needs space, since apply refuses only commands with a
+    # `task_cost`. The exception is a call with an idempotency key, which may repeat a successful write. If all its
+    # commands have a `task_cost`, it is safe to pass on: apply either recognises the repeat or refuses the call.
     if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
         free = []
         for call, request in calls:

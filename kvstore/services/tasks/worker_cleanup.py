@@ -34,7 +34,7 @@ class WorkerCleanup:
         self._checked: AuthTable | None = None  # the users and roles against which the leader last checked all workers
 
     def closed(self, worker: int, stream: int) -> None:
-        """Stop assigning tasks to a worker whose stream has closed. Its attempts are lost unless it reconnects soon."""
+        """Stop assigning tasks to a worker whose stream has closed. Its tasks are reassigned unless it returns soon."""
         later = partial(asyncio.get_running_loop().call_later, GONE_SECONDS, self._gone, worker, stream)
         self._propose_for_stream(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), later)
 

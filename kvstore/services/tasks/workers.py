@@ -36,7 +36,7 @@ from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
 
 PROGRESS_LENGTH_MAX: Final = 128
-MESSAGE_BYTES: Final = 1 << 20  # a response is full at this size; sending pauses while this much is unread
+MESSAGE_BYTES: Final = 1 << 20  # the size limit of a response; sending pauses while this much is unread
 QUEUED_BYTES_MAX: Final = 16 << 20  # a stream with more unread bytes is closed
 PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are written to the log
 
@@ -117,8 +117,9 @@ class WorkerStream:
         self._beats: dict[int, float] = {}  # the time of each attempt's last heartbeat, by fencing token
         self._progress: dict[int, str] = {}  # progress reports that are not in the log yet, by fencing token
         self._progress_at = 0.0
-        self._proposing: set[int] = set()  # fencing tokens of attempts whose start or stall is being proposed
-        self._groups: set[str] = set()  # the worker's queues that had a subscription at the last check
+        # Fencing tokens of attempts with a start or stall report on its way to the log
+        self._proposing: set[int] = set()
+        self._groups: set[str] = set()  # those of the worker's queues that belonged to a subscription at the last check
         self._is_paused: bool | None = None  # whether the worker was last told that its ordered subscription is paused
         self._wanted = pb.TaskWorkRequest()  # the worker's last registration
         self._is_limited = False  # whether a queue had a rate or concurrency limit at the last registration
@@ -142,7 +143,9 @@ class WorkerStream:
                 self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
 
     def _start(self, tokens: list[int]) -> None:
-        """Record in the log that attempts start, and then confirm that. A worker that gets no response retries."""
+        """Log that these attempts are starting, and then confirm it to the worker, which retries if it gets
+        no reply.
+        """
 
         def confirm(_: Result | None = None) -> None:
             self._proposing.difference_update(proposed)
@@ -180,7 +183,7 @@ class WorkerStream:
         self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
 
     def _cancel_ended(self, tokens: list[int]) -> None:
-        """Cancel those of the attempts that have ended. The worker may have missed their end while disconnected."""
+        """Tell the worker to cancel those attempts that have ended. It may have missed that while disconnected."""
         holder = self._workers.cleanup.holder(self._worker, self._number)
         # `holder` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
         if holder is not None and self._is_told and not self._is_dropped:
@@ -274,16 +277,20 @@ class WorkerStream:
     def _may_have(self, who: Identity, delivery: Delivery) -> bool:
         store = self._server.store
         if refuse_work_guarded(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
-            return False  # the subscription has gained keys, and apply would refuse this user's completion
+            # The subscription's key range has grown beyond this user's permissions, so apply would refuse the
+            # completion.
+            return False
         return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
 
     # To the worker
 
     def send_attempts(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
         self._unsent.extend([delivery.number for delivery in deliveries])
-        if len(self._unsent) > 2 * CAPACITY_MAX:  # the worker is not reading, and most of these attempts have ended
+        # A queue this long means that the worker is not reading. Drop the attempts that have ended meanwhile.
+        if len(self._unsent) > 2 * CAPACITY_MAX:
             self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
-        self._report_deleted_groups()  # a consumer group may deliver messages and be deleted between two ticks
+        # Check here as well as in `tick`, since a consumer group may be created and deleted between two ticks.
+        self._report_deleted_groups()
         self._send_unsent(encoder)
 
     def _send_unsent(self, encoder: AttemptEncoder | None = None) -> None:
@@ -337,7 +344,10 @@ class WorkerStream:
             self._send(pb.TaskWorkResponse(is_deleted=True))
 
     def _report_pause(self) -> None:
-        """Tell an ordered subscriber whether it is paused. It reads the history itself, so it must stop by itself."""
+        """Tell an ordered subscriber when it is paused or resumed.
+
+        The cluster cannot simply stop sending, because such a subscriber reads the history itself.
+        """
         ledger = self._server.tasks.ledger
         for name in self._groups:
             if ledger.sources[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:

@@ -41,11 +41,11 @@ from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
 
 WINDOW: Final = 1000  # the most messages in a group's queue; it is refilled when half of them have finished
 FED_MAX: Final = 500  # messages in one log entry
-DEFERRED_MAX: Final = 64  # the most deferred keys per group; each change of its queue rewrites their offsets
+DEFERRED_MAX: Final = 64  # the most deferred keys per group; their offsets are rewritten whenever its queue changes
 KEY_BYTES_MAX: Final = 1024  # a task stores at most this much of its message's key, which bounds a log entry
 PASSED_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
 READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
-CALM_POLLS: Final = 8  # polls that a stalled dispatcher skips after finding no key to defer
+CALM_POLLS: Final = 8  # a stalled dispatcher that finds no key to defer waits this many polls to look again
 
 Bounds = tuple[bytes, bytes | None]
 
@@ -58,7 +58,8 @@ class Shared:
         self.server = server
         self.count = 0  # the number of running dispatchers
         self.full: dict[str, Dispatcher] = {}  # by queue: the dispatchers that wait for room in their windows
-        # For each deferred key, an event that is set when its last queued message finishes. Keyed by that task's id.
+        # Events that deferred keys wait on, keyed by the task id of the key's last queued message. Each is set when
+        # that message finishes.
         self.tails: dict[str, asyncio.Event] = {}
         self.reads = asyncio.Semaphore(READS_MAX)
 
@@ -82,7 +83,7 @@ class Dispatcher:
         self._polled = 0  # how many messages the full queue had at the last poll
         self._drained = 0  # how many messages left the queue between the last two polls
         self._calm = 0  # polls still to skip before looking for keys to defer again
-        self._overflow = 0  # how many messages that wait behind one of the same key do not count towards the window
+        self._overflow = 0  # extra room in the window for messages that wait behind another message of their key
 
     async def run(self) -> None:
         """Dispatch until an error occurs, which is raised in an ExceptionGroup."""
@@ -107,7 +108,7 @@ class Dispatcher:
 
     async def _read(self, first: int, last: int) -> None:
         """Propose the changes of these revisions that the subscription wants."""
-        # From revision 1, start at row 0, which means at the oldest event that the history still has.
+        # For a read from revision 1, use row 0, which stands for the oldest event that the history still has.
         begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)
         # An urgent read does not yield to the event loop first, so that its messages make it into the next log entry.
         is_urgent = self._shared.count <= READS_MAX
@@ -150,7 +151,7 @@ class Dispatcher:
     async def _propose(
         self, place: Place, changes: Sequence[Fed] = (), deferred: Sequence[DeferredKey] | None = None
     ) -> None:
-        """Propose changes and the group's new offset. Raises KvError, even if the proposal may still be applied."""
+        """Propose changes and the group's new offset. After a KvError, the proposal may still be applied."""
         source = self._source
         self._check_unchanged()
         feed = TasksFeed(
@@ -217,9 +218,9 @@ class Dispatcher:
             self._wake.set()
 
     def _grow_if_stuck(self) -> None:
-        """Widen the window, so that other keys get past the stuck keys that could not be deferred.
+        """Let more messages into the queue, so that other keys get past stuck keys that could not be deferred.
 
-        The allowance is doubled each time, so that few rounds are needed.
+        The extra room doubles each time, so that few rounds are needed.
         """
         if self._calm and self._drained < _busy_min() and self._room() < WINDOW // 2:
             self._overflow = 2 * self._behind()
@@ -231,7 +232,8 @@ class Dispatcher:
     async def _defer_busy_keys(self) -> None:
         """Defer each key that has more messages in the queue than the whole group finishes between two polls.
 
-        Each deferred key costs one more pass over the history. The threshold saves fast groups that cost.
+        A deferred key gets its own offset, which costs one more pass over the history. Fast groups stay below the
+        threshold, and so avoid that cost.
         """
         store, features = self._server.store, self._server.features
         await features.prefer_level()
@@ -264,8 +266,8 @@ class Dispatcher:
             if found:
                 bounds = _narrowed(self._bounds, found[0].key)
             async with self._proposing:
-                # The group's offset may have advanced during the search, so search the rest. It cannot move while the
-                # lock is held.
+                # The group's offset may have advanced during the search, so search up to the new offset too. The lock
+                # keeps the offset from moving again.
                 if len(found) < FED_MAX:
                     found += (await self._find_of_key(order, bounds, reached))[0]
                 is_behind, found = len(found) >= FED_MAX, found[:FED_MAX]
@@ -324,7 +326,7 @@ def _narrowed(bounds: Bounds, key: bytes) -> Bounds:
     order = order_of(key)
     if len(key) == KEY_BYTES_MAX:
         return bounds
-    # The keys of an event stream all begin with its ordering key, which ends in a slash.
+    # An ordering key that ends in a slash names an event stream, and is the prefix of all keys of that stream.
     high = schema.after(order) if order.endswith(b"/") else order + b"\0"
     return max(bounds[0], order), high if bounds[1] is None else min(bounds[1], high)
 

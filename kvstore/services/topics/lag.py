@@ -78,7 +78,10 @@ class LagMeter:
             one.active_consumer = text or f"lease {locks[0].lease:x}"
 
     def _may_have_unread(self, one: Subscription) -> bool:
-        """Whether the history must be searched. A group whose queue is not full has all its messages in that queue."""
+        """Whether the subscription may have unread changes in the history.
+
+        A consumer group with a short queue has none, since all its messages have been dispatched to that queue.
+        """
         if one.is_ordered:
             return bool(one.key)
         queued = dispatch.fed(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + one.name)

@@ -45,7 +45,7 @@ KEY_BYTES_MAX: Final = 4096  # bounded, because every member has all subscriptio
 PAGE: Final = 500  # subscriptions in a response, and tasks that are cancelled at a time
 SKEW_SECONDS: Final = 2  # how far a start time may lie in the future, since the client's clock may be ahead
 CLEARING_POLL_SECONDS: Final = 0.05
-CLEARING_POLLS: Final = 40  # the most polls that a response waits for a subscription's old messages to be removed
+CLEARING_POLLS: Final = 40  # how often to poll for the removal of a subscription's old messages before responding
 
 _ORDERED: Final = "ordered subscriptions"
 # The fields that a client may set
@@ -100,7 +100,7 @@ class SubscriptionService:
             await server.linearizable()
             self._check_against_store(call, request)
         if not self._has_level:
-            # Succeed without registering. Until all members are upgraded, the subscriber runs unregistered.
+            # Until all members are upgraded, an ordered subscriber runs unregistered, so just report success.
             if wanted.is_ordered and request.keep:
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
                 return
@@ -163,7 +163,8 @@ class SubscriptionService:
         if not wanted.key.endswith(wanted.pattern.encode() + b"/"):
             return False
         scan = self._server.store.scan_latest(wanted.key, wanted.range_end)
-        # An unfinished scan has met keys of a just-revoked lease, which also prove that the topic exists.
+        # If the scan stopped early, it was skipping keys of a just-revoked lease. Those also prove that the topic
+        # exists.
         return bool(scan.rows(1)) or not scan.done
 
     def _revision_since(self, time: int) -> int:
@@ -173,7 +174,7 @@ class SubscriptionService:
         return revision_since(self._server.store, time)
 
     def _complete_for_older_members(self, request: pb.TaskSetSubscriptionRequest) -> None:
-        """Add the subscription's current values to the request, since apply replaces them all below LEVEL_DELIVERY."""
+        """Fill in the subscription's unchanged settings, because below LEVEL_DELIVERY apply overwrites them all."""
         source = updated(self._known(request.subscription.name), request.subscription)
         if not source.key:
             raise NO_KEYS.fresh()
@@ -194,8 +195,8 @@ class SubscriptionService:
         await self._server.features.require(CONSUMER_GROUPS)
         if self._is_unregistered(request.name):
             await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
-        # From LEVEL_DELIVERY on, only dead letters are cancelled here. Apply removes the unfinished messages itself,
-        # and unfinished messages found later may belong to a new subscription of the same name.
+        # From LEVEL_DELIVERY on, apply removes the unfinished messages, so cancel only the dead letters here. An
+        # unfinished message that is found afterwards may belong to a new subscription of the same name.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
         await self._propose(call, TaskCommand(delete_subscription=request))
         store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
@@ -249,7 +250,7 @@ class SubscriptionService:
         for one in found:
             if table.refuse_read(who, one.key, one.range_end) is not None:
                 one.key, one.range_end, one.pattern, one.unread = b"", b"", "", 0
-                one.ClearField("deferred")  # a key can be guessed from its digest
+                one.ClearField("deferred")  # this field holds digests of keys, from which the keys could be guessed
         self._tasks.reply(call, pb.TaskSubscriptionsResponse(subscriptions=found[:PAGE], more=len(found) > PAGE))
 
     def _may_list(self, call: Call) -> Identity:

@@ -97,7 +97,7 @@ class BboltReader:
     # ---- the meta pages and the root
 
     def _read_meta(self) -> _Meta:
-        """Return the newer valid meta page. If the first is corrupt, every possible page size is tried."""
+        """Return the newest valid meta page. The first may be corrupt, so seek the second at every page size."""
         found: list[_Meta] = []
         for offset in (0, *PAGE_SIZES):
             with suppress(BboltError):
