@@ -87,7 +87,8 @@ class Applier:
         self.queue = CommittedQueue(gather_seconds)
         self.waiters = AppliedWaiters()
         self.index: Index = 0  # the last applied index
-        self.awaited_until = -1  # the last tick in which local clients are assumed to be waiting for entries
+        # Until this tick, local clients are assumed to be waiting for entries, so applying is not delayed for batching.
+        self.awaited_until = -1
         self._state_machine = state_machine
 
     async def run(self, raw: RawNode, on_applied: Callable[[RawNode], None]) -> None:

@@ -28,7 +28,7 @@ class CommitNotifier:
         self._forwarded: dict[NodeId, int] = {}  # the tick at which each member last forwarded requests
         self._since = 0  # the tick at which the oldest heartbeat began to wait
         self._is_old = False  # the oldest heartbeat has waited for DELAY_SECONDS
-        self._is_new = False  # the oldest heartbeat began to wait after the timer was started
+        self._is_new = False  # the running timer is older than the oldest heartbeat, so it must run once more
         self._timer: TimerHandle | None = None
 
     def forwarded(self, node_id: NodeId, tick: int) -> None:

@@ -69,7 +69,8 @@ class Compactions:
         return index
 
     def _before_window(self, index: Index) -> Index:
-        """Return the highest index, up to `index`, that is followed by catch_up_bytes or catch_up_entries of log.
+        """Return the highest index, up to `index`, to which the log can be compacted and still keep catch_up_bytes or
+        catch_up_entries.
 
         Return first_index - 1 if the log is shorter than that.
         """

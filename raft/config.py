@@ -59,7 +59,7 @@ class NodeConfig:
 
     core: Config
     tick_seconds: float = 0.1
-    initial_election_tick_advance: bool = True  # a starting node waits for one heartbeat, not for a whole timeout
+    initial_election_tick_advance: bool = True  # shorten a starting node's first election timeout to one heartbeat
     # Where fsync runs. "inline" (on the event loop) is faster as long as an fsync takes less than half a millisecond.
     # "thread" keeps the loop free.
     sync: Literal["inline", "thread"] = "inline"
@@ -71,8 +71,8 @@ class NodeConfig:
     # The most proposal bytes that the driver takes in one iteration. A larger proposal is taken alone.
     proposal_bytes_max: int = 512 * 1024
     inbox_bytes_max: int = 64 * MIB  # the limit on unhandled messages; more are dropped, and Raft sends them again
-    # A compaction keeps this many bytes or entries, whichever is less, for members that lag slightly. Sending entries
-    # is cheaper than sending a snapshot.
+    # A compaction keeps the newest entries for members that lag slightly, up to the first of these two limits that is
+    # reached. Sending entries is cheaper than sending a snapshot.
     catch_up_bytes: int = 64 * MIB
     catch_up_entries: int = 10_000
     snapshot_pin_bytes: int = 1024 * MIB  # at most this much of the log is kept for a member that gets a snapshot

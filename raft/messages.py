@@ -101,7 +101,8 @@ class AppendEntriesResponse:
         read_round: int = 0,
     ) -> None:
         self.to, self.sender, self.term = to, sender, term
-        # If accepted, the follower has stored the leader's log up to here. If rejected, the leader probes here next.
+        # On acceptance, the index up to which the follower has stored the leader's log. On rejection, the index that
+        # the leader should probe next.
         self.match_index = match_index
         self.rejected = rejected
         self.rejected_index = rejected_index  # the rejected prev_index, to recognize a late response

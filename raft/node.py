@@ -167,9 +167,9 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            # Save the commit index, unless this node voted for itself and lost. Recovery reads a log with a self-vote
-            # that ends with a commit index as a leader's log, in which nothing later was committed (see `_notify`). A
-            # follower cannot promise that.
+            # Save the commit index, unless this node voted for itself and is not the leader. If a log ends with a vote
+            # for itself and a commit index, recovery takes it for a leader's log and assumes that no later entry was
+            # committed (see `_notify`). Only a leader can know that.
             is_own_vote = self._unsaved.vote == self._config.core.node_id
             if self._raw.role is Role.LEADER or not is_own_vote:
                 self._storage.save(self._unsaved, [], False)
@@ -323,7 +323,7 @@ class Node(Copyable):
         return self._receiving
 
     def depute(self, deputy: Deputy) -> None:
-        """Set a callback that has other members send a snapshot. The leader tries it first (see sending.py)."""
+        """Set a callback that gets other members to send a snapshot in the leader's place (see sending.py)."""
         self._sending.deputy = deputy
 
     # The loop
@@ -344,7 +344,8 @@ class Node(Copyable):
                 heartbeats = self._commit_notifier.due(self._applier.queue.idle, self._ticker.count)
                 if heartbeats:
                     self._transport.send(heartbeats)
-                if self._router.forwards:  # forwarded proposals carry a term, so they are sent only after the save
+                # Forwarded proposals carry our term, which must be saved before they are sent
+                if self._router.forwards:
                     self._transport.send(self._router.forwards)
                     self._router.forwards = []
                 if self._compactions:

@@ -114,11 +114,13 @@ class SnapshotInstaller(SnapshotReceiver):
                 await fail_async("snapshotBeforeFinish")
                 await self._runtime.run_aside(writer.finish)
             except asyncio.CancelledError:
-                # The thread may still be running `writer.finish`. The discard runs after it in the same thread.
+                # The thread may still be running `writer.finish`. Discarding is safe, because it runs next in that
+                # thread.
                 await self._discard_unclaimed(writer)
                 raise
             except (OSError, SnapshotFailed) as error:
-                # Resuming cannot fix corruption, and after a failed fsync the disk's content is unknown.
+                # Discard the snapshot instead of keeping it for a resumed transfer: it may be corrupt, and after a
+                # failed fsync the disk's content is unknown.
                 await self._runtime.run_aside(writer.discard)
                 raise SnapshotFailed(f"{self._node_id:x} has discarded the snapshot: {error}") from error
             if arrival is not self._arrival:

@@ -34,7 +34,8 @@ logger = logging.getLogger("raft.node")
 # It returns whether `peer` has installed it; if not, the leader sends its own. It raises SnapshotFailed to retry later.
 Deputy: TypeAlias = Callable[[NodeId, Term], Awaitable[bool]]
 
-# How long a snapshot is kept for resuming a transfer, and how long the log is kept for a receiver without progress
+# How long an unused snapshot is kept, so that a transfer can resume. The log is kept equally long for a receiver that
+# makes no progress.
 KEEP_SECONDS: Final = 60.0
 RETRY_SECONDS: Final = 0.1  # the wait after a first failure; it doubles with each further failure
 RETRY_SECONDS_MAX: Final = 30.0  # the longest wait; causes such as a full disk do not go away quickly
@@ -64,7 +65,8 @@ class SnapshotSender:
         self._kept: _Kept | None = None
         self._taking: asyncio.Task[_Kept] | None = None
         self._pin: Index | None = None  # while a snapshot is being taken, the log after this index is kept
-        self._deputed: list[Index] = []  # lower bounds on the indexes of snapshots that other members send
+        # For each snapshot that another member sends for us, the lowest index that it can have
+        self._deputed: list[Index] = []
         # For each member that is catching up after a snapshot: its match index, and when it last grew (in ns).
         self._catching_up: dict[NodeId, tuple[Index, int]] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -174,7 +176,7 @@ class SnapshotSender:
                 del self._tasks[peer]
                 if kept is not None:
                     kept.used_ns = self._runtime.clock()
-                # The core does not request another transfer to this peer until `_end` has run.
+                # Back off by delaying `_end`: until it has run, the core requests no other transfer to this peer.
                 wait = self._retry_seconds.get(peer, 0.0)
                 asyncio.get_running_loop().call_later(wait, self._end, peer, term)
 
@@ -237,7 +239,7 @@ class _Kept:
         self.reader = reader
         self.meta = meta
         self.used_ns = now_ns  # when a transfer last began or ended
-        self.wanted = True  # a transfer has failed or is still running
+        self.wanted = True  # the snapshot is still needed, because a transfer of it has failed or is running
 
     def is_useless(self, raw: RawNode, now_ns: int, busy: bool) -> bool:
         if self.meta.index < raw.raft.log.first_index - 1:

@@ -17,7 +17,7 @@ from raft.core.raw_node import RawNode
 from raft.core.state import Raft
 from raft.types import NO_NODE, Index, NodeId, Role
 
-RACE_TICKS: Final = 50  # once in this many ticks no member is deferred, to find out which are fastest
+RACE_TICKS: Final = 50  # every this many ticks, all members get entries at once, to measure which are fastest
 
 
 @final
@@ -28,8 +28,8 @@ class ThriftyReplication:
         self._wake = wake
         self._timer: TimerHandle | None = None
         self._is_due = False
-        self._owed: Index = 0  # a member that has not been sent the log up to here must not be deferred
-        self._round = 0  # the read round that began with the timer
+        self._owed: Index = 0  # a member may be deferred only after it has been sent the log up to this index
+        self._round = 0  # the first read round that began after the timer was started
         self._fastest: list[NodeId] = []
         self._asked: dict[NodeId, int] = {}  # the tick at which each member last forwarded a proposal or read
 
@@ -53,7 +53,9 @@ class ThriftyReplication:
                 self._round = r.read_round + 1
 
     def _is_missed(self, r: Raft) -> bool:
-        """Return whether deferred members lack entries or a commit, or a read round has waited for the whole delay."""
+        """Return whether to stop deferring: a deferred member lacks entries or the commit index, or a read round has
+        stayed unconfirmed for the whole delay.
+        """
         if r.read_rounds and r.read_rounds[0].number <= self._round:
             return True
         return any(one not in r.progress or r.progress[one].commit_told < r.log.last_index for one in r.deferred)

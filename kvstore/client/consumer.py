@@ -147,8 +147,8 @@ class Consumer:
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
-        # Send earlier acknowledgements first. If this message kills the process, the messages that were already handled
-        # must not be suspected of the crash.
+        # Send pending acknowledgements before delivering this message. Otherwise, if it kills the process, the cluster
+        # would also suspect the messages that were already handled.
         if self._flushing is not None and self._inbox.is_start_stored:
             await asyncio.wait([self._flushing])
         return message
@@ -232,5 +232,5 @@ class Consumer:
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
         if (message.task, message.token) in self._acked:
-            return  # already acknowledged; the failure could reach the cluster before the batched acknowledgement
+            return  # already acknowledged; a failure report could overtake the batched acknowledgement
         await self._inbox.fail(message.task, message.token, error_text(error), is_final=final, delay=wait)

@@ -315,7 +315,7 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
     too_large = _TOO_LARGE.search(message) if code == Code.RESOURCE_EXHAUSTED else None
-    # The exceeded limit is below the client's own, so it is the server's limit on requests.
+    # The message names a limit below the client's limit on responses, so it must be the server's limit on requests.
     if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:
         return RequestTooLarge(message, code)
     for prefix, refusal in _BY_PREFIX.items():

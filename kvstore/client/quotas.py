@@ -28,7 +28,7 @@ class PrefixQuota:
     used_bytes: int
     used_keys: int
     counting: bool  # True while the keys that predate the quota are being counted; usage is too low until then
-    backlog_bytes: int = 0  # bytes of unread messages and their ids, or of tasks; `max_bytes` caps this separately
+    backlog_bytes: int = 0  # bytes of unread messages and their ids, or of tasks; separately limited to `max_bytes`
 
     @classmethod
     def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":

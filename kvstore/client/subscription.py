@@ -161,7 +161,9 @@ class Subscription:
         return request
 
     async def _open(self, request: pb.TaskSetSubscriptionRequest) -> pb.Subscription | None:
-        """Register the subscription and return it as stored. Returns None if its name or the cluster prevents that."""
+        """Register the subscription and return it as stored. Returns None if the name is too long or unprintable, or if
+        the cluster cannot register subscriptions.
+        """
         if not (self._name.isprintable() and 0 < len(self._name.encode()) <= NAME_BYTES_MAX):
             return None
         try:
@@ -182,7 +184,7 @@ class Subscription:
             except (SessionExpired, NotFound):
                 self._session._check_client()
                 if self._is_left or not await turn.is_lease_lost():
-                    # Deleting a subscription also ends the wait of its standbys. This call then raises NotFound.
+                    # The wait also fails if the subscription was deleted. In that case `_stored` raises NotFound.
                     await self._stored()
                     raise
             await self._renew_session()

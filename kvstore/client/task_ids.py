@@ -12,7 +12,7 @@ from kvstore.pb.tasks_pb2 import Task
 log = Logger(__name__)
 
 _GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
-# An id with an older timestamp is treated as chosen by the program, which is harmless.
+# An id whose timestamp is older than this does not count as generated, even if it was. That mistake is harmless.
 _GENERATED_NS_MAX: Final = 3600 * 10**9
 
 
@@ -28,9 +28,10 @@ def is_generated(id_: str, age_ns_max: int = _GENERATED_NS_MAX) -> bool:
 
 
 def warn_if_reused(duplicates: Iterable[Task]) -> None:
-    """Log a warning for each skipped duplicate that has a generated id and no unique key.
+    """Log a warning for each task that was skipped as a duplicate although it has a generated id and no unique key.
 
-    The program expects such a task to be new, and the result of `done` cannot report that it was skipped.
+    The program expects such a task to be new, and would not learn otherwise that it was skipped: the result of `done`
+    cannot say so.
     """
     for task in duplicates:
         if is_generated(task.id) and not task.unique_key:

@@ -226,7 +226,7 @@ class Event:
     kv: KeyValue  # for a DELETE, only `key` and `mod_revision` are set
     prev_kv: KeyValue | None
     expired: bool = field(default=False, repr=False)  # a DELETE because the key's TTL ran out
-    ttl: float | None = field(default=None, repr=False)  # the TTL in seconds that a PUT set, or that ran out
+    ttl: float | None = field(default=None, repr=False)  # seconds: the TTL that a PUT set, or that caused a DELETE
     ttl_user: str = field(default="", repr=False)  # the user who set that TTL
 
     @classmethod
@@ -502,8 +502,8 @@ class PeerList:
 
     @classmethod
     def of(cls, message: peer_pb2.ListPeersResponse) -> PeerList:
-        # The leader is taken from the report with the highest term, because the leader's own release may be too old to
-        # send a report.
+        # Take the leader's id from the member that reports the highest term. The leader itself may run a release that
+        # is too old to send a report.
         newest = max([(peer.standing.term, peer.standing.leader) for peer in message.peers], default=(0, 0))
         return cls(
             Header.of(message.header),

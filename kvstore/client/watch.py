@@ -244,7 +244,7 @@ class WatchHub:
         for watch in list(self._watches):
             watch.close()
         if task is not None:
-            task.cancel()  # the task still runs if the server itself cancelled the last watch
+            task.cancel()  # closing the watches does not stop the task if the server has cancelled the last one
             with suppress(asyncio.CancelledError):
                 await task
 

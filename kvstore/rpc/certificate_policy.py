@@ -78,7 +78,7 @@ class Admission:
         self._watched: list[Any] = []  # the transports that `update` checks again
 
     def update(self, context: ssl.SSLContext, trusted: frozenset[bytes], revoked: frozenset[int]) -> None:
-        """Record the context, CAs and revocations for new connections, and close open ones that are no longer
+        """Switch to a new SSL context, CAs and revocations, and close the open connections that are no longer
         trusted.
         """
         if not self._trusted <= trusted:
@@ -113,7 +113,8 @@ class Admission:
         certificate = _certificate(transport)
         if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
             return f"its certificate {certificate['serialNumber']} is revoked"
-        secure = transport.get_extra_info("ssl_object")  # not a real SSLObject if relayed: the relay checks the CA
+        # A relayed connection has no real SSLObject, so the check below skips it. Its relay checks the CA.
+        secure = transport.get_extra_info("ssl_object")
         if certificate and isinstance(secure, ssl.SSLObject) and secure.context not in self._contexts:
             return "a CA has been removed since its certificate was verified"
         return self._allowed.refusal(certificate)

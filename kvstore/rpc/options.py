@@ -40,10 +40,11 @@ def _unlimited_budget() -> "ResponseBudget":
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    max_request_bytes: int = 1536 * 1024  # per request in the log; a message may be REQUEST_OVERHEAD_BYTES larger
+    # The limit on one request in the log; its gRPC message may be REQUEST_OVERHEAD_BYTES larger
+    max_request_bytes: int = 1536 * 1024
     max_concurrent_streams: int = 2**31 - 1  # concurrent calls per connection; etcd's default is unlimited
-    metadata_bytes_max: int = 64 * 1024  # high since tokens can be long; more fails with RESOURCE_EXHAUSTED
-    # The least time between a client's pings, as in etcd; an idle aetcd pings every 6 s
+    metadata_bytes_max: int = 64 * 1024  # large, since tokens can be long; exceeding it gives RESOURCE_EXHAUSTED
+    # The shortest allowed interval between a client's pings, as in etcd. An idle aetcd client pings every 6 s.
     ping_interval_min_ms: int = 5_000
     keepalive_time_ms: int = 2 * 3600 * 1000  # a client that has been idle this long is pinged
     keepalive_timeout_ms: int = 20_000  # a client that does not respond to that ping in this time is disconnected

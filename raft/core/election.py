@@ -74,8 +74,10 @@ def protects_leader(r: Raft, m: RequestVote) -> bool:
 
 
 def promised(r: Raft, candidate: NodeId) -> bool:
-    """With lease reads: whether this node has promised a leader not to vote for anyone else yet, such as `candidate`.
-    The promise holds even after that leader's term has ended.
+    """With lease reads: whether this node must refuse `candidate`, because it has promised a leader to vote for nobody
+    else.
+
+    The promise lasts until `promised_until`, even if that leader's term ends earlier.
     """
     return r.config.lease_reads and r.clock < r.promised_until and r.promised_to != candidate
 

@@ -70,7 +70,7 @@ def _commit(r: Raft, index: Index) -> None:
 
 
 def _learn_replicated(r: Raft, index: Index) -> None:
-    # The leader says that every member has stored the log up to `index`. If we have not, the leader is wrong.
+    # The leader says that every member has stored the log up to `index`. Ignore that if our own disk has less.
     if r.replicated_index < index <= r.log.stable_index:
         r.replicated_index = index
 

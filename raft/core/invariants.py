@@ -240,7 +240,7 @@ class ClusterChecker:
         if last_index == log.last_index and last_term == log.last_term:
             return
         low = max(commit_index + 1, log.first_index)
-        # If the last entry that we have seen is still there, so is everything before it.
+        # Skip the entries that were checked before: if the last of them is unchanged, so are all earlier ones.
         if low <= last_index < log.last_index and log.term_at(last_index) == last_term:
             low = last_index + 1
         if low > log.last_index:

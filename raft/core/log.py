@@ -42,8 +42,8 @@ class RaftLog:
         self.stable_index = self.last_index  # the last entry that is on our disk and still part of the log
         assert reader.first_index - 1 <= applied_index, f"applied {applied_index} before {reader.first_index}"
         assert applied_index <= self.last_index, f"applied {applied_index} beyond last {self.last_index}"
-        # The commit index is saved without an fsync of its own. The stored value may therefore be too low, or after a
-        # crash even beyond the end of the log (S-49).
+        # Clamp the stored commit index between the applied index and the end of the log. It is saved without an fsync
+        # of its own, so it may be too low or, after a crash, beyond the last entry (S-49).
         self.commit_index = min(max(commit_index, applied_index), self.last_index)
         self.applying_index = applied_index  # the last index that was delivered to the state machine
         self.applied_index = applied_index  # the last index that the state machine has applied
@@ -133,7 +133,7 @@ class RaftLog:
         self.commit_index = index
 
     def can_apply(self, bytes_max: int) -> bool:
-        """Whether there are committed entries to deliver, and fewer than `bytes_max` delivered bytes are unapplied."""
+        """Whether committed entries wait for delivery, and the state machine's backlog is below `bytes_max`."""
         return self.applying_index < self.commit_index and self.applying_bytes < bytes_max
 
     def take_committed(self, bytes_max: int) -> list[Entry]:

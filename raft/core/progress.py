@@ -55,10 +55,11 @@ class Progress:
         self.snapshot_term = 0  # the term of the entry at snapshot_index
         self.probe_sent = False  # PROBE: an append has been sent and has no response yet
         self.probe_due = False  # REPLICATE: an append may have been lost; send one to find out, even if it is empty
-        # An append was unacknowledged when the heartbeat interval began, and none has been acknowledged since
+        # True if an append was unacknowledged at the start of this heartbeat interval, and the member has acknowledged
+        # none since.
         self.overdue = False
         self.recent_active = False  # the member has responded since the last quorum check
-        self.commit_told = 0  # the highest commit index sent to the member, capped at the entries it was sent
+        self.commit_told = 0  # the highest commit index sent to the member, but at most the last entry sent to it
         self.round_sent = 0  # the newest read round that the member was sent
         self.echoed_round = 0  # the newest read round that the member has echoed
         self.lease_clock = -INDEX_MAX  # for lease reads: our clock at the start of the newest echoed round

@@ -72,7 +72,7 @@ def handle_append_entries_response(r: Raft, m: AppendEntriesResponse) -> bool:
         _handle_rejection(r, peer, m)
         return False
     peer.accept(m.match_index)
-    # Send if the member lacks entries, or has just stored entries that were committed without it and must be told so.
+    # Send the member a message if it lacks entries, or does not know yet that entries it has stored are committed.
     if peer.next_index <= r.log.last_index or peer.commit_told < min(r.log.commit_index, peer.match_index):
         r.send_due = True
     return _advance(r, m.match_index)
@@ -178,8 +178,9 @@ def _maybe_send_append(r: Raft, peer: Progress) -> bool:
 
 
 def _probe_snapshot(r: Raft, peer: Progress) -> None:
-    """Probe whether the member has installed the snapshot, as its acknowledgement may be lost. A rejection is
-    ignored.
+    """Send an empty append to learn whether the member has installed the snapshot.
+
+    The member's acknowledgement of the snapshot may have been lost. If it rejects this append, nothing happens.
     """
     prev_index, prev_term = peer.snapshot_index, peer.snapshot_term
     send(r, AppendEntries(peer.node_id, r.node_id, r.term, prev_index, prev_term, [], r.log.commit_index))

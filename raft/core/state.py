@@ -124,7 +124,8 @@ class Raft:
 
         # Only a leader uses the following fields, which are reset for each term.
         self.progress: dict[NodeId, Progress] = {}  # by ID, for every member including the leader
-        # Removed members that have not learned of their removal, each with the `clock` at which we stop sending to it
+        # The removed members that do not know of their removal yet, and for each the `clock` value at which we give up
+        # sending to it.
         self.leaving: dict[NodeId, int] = {}
         self.snapshots_to_send: list[NodeId] = []  # the members that the next Ready names as needing a snapshot
         self.noop_index: Index = 0  # the first entry of our term
@@ -137,8 +138,8 @@ class Raft:
         self.send_due = False  # some member may need a message: flush finds out which
         self.deferred: list[NodeId] = []  # flush leaves these members out, unless a heartbeat is due
         self.read_round = 0  # the number of the newest round
-        # For lease reads: the greatest age in ticks at which a round still gives a lease, and the (number, start clock)
-        # of each recent round.
+        # For lease reads: a confirmed read round gives a lease until it is `lease_ticks` old. `round_clocks` holds the
+        # number and the starting `clock` of each recent round.
         self.lease_ticks = int((config.election_ticks - 1) * (1 - config.lease_read_drift) - 1)
         self.round_clocks: deque[tuple[int, int]] = deque(maxlen=config.election_ticks)
         self.read_rounds: deque[ReadRound] = deque(maxlen=READ_ROUNDS_MAX)  # the unconfirmed rounds, oldest first

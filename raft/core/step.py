@@ -141,8 +141,8 @@ def _step_follower(r: Raft, m: Message) -> None:
 def _answer_old_term(r: Raft, m: Message) -> None:
     """Reply to a request from an older term with the current term (3.3). Responses from an older term are dropped.
 
-    A leader that gets this reply steps down. That also unblocks a candidate whose vote requests the others have been
-    ignoring in favour of that leader (S-06).
+    An outdated leader steps down when it gets this reply. That also helps if this node is a candidate: the other
+    members ignore its vote requests for as long as they hear that leader (S-06).
     """
     if isinstance(m, RequestVote):
         election.refuse(r, m)

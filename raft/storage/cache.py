@@ -18,8 +18,8 @@ class EntryCache:
         self._entries: dict[Index, Entry] = {}
 
     def run(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """Return consecutive entries from `low` to `high`. Stop before a missing entry, or after the entry that takes
-        the total above `bytes_max`.
+        """Return consecutive entries from `low` up to `high`. The result ends early at an entry that is not cached, or
+        with the first entry that exceeds `bytes_max` in total.
         """
         entries = self._entries
         found: list[Entry] = []

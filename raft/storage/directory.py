@@ -10,7 +10,7 @@ SEGMENT_BYTES: Final = 8 * 1024 * 1024
 
 # Up to this many compacted segments are kept as spares and overwritten later. Overwriting is up to three times as fast
 # as writing a new file, and a disk that is freeing a file may delay every fsync.
-SPARES_MAX: Final = 8  # fewer if segments are larger than the default, so that spares never take more space
+SPARES_MAX: Final = 8  # for the default segment size; with larger segments, only as many as fit in the same space
 
 LOG_SUFFIX: Final = ".log"
 TEMPORARY_SUFFIX: Final = ".tmp"
@@ -45,7 +45,10 @@ class LogDirectory:
         self.file_system.sync_directory(self.path)
 
     def open_temporary(self, path: Path) -> tuple[Path, File]:
-        """Return a spare (a compacted segment's file) or a new file, and its name until it is renamed to `path`."""
+        """Open a file for a new segment, and return its temporary name and the file. The caller renames it to `path`.
+
+        A compacted segment's file is reused if there is one.
+        """
         while self._spares:
             spare = self._spares.pop(0)
             with suppress(FileNotFoundError):  # an operator may have removed it to free space

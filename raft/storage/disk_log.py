@@ -44,7 +44,8 @@ CACHE_BYTES: Final = 16 * 1024 * 1024
 # one small fsync in a thousand also has to store a new file size. That is cheaper than a thread that fills the next
 # segment in advance and competes for the disk (bench/wal_sync.py measures both).
 _FILL: Final = memoryview(bytes(256 * 1024))
-# After a write this large only a few zeros are added: preallocating for such writes costs more than growing the file.
+# After a save of at least this size, only a few zeros are added. For large saves, writing the zeros first would cost
+# more than growing the file.
 _LARGE_BYTES: Final = 64 * 1024
 _PAGE: Final = 4096  # the zeros end at a page boundary, so the kernel need not read the rest of a reused file's page
 
@@ -78,7 +79,7 @@ class DiskLog(Copyable):
         self._context = b""
         self._last_index = 0
         self._chain = 0  # the CRC of the last record
-        self._batch = 0  # the last segment is durable up to here; the batch of the next fsync begins here
+        self._batch = 0  # the offset up to which the last segment is durable, and where the next fsync's records begin
         self._sealed_below = 0  # segments with a lower ID are sealed: they are deleted, not reused
         self._cache = EntryCache(cache_bytes)
 
@@ -247,7 +248,9 @@ class DiskLog(Copyable):
         self._segments = [*self._segments, self._start_segment(is_reset=False, base=base)]
 
     def _start_segment(self, *, is_reset: bool, base: tuple[Index, Term]) -> Segment:
-        """Create a segment. It gets its name only once its first record is durable, so a bad one means corruption."""
+        """Create a segment. It is renamed into place only once its first record is durable, so an invalid first record
+        always means corruption.
+        """
         segment_id = self._segments[-1].segment_id + 1 if self._segments else 1
         tag = self._directory.file_system.random_tag()
         origin = Origin(
@@ -302,7 +305,8 @@ class DiskLog(Copyable):
                 pairs = pairwise(self._segments)
                 old = [segment.path for segment, following in pairs if following.start <= index + 1]
                 is_sealed = self.sealed_index is not None
-                # Sealed segments are removed even if `index` only equals the previous compaction's index.
+                # Normally `index` must be beyond the previous compaction. To remove sealed segments, it may also be
+                # equal.
                 if not old or index < (self._compacted[0] if is_sealed else self.first_index):
                     return
                 assert index <= self._last_index, f"compact to {index}: the log ends at {self._last_index}"
@@ -325,7 +329,7 @@ class DiskLog(Copyable):
             raise self._fail("compact", error) from error
 
     def seal(self) -> None:
-        """Continue the log in a new file. A reused file would not do, since it still has old entries at its end.
+        """Continue the log in a newly created file, because a reused file would still hold old entries at its end.
 
         Do not call this during a `compact`.
         """

@@ -65,7 +65,7 @@ class Malformed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The first record of a segment. It repeats the state from older segments, so that they can be deleted."""
+    """The first record of a segment. It repeats the log's state, so that older segments can be deleted."""
 
     segment_id: int
     tag: int

@@ -20,9 +20,10 @@ Receive = Callable[[list[Message]], None]
 SPEED_MIN: Final = 8 << 20
 SPEED_MAX: Final = 32 << 20
 LATE_SECONDS: Final = 0.005
-BEHIND_SECONDS: Final = 0.25  # a transfer makes up for delays of up to this long, to keep SPEED_MIN when busy
-# The factor by which the speed grows after each piece that is on time. The speed holds if one piece in 70 is late,
-# which clients see in their 99th percentile.
+# After a delay, a transfer catches up by at most this many seconds. That keeps it at SPEED_MIN on a busy loop.
+BEHIND_SECONDS: Final = 0.25
+# The factor by which the speed grows after each piece that is on time. A late piece halves the speed, so the speed
+# levels off when one piece in 70 is late. Clients see that delay in their 99th percentile.
 FASTER: Final = 1.01
 
 

@@ -24,7 +24,8 @@ class _Caller(NamedTuple):
 class CloneDetector:
     def __init__(self) -> None:
         self.own_process = secrets.token_hex(8)
-        self._latest: dict[NodeId, tuple[str, _Caller]] = {}  # by peer: the replaced process, and the current one
+        # By peer: the ID of its previous process, and its current process
+        self._latest: dict[NodeId, tuple[str, _Caller]] = {}
         self._reported: dict[NodeId, set[str]] = {}
 
     def stream_opened(self, peer: NodeId, process: str, address: str) -> None:

@@ -344,7 +344,7 @@ class _Link:
         self._wakeup = asyncio.Event()  # something is queued, or the stream has ended
         self._retry = asyncio.Event()  # set to skip the backoff and reconnect now
         self._trouble = ""  # the last failure that was logged, so that it is not logged again
-        self._call: Any = None  # the open stream, if this gRPC implementation can write without waiting
+        self._call: Any = None  # the open stream, or None if this gRPC implementation has no `write_nowait`
         self._closed = False
         self._lost = False  # the stream has ended, and we have not checked yet whether the process is gone
         self.task = asyncio.get_running_loop().create_task(self._run())
@@ -362,7 +362,8 @@ class _Link:
             else:
                 self._transport.unsent[self._node_id] += 1
         if was_empty and self._call is not None and not is_armed("peerBeforeWrite"):
-            # Write directly. Waking the task would take two loop iterations, and the node's fsync blocks one of them.
+            # Write here instead of waking the sending task. That would take two loop iterations, and the node's fsync
+            # would block one of them.
             while self._queue and self._call.is_writable:
                 self._call.write_nowait(self._next_frame())
         if self._queue:

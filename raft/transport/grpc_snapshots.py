@@ -55,8 +55,8 @@ from raft.types import NodeId
 
 logger = logging.getLogger("raft.transport")
 
-# Returns a context that is entered for each transfer. The arguments are "send" or "receive", and the peer. If the
-# transfer fails, the context is left with the exception.
+# Given the direction ("send" or "receive") and the peer, returns a context manager that wraps one transfer. It sees the
+# exception if the transfer fails.
 Watch: TypeAlias = Callable[[str, NodeId], AbstractContextManager[None]]
 
 METHOD: Final = "/raft.v1.Peer/Snapshot"

@@ -95,7 +95,8 @@ class LoopThread:
             loop.call_soon_threadsafe(handover.start, loop)
             handover.ended.acquire()
         except BaseException:
-            # If the coroutine has finished, this thread may already hold `ended`, and must not wait for it again.
+            # Wait only for an unfinished coroutine. After a finished one, this thread may already hold the lock
+            # `ended`, and would block on it.
             if not handover.has_ended:
                 loop.call_soon_threadsafe(handover.cancel, loop)
                 handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
@@ -105,7 +106,7 @@ class LoopThread:
         try:
             raise handover.error
         finally:
-            # Break the cycle from the error's traceback to this frame, which would keep the client alive.
+            # The error's traceback refers to this frame. Break that reference cycle, which would keep the client alive.
             handover.error = None
 
     async def run_async(self, call: Coroutine[Any, Any, R]) -> R:
@@ -113,9 +114,10 @@ class LoopThread:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self.loop))
 
     def clean_up(self, call: Coroutine[Any, Any, object]) -> None:
-        """Run a cleanup coroutine, and wait for it unless this is the loop's thread or Python is shutting down.
+        """Run a cleanup coroutine and wait for it.
 
-        Both can happen when the garbage collector exits the `with` block of an abandoned generator.
+        On the loop's own thread the coroutine is only scheduled, and while Python shuts down it is dropped. Both cases
+        can arise when the garbage collector exits the `with` block of an abandoned generator.
         """
         if sys.is_finalizing():
             call.close()

@@ -24,7 +24,7 @@ IDLE_SECONDS: Final = 30.0
 # How long the shortcut is disabled after a failure. The pause also keeps a client from evading a rate limit by
 # reconnecting, since each new connection is limited separately.
 PAUSE_SECONDS: Final = 60.0
-WAIT_SHARE: Final = 0.25  # the fraction of `slow_seconds` for which the shortcut waits
+WAIT_SHARE: Final = 0.25  # the fraction of `slow_seconds` that the shortcut waits for a response
 
 _RANGE: Final = "/etcdserverpb.KV/Range"
 
@@ -51,7 +51,8 @@ class DirectGets:
         except BaseException as error:
             self._drop()
             self._paused_until = time.monotonic() + PAUSE_SECONDS
-            # A TimeoutError long before the socket's timeout comes from the program's own signal handler.
+            # A TimeoutError that comes long before the socket's timeout was raised by the program's own signal handler,
+            # so it is passed on to the caller.
             is_early = time.perf_counter() < began + wait_seconds / 2
             if isinstance(error, OSError) and not (is_early and isinstance(error, TimeoutError) and not error.errno):
                 return None

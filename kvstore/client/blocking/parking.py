@@ -27,7 +27,8 @@ class Parking:
         self._loop = loop
         self._resumed = threading.Event()
         if not isinstance(loop, asyncio.BaseEventLoop):  # asyncio's own loops are safe
-            # `atexit` drops its arguments after all handlers have run, which calls `_Trigger.__del__`.
+            # Only the argument matters: `atexit` frees it after all handlers have run, and `_Trigger.__del__` then
+            # parks the loop.
             atexit.register(id, _Trigger(self))
 
     def park(self) -> None:
@@ -59,7 +60,8 @@ class _Trigger:
         self._process = os.getpid()
 
     def __del__(self) -> None:
-        # If there is a calling frame, a library is clearing the `atexit` handlers and the program is not exiting.
+        # At exit, no Python frame calls this method. If one does, a library is only clearing the `atexit` handlers, and
+        # the loop must keep running.
         has_caller = sys._getframe().f_back is not None
         if self._process == os.getpid() and not has_caller:  # a forked child lacks the loop's thread
             self._parking.park()

@@ -107,7 +107,9 @@ class Calls:
     def repeat_without_key(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
-        """Like `repeat`, for frequent writes that the cluster recognises by their own ids."""
+        """Like `repeat`, but without an idempotency key. For frequent writes whose retries the cluster detects by an id
+        in the request.
+        """
         return self._call(Write, method, request, timeout, True)
 
     def _write_kind(self, request: Any) -> type[Write[Any, Any]]:
@@ -121,7 +123,9 @@ class Calls:
         timeout: float | None,
         is_idempotent: bool,
     ) -> R:
-        """Make a call. A `kind` object, which handles retries, is created only if the call does not succeed at once."""
+        """Make a call. An instance of the class `kind` handles retries, and is created only if the call does not
+        succeed at once.
+        """
         pool, keys, timeout = self._pool, self._keys, timeout or self.timeout
         endpoint, begun = pool.pick(), None
         rpc: Any = method(endpoint) if endpoint.is_ready and timeout > 0 else None
@@ -168,7 +172,8 @@ class Calls:
             return first
 
         call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
-        # Limit login retries to `dial_timeout`. `timeout` may be minutes, because a first message can be slow to build.
+        # Retry a failed login only for `dial_timeout`. `timeout` is too long for that: it may be minutes, because a
+        # member can be slow to build the first message.
         call.waits_for_login = False
         return await call.run()
 

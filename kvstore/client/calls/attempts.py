@@ -41,8 +41,8 @@ Headers: TypeAlias = list[tuple[str, str]] | None
 # A timeout may be infinite, but grpcio treats a deadline after the year 2262 as expired. This is about 30 years.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
-# An error with one of these codes is the final result of a write. A member returns other errors before it looks up the
-# idempotency key, so they do not reveal whether an earlier attempt was applied.
+# An error with one of these codes is the final result of a write. Any other error leaves open whether an earlier
+# attempt was applied, because a member returns it before looking up the idempotency key.
 _OUTCOME_CODES: Final = frozenset(
     {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
 )
@@ -207,7 +207,7 @@ class Call(Generic[Q, R]):
             return True
         if error.message.startswith(table.APPLIED):
             return True
-        # An earlier attempt may have matched fewer keys, and succeeded.
+        # "Delete too large" is not final: an earlier attempt may have matched fewer keys, and succeeded.
         if error.message.startswith(table.DELETE_TOO_LARGE):
             return False
         is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
@@ -234,7 +234,7 @@ class Call(Generic[Q, R]):
         left = self._left
         if isinstance(error, RateLimited):
             on_rate_limit.get()()
-            # The jitter takes at most half of the time that would be left for the next attempt.
+            # Add jitter, but keep at least half of the time that remains after `wait` for the next attempt.
             wait = error.retry_after
             return min(with_jitter(wait), (wait + left) / 2) if wait < left else None
         if left and not self._pool.is_closed and self._may_retry(error):
@@ -279,7 +279,7 @@ class Write(Call[Q, R]):
     def _final(self, error: ClientError) -> ClientError:
         if self._doubt is None or error.outcome_unknown:
             return error
-        if isinstance(error, Unavailable):  # this error would wrongly say that nothing was sent
+        if isinstance(error, Unavailable):  # Unavailable would imply that nothing was sent, so report the earlier error
             return self._doubt
         error.outcome_unknown = True
         return error

@@ -133,9 +133,10 @@ class Endpoint:
     async def call_with_login(
         self, call: Callable[[], Awaitable[T]], timeout: float, begun: Awaitable[T] | None = None
     ) -> T:
-        """Make a call, or await the one that has `begun`. If its token is rejected, log in again and retry.
+        """Make a call, or await `begun` if the call has already been sent. If the token is rejected, log in and retry.
 
-        Any change to a user or role invalidates all JWTs, so that error is retried until the timeout.
+        Any change to a user or role invalidates all JWTs, so a token that is rejected for that reason is replaced again
+        and again until the timeout.
         """
         loop = asyncio.get_running_loop()
         end, is_repeated = loop.time() + timeout, False
@@ -290,9 +291,9 @@ def with_jitter(seconds: float) -> float:
 
 
 async def wait_for_quota(refusal: ClientError) -> None:
-    """Pause before reopening a stream that the user's quota has rejected.
+    """Pause before reopening a stream that was rejected because the user has too many streams open.
 
-    Another stream may close meanwhile, and a broken stream soon stops counting towards the quota.
+    The wait may make room: another stream may close, and a broken stream soon stops counting towards the quota.
     """
     # structlog is avoided here: by default it writes to standard output, where the program may be printing the stream.
     log = logging.getLogger("kvstore.client.endpoints")

@@ -15,9 +15,9 @@ from kvstore.client.calls.endpoints import Endpoint
 from kvstore.rpc.wire.deadlines import Deadlines
 
 ATTEMPT_SECONDS: Final = 1.0  # the wait before the next member is tried; the shortest election takes as long
-ATTEMPTS_MIN: Final = 4  # an attempt counts as slow after at most the call's timeout divided by this
-HEDGES_MAX: Final = 100  # the most hedges of one call; they are nested tasks, so cancelling them is recursive
-POLL_SECONDS: Final = 0.1  # how often a hedge checks for a free member while all members have an attempt
+ATTEMPTS_MIN: Final = 4  # an attempt that has used 1/ATTEMPTS_MIN of the call's timeout counts as slow
+HEDGES_MAX: Final = 100  # the most hedges of one call; bounded because cancelling their nested tasks recurses
+POLL_SECONDS: Final = 0.1  # how often a hedge looks for a member that is not busy with an attempt of this call
 
 
 def slow_seconds(timeout: float) -> float:
@@ -67,7 +67,9 @@ class Hedge:
             self._caller.cancel()
 
     def stop_waiting(self) -> bool:
-        """Call this when the slow attempt has finished. Returns True if this hedge, and nothing else, cancelled it."""
+        """Call this when the slow attempt has finished. Returns True if only this hedge has cancelled the caller's
+        task.
+        """
         self._is_waiting = False
         self._timers.remove(self, self._grain)
         return self._has_interrupted and self._caller.uncancel() <= self._cancelling

@@ -19,10 +19,11 @@ from kvstore.pb.peer_pb2 import FeaturesRequest
 
 # How long a member's reported features are cached: short enough to notice an upgrade, and to limit clock drift.
 REFRESH_SECONDS: Final = 60.0
-# Each digit has four random bits. That is enough, since only one user's keys of the same millisecond must differ.
+# The length of a generated key's random part, at four bits per digit. That is enough, because a key must differ only
+# from the keys that the same user generates in the same millisecond.
 RANDOM_DIGITS: Final = 20
-# The digits of a generated key. HTTP/2 leaves these characters uncompressed, because their Huffman codes are long.
-# Decompressing a key would cost a member a tenth of the time of a put.
+# The digits of a generated key. They are characters with long Huffman codes, so that HTTP/2 sends the key uncompressed.
+# Decompressing it would cost a member a tenth of the time of a put.
 _DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
 _SUFFIXES: Final = _DIGITS[:16].decode()
 
@@ -115,7 +116,9 @@ def takes_key(request_type: Any) -> bool:
 
 
 def check_key(key: str) -> None:
-    """Raise ValueError if a caller's idempotency key is invalid. HTTP/2 would drop leading and trailing spaces."""
+    """Raise ValueError unless a caller's idempotency key is valid. Spaces at either end are invalid, because HTTP/2
+    would drop them.
+    """
     is_text = isinstance(key, str) and key.isascii() and key.isprintable()
     if not (is_text and 0 < len(key) <= KEY_LENGTH_MAX and key == key.strip()):
         raise ValueError(

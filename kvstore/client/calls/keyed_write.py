@@ -80,9 +80,9 @@ class KeyedWrite(Write[Q, R]):
                 raise Unimplemented(NOT_SUPPORTED)
             self._key = (self._own_key or keys.new_key()) if keys.is_supported else None
         elif not self.is_idempotent:
-            if not has_queried:  # the cluster may have been replaced by one of an older release
+            if not has_queried:  # query again before a retry: the cluster may run an older release by now
                 return self._query_and_attempt(endpoint)
-            if not keys.is_supported:  # this member may only be lagging, so the others are tried
+            if not keys.is_supported:  # this member may only be lagging; raising moves on to the next one
                 raise Unavailable(f"{endpoint.url} does not support idempotency keys")
         if self._key is None:
             return super()._attempt(endpoint)

@@ -47,7 +47,7 @@ class Difference:
 
     before: KeyValue | None
     after: KeyValue | None
-    before_ttl: float | None = field(default=None, repr=False, compare=False)  # seconds; 0: no TTL; None: unknown
+    before_ttl: float | None = field(default=None, repr=False, compare=False)  # seconds; 0 if none, None if unknown
     after_ttl: float | None = field(default=None, repr=False, compare=False)  # the same for `after`
 
     @property
@@ -82,7 +82,7 @@ class HistoryRetention:
     )  # the time until the disk is full at the current growth rate, or None if it will not fill
     prefixes: Ages  # the maximum age by key prefix
     whole_revision: int  # the oldest revision that is retained for all keys
-    unread_size: int | None = None  # the bytes kept beyond the policy for subscriptions; None on an earlier version
+    unread_size: int | None = None  # extra bytes allowed for unread messages; None if the member is too old
 
 
 HistoryBudget = HistoryRetention  # the former name
@@ -134,7 +134,7 @@ class Past(Generic[T]):
                 if not self._request.range_end:
                     return
                 if self._request.limit and not self._left:
-                    self.more = True  # the stream broke before it confirmed the end of the range
+                    self.more = True  # the stream broke at the limit, before it said whether more keys follow
                     return
                 self._request.key, self._request.limit = last + b"\0", max(self._left, 0)
                 await self.open()
@@ -227,7 +227,8 @@ class HistoryCalls:
         self, request: pb.ReadHistoryRequest, limit: int, timeout: float, *, has_filters: bool
     ) -> AsyncIterator[Change]:
         """Yield the changes. `has_filters` means that the request has fields that older members would ignore."""
-        yielded = at_revision = revision = 0  # changes yielded in total, and in the latest `revision`
+        # The number of changes yielded so far, and how many of them belong to `revision`, the latest one
+        yielded = at_revision = revision = 0
         while True:
             # The server starts at the beginning of a revision, so the changes already yielded from that revision arrive
             # again and are skipped.

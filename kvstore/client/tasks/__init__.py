@@ -57,7 +57,7 @@ class Completed:
 
     completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
     txn: TxnResult | None
-    duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty for a retry, and below feature level 4
+    duplicates: tuple[str, ...] = ()  # as in `Submitted`, but always empty after a retry or below feature level 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +158,7 @@ class SubscriptionInfo:
     topic: str  # a name or pattern; empty if the group reads the keys from `key` to `range_end`
     key: bytes
     range_end: bytes
-    waiting: int  # unassigned messages: up to 1,000 in the queue, and at most 10,000 more that are not queued yet.
+    waiting: int  # unassigned messages; counts up to 1,000 that are queued and 10,000 that are not queued yet
     running: int  # messages assigned to consumers
     delayed: int  # failed messages that wait for a retry
     parked: int  # the former name of `dead_letters`
@@ -166,7 +166,7 @@ class SubscriptionInfo:
     revision: int  # the offset: messages up to this revision are processed or in the group's queue
     missed_revision: int  # unread messages before this revision were pruned; 0 if none were
     is_ordered: bool = False  # if only older clients have subscribed, `key`, `range_end` and `waiting` are unknown
-    active_consumer: str = ""  # the host and process id, or the lease, of an ordered subscription's active subscriber
+    active_consumer: str = ""  # an ordered subscription's active subscriber: its host and process id, or its lease
     retries: int | None = None  # this field, `backoff` and `run_timeout` are None if they are not set
     backoff: float | None = None  # seconds
     run_timeout: float | None = None  # seconds
@@ -241,8 +241,8 @@ class TaskCalls:
         for task in tasks:
             if not task.id:
                 task.id = new_id()
-            # For these tasks, the id is not enough to detect a retry, so the request gets an idempotency key. The
-            # cluster may have forgotten the id when the retry arrives, or may report the retry as a duplicate task.
+            # The request needs an idempotency key, because this task's id is not enough to detect a retry: the cluster
+            # may have forgotten the id by then, or may report the retry as a duplicate task.
             if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
         request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))

@@ -23,8 +23,8 @@ async def submit_in_parts(
     position = GroupPart(group=secrets.token_hex(16))
     response = await send(TaskSubmitRequest(tasks=first, part=position))
     position.offset = len(first)
-    # Only a cluster with members of an earlier version returns the final task's id this early. Such a cluster creates
-    # the tasks of each request immediately.
+    # Normally the final task's id comes only with the last response. A cluster with members of an earlier version
+    # returns it with the first, because it creates the tasks of each request immediately.
     final_id = response.ids[0] if response.ids else ""
     for part in others:
         request = TaskSubmitRequest(tasks=part, part=position)

@@ -13,7 +13,7 @@ from kvstore.common.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
 CONNECT_SECONDS: Final = 2.0
-RESEND_SECONDS: Final = 1.0  # the interval for resending a start report, which gets no response if Raft loses it
+RESEND_SECONDS: Final = 1.0  # how often a start report is resent; a report that Raft loses gets no response
 
 
 def must_confirm(attempt: pb.TaskAttempt) -> bool:
@@ -45,9 +45,9 @@ class WorkStream:
         self._outbox.put_nowait(self._hello)
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Set how much of the capacity is for prefetching. Call this before iterating.
+        """Set how much of the worker's capacity is for prefetched attempts. Call this before iterating.
 
-        That part is not used while one of the worker's queues has a rate or concurrency limit.
+        Nothing is prefetched while one of the worker's queues has a rate or concurrency limit.
         """
         self._hello.prefetch = prefetch
 
@@ -60,9 +60,10 @@ class WorkStream:
         self._outbox.put_nowait(pb.TaskWorkRequest(beats=beats, stalled=stalled, is_beat=True))
 
     async def start(self, attempt: pb.TaskAttempt) -> bool:
-        """With `reports_starts`, call this right before running an attempt. Returns False if the attempt is over.
+        """Report that an attempt is about to run, as `reports_starts` requires. Returns False if the attempt is over.
 
-        The call usually returns at once. Otherwise it waits for a response, so another asyncio task must be iterating.
+        The call usually returns at once. It may wait for the cluster's response, so another asyncio task must be
+        iterating over this stream.
         """
         if not must_confirm(attempt):
             return True

@@ -20,7 +20,8 @@ from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 ID_SECONDS: Final = 600  # the minimum time for which a message id is deduplicated
 _EVENT_DIGITS: Final = 16
-# The bound on event numbers. They therefore begin with four zeros, unlike most other keys under the prefix.
+# Event numbers stay below this bound, so their 16 digits begin with four zeros. That sets them apart from most other
+# keys under the stream's prefix.
 _EVENTS_MAX: Final = 10**12
 _PAGE: Final = 1000
 
@@ -102,8 +103,8 @@ class TopicCalls:
     async def _publish_once(
         self, marker: bytes, when: list[Compare], put: PutRequest, timeout: float | None
     ) -> TxnResult:
-        """Publish unless `marker`, the key that records the message id, exists. This is idempotent, so it is
-        retried.
+        """Publish the message unless the key `marker`, which records its id, exists. That makes the write safe to
+        retry.
         """
         while True:
             lease = await self._id_lease()
@@ -115,7 +116,9 @@ class TopicCalls:
                 self._ids = (0, 0.0)
 
     async def _id_lease(self) -> int:
-        """Return the lease for keys that record message ids. It is used for ten minutes, and lasts ten minutes more."""
+        """Return the lease for keys that record message ids. A lease gets new keys for ten minutes, and expires ten
+        minutes after that.
+        """
         now = asyncio.get_running_loop().time()
         if now >= self._ids[1]:
             self._ids = ((await self._kv.lease_grant(2 * ID_SECONDS)).id, now + ID_SECONDS)
@@ -159,7 +162,8 @@ class TopicCalls:
         except (PermissionDenied, InvalidRequest) as error:
             if isinstance(error, InvalidRequest) and error.message != TOO_MANY_OPS.message:
                 raise
-        # Retry without the version key, which the user may not access or which made the txn exceed --max-txn-ops.
+        # Either the user may not access the key that stores the version, or writing it exceeds --max-txn-ops. Retry
+        # without that key.
         return await append(None)
 
     async def _append(

@@ -76,10 +76,10 @@ def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
 async def follow_past_gaps(
     calls: Calls, name: str, request: FollowRequest, after: Offset
 ) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
-    """Like `follow_lists`, for an ordered subscription at the offset `after`, but continue after pruned history.
+    """Like `follow_lists`, but start at an ordered subscription's offset `after`, and continue past pruned history.
 
-    It also waits while the cluster is unreachable or the quota is full. After such a wait, changes of the last revision
-    may be yielded again.
+    It waits while the cluster is unreachable or the user's quota has no room for the stream. After such a wait, changes
+    of the last revision may be yielded again.
     """
     refused: RevisionError | None = None
     while True:

@@ -50,7 +50,9 @@ class Inbox:
         self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()
         self._changed = asyncio.Event()
         self._current = 0  # the token of the message that the loop is handling
-        self._is_stalled = False  # the handler is still busy with a cancelled attempt, so no messages are accepted
+        # True while the handler is busy with an attempt that the cluster has cancelled. No new messages are accepted
+        # meanwhile.
+        self._is_stalled = False
         self._error: Exception | None = None  # a background error, which the consumer's loop raises
         self.is_start_stored = False  # whether the cluster knows that the message from `next` has started
 
@@ -64,7 +66,7 @@ class Inbox:
                 await self._session.__aenter__()
                 self._is_opened, self._is_closed = True, False
                 return
-            except Unavailable:  # if a lease was granted, it will expire
+            except Unavailable:  # the failed call may have granted a lease, which is left to expire
                 if loop.time() >= end or self._session._is_client_closed:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
@@ -84,7 +86,8 @@ class Inbox:
                 until_admitted(partial(leave, id_, token, errors.get(token, ""), is_released=not errors.get(token)))
                 for token, id_ in assigned.items()
             ]
-            await asyncio.gather(*returns, return_exceptions=True)  # if a release fails, revoking the lease releases it
+            # Errors are ignored: revoking the lease releases the messages too
+            await asyncio.gather(*returns, return_exceptions=True)
 
     # The consumer's loop
 
@@ -106,9 +109,10 @@ class Inbox:
         return None
 
     async def next(self) -> Message | PendingGap | None:
-        """Wait for the next message or gap, and start its attempt. A later failure is never blamed on a gap.
+        """Wait for the next message or gap, and start its attempt.
 
-        Returns None once the consumer's `with` block has ended.
+        If the consumer then raises an exception, that counts as a failure only for a message, not for a gap. Returns
+        None once the consumer's `with` block has ended.
         """
         self._current = 0
         if not self._is_opened:

@@ -51,7 +51,9 @@ class SubscriptionSession(Session):
         return await super().retry(lambda: until_admitted(call))
 
     async def pause(self) -> None:
-        """Yield to the event loop, and wait while the lease may have expired and another consumer may be active."""
+        """Yield to the event loop. Then wait until it is known whether the lease is still valid, since another consumer
+        may have taken over.
+        """
         await asyncio.sleep(0)
         while self._is_in_doubt() and not self.is_lost:  # noqa: ASYNC110 (either of two threads may renew the lease)
             await asyncio.sleep(RETRY_SECONDS)

@@ -1,5 +1,5 @@
-"""Makes consumers wait out a rate limit. Giving up would count as a failed attempt of a message that is not
-at fault.
+"""Makes consumers wait until a rate limit admits their call. Giving up would count as a failed attempt of the message,
+which is not at fault.
 """
 
 import asyncio

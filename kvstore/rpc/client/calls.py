@@ -29,7 +29,7 @@ DROPPED: Final = "Cancelled upon garbage collection!"
 class Call(Generic[S]):
     """The base class of all calls."""
 
-    # The slots of all subclasses, because Python cannot combine two base classes that both have slots.
+    # The slots of all subclasses are declared here, because a class cannot have two bases that both add slots.
     __slots__ = ("__weakref__", "_is_fed", "_is_iterated", "_stream")
 
     _is_fed: bool  # the requests come from an iterator

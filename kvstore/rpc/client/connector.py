@@ -35,7 +35,8 @@ from kvstore.rpc.wire.session import Flusher
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
-# How long to wait for TLS's close_notify. It is short: gRPC servers never send one, and GOAWAY is already sent.
+# How long to wait for the server's TLS close_notify when closing. The wait is short, because gRPC servers never send
+# one, and our GOAWAY has already been sent.
 TLS_END_SECONDS: Final = 1.0
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 

@@ -66,7 +66,8 @@ _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingErro
 _UNIQUE_HEADER: Final = IDEMPOTENCY_KEY.encode()
 _never_indexed: Final[Any] = partial(tuple.__new__, NeverIndexedHeader)  # a named tuple's own constructor is slow
 
-# Headers above this size close the whole connection without an error message, so it is far above the per-call limit.
+# The header size at which libnghttp2 closes the whole connection, without an error message. It is set far above the
+# per-call limit to avoid that.
 _HEADER_BYTES_FATAL: Final = 1024 * 1024
 
 

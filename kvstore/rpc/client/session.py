@@ -36,7 +36,8 @@ from kvstore.rpc.wire.session import Flusher
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
 HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connection
 WRITE_BYTES: Final = 256 * 1024  # the most bytes that are taken from the Connection for one write
-FRAME_BYTES: Final = 16 * 1024  # the most that a partly received frame, not yet seen here, takes from the window
+# A partly received frame has used up to this much of the flow-control window before the library reports it.
+FRAME_BYTES: Final = 16 * 1024
 
 
 @final
@@ -140,7 +141,9 @@ class ClientSession(ClientSending[Stream]):
             return
         if not connection.want_read and not connection.want_write and self._transport is not None:
             self._transport.close()  # HTTP/2 is over here: nothing is left to send or to receive
-        self._dispatch()  # sending a stream's last frame closes the stream, and no later read may come to report that
+        # Handle the events that sending has caused, such as a stream closed by its last frame. Waiting for the next
+        # read is not enough, because none may come.
+        self._dispatch()
         self._flushed()
 
     def ping(self, opaque: bytes) -> None:

@@ -344,8 +344,9 @@ class UnaryResponse(Stream):
         self._wakes_early = False
 
     def start_waking(self, request: Any, timeout: float, wake_seconds: float) -> None:
-        """Send a request, and wake the waiters if the call is still running after `wake_seconds`. The same timer is
-        then set again for the timeout.
+        """Send a request. If the call is still running after `wake_seconds`, wake its waiters without failing it.
+
+        One timer serves first for `wake_seconds` and then for `timeout`.
         """
         method = self.method
         now = method.loop.time()
@@ -401,8 +402,8 @@ class UnaryResponse(Stream):
 class ResponseStream(Stream):
     """A stream of response messages, which count against the flow-control window until the caller reads them.
 
-    If there are no unread messages, the bytes of an incomplete message are acknowledged immediately. Otherwise a
-    message larger than the window could never arrive. If there are unread messages, these bytes count like any others.
+    The bytes of an incomplete message count too, but only while there are unread messages. With none, they are
+    acknowledged immediately, so that a message larger than the window can arrive.
     """
 
     __slots__ = ("held", "inbox", "last", "taken")

@@ -81,7 +81,7 @@ class Connection:
         """`touch` schedules a write. It is called when the memory budget resets a stream, which can happen any time."""
         self.outbox = Outbox(options.responses, self._abort)
         self._touch = touch
-        self.owes_probe = False  # a PROBE ping is unacknowledged; the session must call `answer_probe` soon
+        self.owes_probe = False  # a PROBE ping awaits its acknowledgement; the session must call `answer_probe` soon
         self.closed: list[int] = []  # closed streams, each listed once; the session empties the list
         self._now = now
         self._streams_max = options.max_concurrent_streams
@@ -231,7 +231,8 @@ class Connection:
         head = self._heads.read(block)  # always decode, since the block may change the HPACK table
         fields, outbox = head.fields, self.outbox
         if fields.size > _USUAL_BYTES and fields.size > min(self._header_bytes_max, _USUAL_BYTES + 4 * len(block)):
-            # Charge for headers that are too large, or that expand a small block by repeating a large table entry.
+            # Count headers as waste if they are too large, or if a small block expands to them by repeating a large
+            # HPACK table entry.
             self._wasted(fields.size // 128)
         if stream_id <= self._last_id:
             if fields.is_trailer and flags & END_STREAM:
@@ -268,7 +269,8 @@ class Connection:
             self._check_begun(stream_id)
             if stream_id in self.outbox.windows:
                 self._refuse(stream_id, Reason.STREAM_CLOSED)
-            # The client knows that the stream is closed
+            # Data on a closed stream is an error unless we may have reset the stream, which the client may not know
+            # yet.
             elif stream_id > self._last_reset or stream_id == self._cancelled:
                 self._cancelled = 0
                 self._wasted(1)

@@ -117,7 +117,7 @@ class Heads:
     def _remember_without_key(self, block: bytes, head: Head) -> None:
         for literal in _KEY_LITERALS:
             rest, _, value = block.rpartition(literal)
-            # The checks are needed because the bytes of `literal` may also occur inside some header's value.
+            # Check that the match really is the key's header: the same bytes may occur inside another header's value.
             if rest and _is_string(value) and _string(value) == head.key:
                 self._key_literal = literal
                 self._by_block[rest] = Head(head.fields, head.timeout)
@@ -130,7 +130,8 @@ class Heads:
             at = self._timeout_at = [*[name for name, _ in headers], _TIMEOUT].index(_TIMEOUT)
         if at < len(headers):
             timeout = headers[at][1]
-            if len(timeout) < ENTRY_BYTES:  # a longer value is invalid, and must count towards the size of the headers
+            # A longer timeout is invalid; it stays in the list, so that it counts towards the size limit
+            if len(timeout) < ENTRY_BYTES:
                 del headers[at]
         key = b""
         if headers != self._last.headers:

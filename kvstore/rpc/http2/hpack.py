@@ -87,7 +87,8 @@ class Decoder:
         self._bytes = 0
         self._bytes_max = TABLE_BYTES_MAX
         self._at = 0  # the position in the block that is being read
-        # Caches the last long string, coded and decoded, since some clients send their token with each call
+        # The last long string, in coded and decoded form. It is cached because some clients repeat their token in each
+        # call.
         self._long = (b"", b"")
 
     def decode(self, block: bytes) -> list[Header]:

@@ -95,7 +95,7 @@ class AsgiStream(ServerStream):
         self._reset(Reason.CANCEL)
 
     def _hold(self) -> None:
-        """Charge the unread body to the upload budget. The application charges for the part that it has read."""
+        """Charge the unread part of the body to the upload budget. The application itself charges what it has read."""
         if self._session is not None:
             self._session.hold(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
 

@@ -25,7 +25,8 @@ class MethodCounts:
         """`kind` is unary, client_stream, server_stream or bidi_stream."""
         self.path = path
         self.kind = kind
-        # Returns the number of calls in progress. Set only for methods that derive their count of successful calls.
+        # Returns the number of calls in progress. It is set only for methods that do not count successful calls, so
+        # that `add` can compute their number.
         self.open: Callable[[], int] | None = None
         self.started = 0
         self.received = 0
@@ -37,7 +38,7 @@ class MethodCounts:
         self.codes[code] += 1
 
     def add(self, counts: "MethodCounts") -> None:
-        """Add `counts` to this total, including the numbers that are derived and not counted."""
+        """Add `counts` to this total. If its method does not count successful calls, compute their number first."""
         codes = Counter(counts.codes)
         received, sent = counts.received, counts.sent
         if counts.open is not None:

@@ -24,7 +24,8 @@ from kvstore.rpc.wire.framing import HEAD_BYTES, Deframer, frame, head_of, is_on
 log = structlog.get_logger(__name__)
 
 _NO_METADATA: Final[Mapping[str, str | bytes]] = {}
-_JOINED_BYTES: Final = 16 * 1024  # smaller messages are joined before they are sent, larger ones are not copied
+# Messages below this size are joined for sending; larger ones are not, to avoid a copy
+_JOINED_BYTES: Final = 16 * 1024
 
 
 class _FastPathRpc(ServerStream):
@@ -139,7 +140,7 @@ class UnaryCall(_FastPathRpc):
         self.fail(error)
 
     def _count_if_early(self) -> None:
-        """Count a call as started if it fails before `deliver`, which counts all other calls."""
+        """Count a failed call as started if its request was incomplete. `deliver` counts only the complete ones."""
         if not self._half_closed:
             self._method.counts.started += 1
 
@@ -234,7 +235,9 @@ class CallsMethod(Method):
         deliver(calls, self._handler, self._gate, self.counts)
 
     def _under_way(self) -> int:
-        """Count the calls in progress by scanning all streams. Metrics are rarely scraped, so calls keep no counter."""
+        """Count the calls in progress by scanning all streams. That is cheaper than a counter, as metrics are rarely
+        scraped.
+        """
         return sum(
             isinstance(stream, UnaryCall) and stream.is_under_way and stream.is_of(self)
             for session in self._shared.sessions

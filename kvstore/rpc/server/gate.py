@@ -45,7 +45,8 @@ class Rules:
     # Returns why the method with this full path is currently unavailable, or None.
     refusal: Callable[[str], KvError | None] = staticmethod(lambda method: None)
 
-    # Returns whether to refuse callers that require a leader. Fast-path streams check this themselves.
+    # Returns whether the member has no leader. If so, callers that require one are refused. Fast-path streams make this
+    # check themselves.
     is_leaderless: Callable[[], bool] = staticmethod(lambda: False)
 
     # Returns whether the permissions that a method needs are declared. Set this before adding any method.
@@ -57,8 +58,8 @@ class Rules:
     # None while no client has a limited rate. It may change at any time.
     limiter: RateLimiter | None = None
 
-    # Returns a context manager that is held while a stream of the method is open. Entering it raises KvError to refuse
-    # the stream.
+    # Given a method and a caller, returns a context manager that stays entered while the caller's stream is open. It
+    # refuses the stream by raising KvError on entry.
     open_stream: Callable[[str, Sender], AbstractContextManager[None]] = staticmethod(lambda *_: nullcontext())
 
     # Wraps calls for tracing. Set this before the server starts.

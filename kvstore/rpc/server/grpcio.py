@@ -77,7 +77,7 @@ def server_arguments(options: ServerOptions) -> list[tuple[str, int]]:
 
 @final
 class Unread:
-    """Charges large unary responses to the memory budget until grpc-core has sent them, which ends their tasks.
+    """Charges each large unary response to the memory budget until grpc-core has sent it and the call's task ends.
 
     grpc.aio cannot drop a response. So unlike data in a Backlog, a response stays in memory until the client reads it
     or disconnects.

@@ -84,7 +84,8 @@ class HandlerStream(ServerStream):
             messages = self._deframer.feed(data) if data else []
             if is_last and not self._deframer.is_between_messages:
                 raise CUT_MESSAGE.fresh()
-            # A unary request is buffered until its stream ends, even if the message is complete.
+            # Until its stream ends, a unary request is buffered and charged to the upload budget, even if it is
+            # complete.
             is_waiting = self._task is None and not is_last
             if is_waiting or self._deframer.buffered_bytes or self.session.uploads:
                 whole = self._messages_bytes + sum(map(len, messages)) if is_waiting else 0

@@ -257,8 +257,9 @@ class _Connection(H11Protocol):
         self._unset_keepalive_if_required()
 
     def send_400_response(self, msg: str) -> None:
-        """Respond with 400 unless a response has begun. uvicorn's version does not expect the request body to turn out
-        invalid after the response has begun.
+        """Respond with 400, unless a response has already begun.
+
+        uvicorn's own method lacks that check, although a request's body can turn out to be invalid that late.
         """
         if self.cycle is not None:
             self.cycle.disconnected = True
@@ -277,7 +278,7 @@ class _Connection(H11Protocol):
         if self.timeout_keep_alive_task is not None:
             return None  # the connection is idle, and uvicorn's timer will close it
         if self.conn.their_state is IDLE or (
-            # Once the response has begun, the body is a stream of requests, which may pause.
+            # A pause in the body is no stall once the response has begun: the body is then a stream of requests.
             self.conn.their_state is SEND_BODY and not self.cycle.response_started
         ):
             return "a request", self._received
@@ -295,7 +296,7 @@ class _WebSocket(WSProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         super().connection_made(transport)
-        # Uvicorn sets the protocol only after a successful handshake. A failed one would leak the connection's slot.
+        # Set the protocol now, so that a failed handshake frees the connection's slot. uvicorn sets it only on success.
         transport.set_protocol(self)
         if not self._handover.opened(self):
             transport.write(BUSY)
@@ -308,8 +309,8 @@ class _WebSocket(WSProtocol):
             except UnicodeError:  # wsproto decodes some headers of the handshake without checking them
                 self.transport.write(INVALID)
                 self.transport.close()
-            # Charge the incomplete message to the upload budget, but only if its length has changed: a pong is not
-            # progress. Older versions of uvicorn have no `buffer`.
+            # Charge the incomplete message to the upload budget. Skip that if its length is unchanged, so that a pong
+            # does not count as progress of the upload. Older versions of uvicorn have no `buffer`.
             if hasattr(self, "buffer") and self.buffer.length != self._upload.size:
                 self._upload.hold(self.buffer.length)
 

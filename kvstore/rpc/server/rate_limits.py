@@ -22,15 +22,17 @@ from kvstore.errors import KvError, rate_limited
 from kvstore.rpc.server.base import Call, Caller, CallHandler
 
 PROMPT_REFUSALS: Final = 50  # refusals per second and client that are sent at once; further ones are delayed
-# The longest delay of a refusal. A token bucket fills in this time, so a delayed client loses none of its rate.
+# The longest delay of a refusal. It equals the time that a token bucket takes to fill, so a client that waits this long
+# loses no tokens.
 DELAY_SECONDS_MAX: Final = 1.0
 DELAYED_MAX: Final = 2_000  # the most delayed refusals of one client
 # The most delayed refusals of all clients together. They count towards the server's limit on calls in progress.
 ALL_DELAYED_MAX: Final = 8_000
 RETRY_SECONDS_MAX: Final = 1.0
 FLOOD_SECONDS: Final = 2.0  # a flood is over after this time without a delayed refusal
-HOLD_SECONDS: Final = 0.1  # the longest wait of a flooding client's admitted call for another client's call to join
-HELD_MAX: Final = 16  # the most calls of one method that wait like this; more would slow down the call that they join
+# How long an admitted call of a flooding client is held at most, to be batched with another client's call.
+HOLD_SECONDS: Final = 0.1
+HELD_MAX: Final = 16  # the most held calls of one method; more would slow down the call that they are batched with
 
 _CLIENTS_MIN: Final = 1024  # idle clients are pruned only when there are at least this many clients
 _GOLDEN_RATIO: Final = 0.6180339887  # its multiples modulo 1 are evenly spread, which spreads the delays
@@ -93,7 +95,9 @@ class _Client:
         self.floods_until = 0.0
 
     def is_flooding(self, limit: Limit) -> bool:
-        """Whether the client has delayed refusals, and so few tokens that holding its calls wastes none of its rate."""
+        """Whether to hold the client's admitted calls: it has delayed refusals, and is nearly out of tokens, so that
+        waiting costs it none of its rate.
+        """
         return self.delayed > 0 and self.calls.tokens < limit.per_second * HOLD_SECONDS
 
     def error(self, limit: Limit, now: float) -> KvError:
@@ -115,11 +119,14 @@ class RateLimiter:
         self._prune_at = _CLIENTS_MIN
         self._delayed = 0
         self._phase = 0.0
-        # By method: the admitted calls of flooding clients that wait for another call, and the timer that releases them
+        # By method: the calls of flooding clients that are held to be batched with another client's call, and the timer
+        # that releases them if none comes.
         self._held: dict[str, tuple[list[Call], asyncio.TimerHandle]] = {}
 
     def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
-        """Return the calls that may proceed now. The others fail, now or later, or are passed to `proceed` later."""
+        """Return the calls that may proceed now. Each other call is either refused, perhaps after a delay, or held and
+        passed on later.
+        """
         admitted = []
         for call in calls:
             limit = self._policy.of_calls(method, call)

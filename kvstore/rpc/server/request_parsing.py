@@ -61,7 +61,7 @@ def failure(error: KvError) -> Headers:
     """Return the trailers-only response for a failed call."""
     headers = (*RESPONSE, *metadata.status_headers(error))
     seconds = retry_after(error.message)
-    # gRPC's libraries wait for this header's time before a retry, if their policy retries the status (gRFC A6).
+    # This header tells gRPC clients how long to wait, if their retry policy retries the status (gRFC A6).
     return headers if seconds is None else (*headers, (b"grpc-retry-pushback-ms", b"%d" % round(1000 * seconds)))
 
 

@@ -152,7 +152,7 @@ class ServerSession(Session):
         self._probe_grain = 0  # the deadline bucket for acknowledging a probe, or 0
         self._said_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
         self._liveness = TcpLiveness()
-        self._settled_bytes = -1  # `sent_bytes` when the client had last acknowledged everything
+        self._settled_bytes = -1  # the value of `sent_bytes` when TCP last had no unacknowledged data
         self._is_draining = False
         self._slow: SlowReader | None = None  # created when the client first floods the server
 
@@ -187,8 +187,8 @@ class ServerSession(Session):
         if connection.closed:
             self._close_streams()
         if outbox.queued_bytes:
-            # Check the limit here too: calls that were admitted while nothing was queued may have queued responses
-            # since.
+            # Enforce the limit on unread responses. Checking it when a call arrives is not enough, because calls that
+            # were already admitted may exceed it later.
             self._is_unread(self.shared.options.connection_queue_bytes_max)
         if self._waiting:
             waiting, self._waiting = self._waiting, {}
@@ -262,8 +262,8 @@ class ServerSession(Session):
             self.connection.answer_probe()
         elif self.connection.owes_probe and not self._probe_grain:
             self._probe_grain = self.shared.deadlines.add(self, now + PROBE_SECONDS)
-        # `said` is the bytes sent, without ping acknowledgements. It is too small while an acknowledgement is unsent,
-        # which is harmless: it only must not make acknowledgements look like new data.
+        # `said` counts the bytes sent, without ping acknowledgements, which must not look like new data. While an
+        # acknowledgement is still unsent the count is too low, which is harmless.
         said = self.sent_bytes - PONG_BYTES * self._pings
         if said > self._said_bytes or now - self._pinged >= self.shared.options.ping_interval_min_ms / 1000:
             self._strikes = 0
@@ -346,12 +346,12 @@ class ServerSession(Session):
             closed = self.connection.closed
             is_all = len(closed) == 1 and closed[0] == stream_id and not self.outbox.has_more
             if is_all and not (self._waiting or self.connection.is_over):
-                self._close_streams()  # closing this stream is all that a flush would do
+                self._close_streams()  # skip the flush, which would do nothing but close this stream
                 return
         self.touch()
 
     def hurry(self) -> None:
-        """Write now, so that a client that has all its responses can read them while other clients are served.
+        """Write the queued responses now, so that this client can read them while other clients are served.
 
         Unlike a flush, this runs no callbacks, so the caller must still call `touch` to schedule a flush.
         """

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, final
 
-SLOW_SECONDS: Final = 2.0  # a connection is read as usual again after this time without a `slow_down`
+SLOW_SECONDS: Final = 2.0  # reading returns to normal this long after the last call of `slow_down`
 # The time spent on parsing in one turn. Refusing the parsed calls then takes about twice as long.
 TURN_SECONDS: Final = 0.0001
 REST_SECONDS: Final = 0.004
@@ -45,7 +45,7 @@ class SlowReader:
     """Stands between a transport and the function that processes its data."""
 
     def __init__(self, turns: Turns, transport: asyncio.Transport, receive: Callable[[bytes], None]) -> None:
-        """`receive` must offer its data to `defers` first."""
+        """`receive` processes data. It must first call `defers`, and skip the data if that returns True."""
         self._turns = turns
         self._transport = transport
         self._receive = receive

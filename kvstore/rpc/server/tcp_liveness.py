@@ -32,7 +32,7 @@ class TcpLiveness:
         """Return whether the other machine is unreachable. Call this at least every POLL_SECONDS."""
         retransmits, probes, backoff, unacknowledged = _tcp_info(transport)
         self.is_owed = bool(unacknowledged or backoff)
-        # An acknowledgement resets both counters. A count of 1 is normal: that packet may still be in transit.
+        # Both counters count packets since the last acknowledgement. One packet may still be in transit.
         if retransmits + probes < 2:
             self._unanswered_since = None
         elif self._unanswered_since is None:

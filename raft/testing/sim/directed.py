@@ -115,7 +115,7 @@ def lag(world: World, rng: SimRng) -> Script[None]:
     world.network.reconnect(links)
     new = _leader(world)
     if new is not None and new is not victim and new.machine.applied_index < victim.disk.storage.last_index:
-        # This is the rare case in which the log is longer than the snapshot
+        # The victim's log is longer than the snapshot. That is rare, so interrupt the victim before its log reset.
         yield from _interrupt(world, rng, victim, "between")
     for _ in range(rng.between(0, 3)):
         for _ in range(2 * options.election_ticks):
@@ -188,7 +188,10 @@ def _around(world: World, process: Process) -> list[tuple[int, int]]:
 
 
 def late_appends(world: World, rng: SimRng) -> Script[None]:
-    """Let an append overtake earlier ones and be rejected, after the leader has compacted the earlier entries."""
+    """Delay a follower's appends until the leader has compacted their entries, and then deliver the newest one first.
+
+    The follower rejects it and gets a snapshot. The other appends arrive during that transfer.
+    """
     options = world.options
     leader = _leader(world)
     others = [process for process in world.processes.values() if process is not leader and process.raw is not None]

@@ -125,7 +125,7 @@ def _reset(log: LogStorage, snapshot: SnapshotMeta) -> None:
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot that is arriving in chunks. All chunks survive a process crash, but only some a power cut."""
+    """A snapshot that is arriving in chunks. A process crash keeps all of them, but a power cut may lose some."""
 
     snapshot: SnapshotMeta
     chunks: int
@@ -202,7 +202,7 @@ class SegmentedDisk(SimDisk):
         files = self._files
         parts = self._parts(hard_state, entries)
         if parts:
-            # The second file system call of a save is its fsync, so 2 crashes just before the fsync.
+            # With `cut_next`, crash between the save's write and its fsync, which is its second file system call.
             files.crash_at = files.calls + (2 if self.cut_next else self._rng.between(1, 3))
             # The crash comes in the middle of the save. A StorageError means that an fsync has failed before.
             with contextlib.suppress(PowerCut, StorageError):
@@ -302,8 +302,9 @@ class SegmentedDisk(SimDisk):
         )
 
     def _follow_compaction(self) -> None:
-        """Compact the model as far as the recovered log is compacted, since a crash may keep or lose a compaction. Then
-        check that both have the same configuration.
+        """Compact the model `durable` as far as the recovered log, and check that both have the same configuration.
+
+        The model cannot know in advance whether a compaction survives a crash.
         """
         index = self._log.first_index - 1
         if index >= self.durable.first_index:

@@ -78,7 +78,7 @@ class Local:
     term: Term
     disk: tuple[Position, ...]
     log: tuple[Position, ...]
-    # Kept across restarts: each entry, and the node's term when it committed the entry
+    # By index: each committed entry, and the node's term when it committed the entry. Restarts do not clear this.
     committed: dict[Index, tuple[Position, Term]]
     led: frozenset[Term]  # the terms that the node has led, kept across restarts
 

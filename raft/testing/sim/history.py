@@ -29,7 +29,9 @@ class Operation:
         self.expected = expected
         self.started = 0  # when the call was made, as a sequence number among all calls and responses
         self.returned = _NEVER  # when the response came; _NEVER if the outcome is unknown
-        self.needed: Index = 0  # the index that was committed or acknowledged when the operation began
+        # The index that the operation must not precede. For a read it is the commit index at its start, and for a write
+        # the index of the last write that was acknowledged by then.
+        self.needed: Index = 0
         self.index: Index = 0  # the index at which a write took effect, or a read was confirmed
         self.result = 0  # the register's value before the operation
 
@@ -122,8 +124,10 @@ def _relevant(operations: list[Operation]) -> list[Operation]:
 
 
 def _due(operations: list[Operation]) -> list[int]:
-    """Return the latest moment at which each operation can have taken effect. That is its own response or, for an
-    unanswered write, the first response that returned its value.
+    """Return the latest moment at which each operation can have taken effect.
+
+    For an answered operation, that is the time of its response. For an unanswered write, it is the time of the first
+    response that returned the written value.
     """
     told: dict[int, int] = {}
     for operation in operations:
@@ -183,7 +187,7 @@ def _next_states(operations: list[Operation], due: list[int], done: int, value: 
         deadline = min(deadline, due[i])
         after = _effect(operation, value)
         if after == value and operation.returned != _NEVER:
-            # The operation returns this value and does not change it, so placing it here is as good as later.
+            # The operation only reads the current value. Placing it now rules out no order, so try nothing else.
             return [(done | 1 << i, value)]
         if after is not None and after != value:
             found.append((done | 1 << i, after))

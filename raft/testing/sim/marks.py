@@ -122,14 +122,14 @@ _VERBS: Final = {
 class Marks:
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        self._joint_of: NodeId = NO_NODE  # the leader when the newest joint configuration began
+        self._joint_of: NodeId = NO_NODE  # the node that was the leader when the newest joint configuration began
 
     def hit(self, name: str) -> None:
         assert name in MARKS, f"no such mark: {name}"
         self.counts[name] += 1
 
     def fact(self, fact: str) -> None:
-        """Count the coverage mark that belongs to a trace event of the core."""
+        """If the core's trace event `fact` reports one of the rare situations in MARKS, count that situation."""
         words = fact.split(" ", 2)
         mark = _FACTS.get(" ".join(words[:2]))
         if mark is not None:
@@ -142,8 +142,8 @@ class Marks:
             self.counts["snapshot_needed"] += 1
 
     def turned(self, before: Moment | None, r: Raft) -> None:
-        """Count coverage marks after a driver iteration. `before` is the node's earlier state, or None after
-        a start.
+        """Count the rare situations that a driver iteration has led to. `before` is the node's state before the
+        iteration, or None if the node has just started.
         """
         log = r.log
         if r.role is Role.LEADER:
@@ -165,9 +165,10 @@ class Marks:
                 self.hit("deposed")
 
     def arrives(self, r: Raft, message: Message, newest: Configuration) -> None:
-        """Count coverage marks when a message arrives. `newest` is the newest configuration that any node has applied.
+        """Count the rare situations that an arriving message shows, such as a sender that the receiver does not know as
+        a member (thesis 4.2.1).
 
-        Leaders and candidates need not be members in the receiver's configuration (thesis 4.2.1).
+        `newest` is the newest configuration that any node has applied.
         """
         if isinstance(message, RequestVote):
             if not is_member(r, message.sender):
@@ -178,7 +179,7 @@ class Marks:
             self.hit("unknown_leader")
 
     def steps(self, r: Raft, message: Message) -> None:
-        """Count coverage marks just before a message is passed to a node's core."""
+        """Count the rare situations that a message will cause. Call this just before the core handles the message."""
         if message.term > r.term + 1:
             self.hit("term_jump")
         if isinstance(message, AppendEntries):
@@ -188,7 +189,7 @@ class Marks:
             self.reads(r)
 
     def reads(self, r: Raft) -> None:
-        """Count coverage marks when a node gets a read request."""
+        """Count a read that must wait because its leader has not committed an entry of its own term yet."""
         if r.role is Role.LEADER and r.log.commit_index < r.noop_index:
             self.hit("read_waited_for_noop")
 
@@ -199,7 +200,7 @@ class Marks:
             self.hit("change_refused_no_commit")
 
     def enters(self, r: Raft) -> None:
-        """Count coverage marks when a new configuration takes effect on a node."""
+        """Count the kind of membership change when a new configuration takes effect on a node."""
         if len(r.configurations) < 2:
             return
         before, after = r.configurations[-2][1], r.configuration

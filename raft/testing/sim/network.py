@@ -108,8 +108,8 @@ class SimNetwork:
         return max(clear, 0) + (self._delay >> 1) + int(self._rng.random() * self._delay)
 
     def breaks(self) -> bool:
-        """Whether a stream breaks now. A stream retransmits lost data, so it breaks less often than a message
-        is lost.
+        """Decide at random whether a stream breaks now. That is rarer than a lost message, because a stream
+        retransmits.
         """
         return bool(self._loss) and self._rng.random() < self._loss / 4
 

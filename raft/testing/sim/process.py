@@ -66,7 +66,8 @@ class Process:
     ) -> None:
         """`configuration` is that of a new cluster, or has no voters if the process joins a running one.
 
-        `send_snapshots` is called once in each turn, and takes the members in `snapshots_to_send`.
+        `send_snapshots` is called once in each driver iteration, to start transfers to the members in
+        `snapshots_to_send`.
         """
         options = env.options
         self.node_id = node_id
@@ -262,7 +263,9 @@ class Process:
     # The loop
 
     def turn(self) -> None:
-        """Run one iteration of the driver. During a save it does little; the end of the save starts another one."""
+        """Run one iteration of the driver. During a save, at most feed the core; the next iteration starts when the
+        save ends.
+        """
         raw = self.raw
         if raw is None or self.paused:
             return
@@ -516,7 +519,8 @@ class Process:
         env.checker.installed(self.node_id, snapshot)
         env.checker.applied_state(self.node_id, self.machine)
         for number in [number for number in self.waiting if number in self.machine.results]:
-            env.history.lost(self.waiting.pop(number))  # applied, at an unknown index
+            # The snapshot includes this write, but does not say at which index
+            env.history.lost(self.waiting.pop(number))
         self.resetting = True
         env.clock.after(env.sync_time(self.disk), self._on_reset, boot)
 

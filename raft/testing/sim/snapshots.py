@@ -21,7 +21,9 @@ from raft.types import Index, NodeId, Role, SnapshotMeta, Term
 
 @final
 class Sending:
-    """The transfers of one sender until it restarts. They run one at a time, and all use the same copy of the state."""
+    """The snapshot transfers of one process until it restarts. They run one at a time, and send the same copy of the
+    state.
+    """
 
     def __init__(self, process: Process, processes: dict[NodeId, Process]) -> None:
         self.boot = process.boot

@@ -16,7 +16,8 @@ from kvstore.client.topics.ordered.turn import Turn
 from kvstore.common.offsets import Offset, attempts_key
 from kvstore.pb.tasks_pb2 import Subscription
 
-SUSPECTS_MAX: Final = 2048  # after a crash, the start of at most this many changes is recorded in the cluster
+# After a crash, at most this many changes are suspected of causing it. The start of each is recorded in the cluster.
+SUSPECTS_MAX: Final = 2048
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
 SUBSCRIBER_GONE: Final = "the subscriber is gone"
@@ -24,7 +25,7 @@ SUBSCRIBER_GONE: Final = "the subscriber is gone"
 
 class Failure(NamedTuple):
     attempts: int
-    error: str  # the error of the last attempt if the change is to be dead-lettered, or ""
+    error: str  # the last attempt's error; "" unless the change is to be dead-lettered
     is_dead_letter: bool
     delay: float | None  # seconds to wait instead of the backoff
 

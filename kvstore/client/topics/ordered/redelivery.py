@@ -39,7 +39,7 @@ class Redelivery:
     async def watch(self) -> None:
         """Receive assignments. Run this in the background."""
         while True:
-            with suppress(ClientError):  # ordinary changes are delivered even without this stream
+            with suppress(ClientError):  # ignore errors: ordinary changes do not depend on this stream
                 async for response in self._stream:
                     if response.HasField("is_paused"):
                         self._turn.is_paused = response.is_paused

@@ -37,7 +37,7 @@ class Subscriber:
     def __init__(
         self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first: bool
     ) -> None:
-        """`request` has the subscription as the cluster stores it. An unregistered subscription has the id 0."""
+        """`request` holds the subscription as the cluster stores it. Its id is 0 if it is not registered."""
         self.turn = turn
         self._calls = calls
         self._request = request
@@ -51,7 +51,7 @@ class Subscriber:
         # delivered again.
         self._has_gone_back = not is_first
         self._dead_letter: Offset | None = None  # the offset of the newest dead letter
-        # Changes up to this offset date from before this subscriber last acquired the lock.
+        # The offset at which this subscriber regained the lock. Changes up to it can no longer be committed.
         self._floor = NO_OFFSET if is_first else turn.offset
         self._run_timeout = turn.session.run_timeout = self._source.run_timeout_ms / 1000
         turn.is_paused = self._source.queue.paused
@@ -68,7 +68,7 @@ class Subscriber:
         """Commit the acknowledgements and release the lock. If `error` is set, the change being handled fails."""
         self._stop_timer()
         try:
-            # After an error, the next subscriber receives the uncommitted changes again
+            # Ignore a failed commit: the next subscriber receives the uncommitted changes again.
             with suppress(TimeoutError, ClientError):
                 async with asyncio.timeout(self._calls.timeout):
                     if self._expiring is not None:
@@ -132,7 +132,7 @@ class Subscriber:
                 self._reader = ChangeReader(self._calls, self._request, self._delivered, self.turn.changed)
             if self.turn.session.needs_pause:
                 await self.turn.session.pause()
-            # If the lease is lost, `Turn.watch` is about to notice that and to set `changed`.
+            # Also wait if the lease is lost: `Turn.watch` will notice the loss and set `changed`.
             elif self.turn.is_paused or self.turn.session.is_lost:
                 await self.turn.changed.wait()
             elif self._redelivery.waiting is not None:
@@ -156,7 +156,9 @@ class Subscriber:
         await self._skip((gap.last_revision, END_OF_REVISION))
 
     async def _skip(self, offset: Offset) -> None:
-        """Skip delivery up to `offset`. The new offset is committed only if all delivered changes are committed."""
+        """Skip the changes up to `offset`. Commit `offset` too, unless a change that was delivered is still
+        uncommitted.
+        """
         before, self._delivered = self._delivered, max(offset, self._delivered)
         await self.turn.flush()
         if before <= self.turn.offset:
@@ -172,7 +174,8 @@ class Subscriber:
                 await self._skip(self._dead_letter)
             return
         if failure is not None and (backoff := self._attempts.backoff(failure)):
-            # The first background task is `Turn.watch`, so losing the lock cuts the backoff short.
+            # Sleep for the backoff, but wake up if the lock is lost: `Turn.watch`, the first background task, then
+            # returns.
             await asyncio.wait(self._background[:1], timeout=backoff)
         await self._attempts.start(_offset(change))
         if not self.turn.is_over and reader is self._reader and reader.pending and reader.pending[0] is change:

@@ -57,7 +57,8 @@ class Turn:
         self._key = offset_key(name)
         self._contender = Contender(session, self._key)
         self._stored: bytes | None = None  # the value of the offset's key
-        self._unsure: Offset | None = None  # the offset in the last commit sent, whose outcome may be unknown
+        # The offset of the last commit that was sent, which may or may not be stored
+        self._unsure: Offset | None = None
         self._is_expired = False  # the lock was lost because the lease expired
         self._has_successor = False
         self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
@@ -75,8 +76,8 @@ class Turn:
         """Return when this subscriber loses the lock or the offset is moved back. Run this in the background."""
         error: ClientError | None = None
         try:
-            # A restore with --mark-compacted makes `wait_deleted` return, so even an idle subscriber notices the
-            # restore.
+            # Check the lock and the offset each time that `wait_deleted` returns. It also returns after a restore with
+            # --mark-compacted, so even an idle subscriber notices that restore.
             while (revision := await self._check()) and not await self._is_rewound():
                 deleted = partial(wait_deleted, self._client, self._contender.key, revision)
                 try:
@@ -120,9 +121,9 @@ class Turn:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _check(self) -> int:
-        """Return a revision at which the lock was still held. If it is lost, call `end` and return 0.
+        """Check that this subscriber holds the lock, and return the revision of that check.
 
-        Raises SessionExpired if another subscriber has taken over.
+        If the lock is lost, call `end` and return 0. Raises SessionExpired if another subscriber has taken over.
         """
         found = await self._persist(partial(self._client.get, self._contender.key))
         if found.kvs and found.kvs[0].create_revision == self._contender.revision and not self.session.is_lost:
@@ -142,7 +143,7 @@ class Turn:
         holders = (await self._persist(partial(first, self._client, self._key))).kvs
         stored = (await self._persist(partial(self._client.get, self._key))).value
         if self._has_successor:
-            return  # this subscriber may have acquired the lock again, with another lease
+            return  # the lock's holder may be this same subscriber, under a new lease
         is_held = bool(holders) and holders[0].key != self._contender.key
         if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
             self._stored, self.offset = stored, self._unsure
@@ -162,7 +163,7 @@ class Turn:
         return stored, offset
 
     async def _reload(self) -> None:
-        """Read the stored offset. It is ignored if the lock is lost, since another subscriber may have changed it."""
+        """Reload the offset from the cluster, unless the lock is lost: another subscriber may then have changed it."""
         stored, offset = await self._read_offset()
         if not await self._check():
             return
@@ -237,10 +238,10 @@ class Turn:
     async def _commit(
         self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
-        """Store the offset, or find that an earlier request did. Returns whether the offset has moved."""
+        """Store the offset, unless an earlier request has already done so. Returns whether the offset has moved."""
         before, key, value = self.offset, self._key, encode_offset(offset)
-        # A request that got no response may still arrive after its retry. Comparing the stored offset keeps it from
-        # being applied twice.
+        # Require that the stored offset is unchanged. A request that got no response may still arrive after its retry,
+        # and must not be applied a second time.
         unchanged = txn.version(key).equals(0) if self._stored is None else txn.value(key).equals(self._stored)
         when = [self.is_held, unchanged, *compares]
         then = [txn.put(key, value), *operations]
@@ -252,8 +253,8 @@ class Turn:
                 await self._reload()
                 if self.offset != before:
                     return True
-                # Use `Client.txn`, which skips duplicate tasks instead of failing. If all tasks exist already, leave
-                # them out: `txn` with tasks needs feature level 4, which the cluster may lack.
+                # Retry with `Client.txn`, which skips duplicate tasks instead of failing. If all tasks exist already,
+                # leave them out: `txn` with tasks needs feature level 4, which the cluster may lack.
                 succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
             warn_if_reused([task for task in tasks if task.id in made.duplicates])
         else:
