@@ -21,7 +21,7 @@ from typing import Final
 RESERVE_MAX: Final = 2048  # descriptors that clients may not use, but never more than half of the limit
 LIMIT_MAX: Final = 1 << 20  # Linux's usual maximum; it stands in for "unlimited"
 _MACOS_LIMIT_MAX: Final = 10_240  # macOS reports no hard limit, but may refuse more than this
-_STORE_FILES_RESERVED: Final = 512  # the number of open store files that fit into a reserve of RESERVE_MAX
+_STORE_FILES_RESERVED: Final = 512  # how many of the store's files can be open within a full reserve (RESERVE_MAX)
 _STORE_FILES_DEFAULT_MAX: Final = 8192  # enough for 30 GB of compressed large values
 
 _uses_grpcio = False
@@ -35,7 +35,7 @@ class Callers(Enum):
     """
 
     CLIENTS = 0
-    METRICS = 2  # above the clients' limit, so that liveness probes pass even while clients are refused
+    METRICS = 2  # descriptors beyond the clients' limit, so that liveness probes pass even while clients are refused
     PEERS = 6
 
 

@@ -3,7 +3,8 @@
 import re
 from typing import Final
 
-# 100 years, so that a time plus a duration fits into 64 bits of nanoseconds. Applying log entries depends on it.
+# 100 years, so that a time plus a duration fits into 64 bits of nanoseconds. This limit affects how log entries are
+# applied, so all members must agree on it.
 DURATION_MS_MAX: Final = 100 * 365 * 86_400_000
 
 _DAY: Final = 86400.0

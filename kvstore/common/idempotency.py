@@ -10,7 +10,9 @@ from kvstore.errors import Code, KvError
 
 IDEMPOTENCY_KEY: Final = "idempotency-key"  # the name of the metadata and of the HTTP header
 KEY_LENGTH_MAX: Final = 128
-RETENTION_MS: Final = 5 * 60_000  # how long a key is remembered at least; applying log entries depends on it
+# The minimum time for which an idempotency key is remembered. It affects how log entries are applied, so all members
+# must agree on it.
+RETENTION_MS: Final = 5 * 60_000
 
 BAD_KEY: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: an idempotency key must be 1 to {KEY_LENGTH_MAX} printable ASCII characters"

@@ -121,8 +121,9 @@ class ResponseBudget:
         return self.used + size <= self.limit
 
     def enforce_ceiling(self) -> None:
-        """Drop backlogs above 1.5 times the limit. This bounds small responses and stream messages, which skip
-        `admits`.
+        """Drop backlogs while the memory used exceeds 1.5 times the limit.
+
+        This bounds the memory of small responses and stream messages, which are not checked by `admits`.
         """
         ceiling = self.limit + self.limit // 2
         if self.used > ceiling:

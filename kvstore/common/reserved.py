@@ -4,7 +4,9 @@ from typing import Final
 
 # Key prefixes. "+ name" says what follows a prefix.
 TOPIC_KEYS: Final = b"kvstore/topics/"  # + topic: its messages (topics.py)
-SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"  # + subscription: holds its offset, and decides who may use it
+# + subscription name: the key that holds the subscription's offset. Permissions on this key control access to the
+# subscription.
+SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"
 STREAM_KEYS: Final = b"kvstore/streams/"  # + event stream: the number of the last event that was appended
 QUEUE_KEYS: Final = b"kvstore/tasks/"  # + queue: the key whose permissions apply to the queue
 

@@ -28,7 +28,7 @@ def handler_problem(handler: Task) -> str:
 
 
 def newest_option(tasks: Iterable[Task]) -> str:
-    """Return the name of an option that one of the tasks uses and that needs `levels.TRANSACTIONS`, or ""."""
+    """Return the name of a task option that needs feature level TRANSACTIONS, or "" if no task uses one."""
     for task in tasks:
         if task.HasField("on_failure"):
             return "on_failure"
@@ -55,7 +55,7 @@ def qualified(queue: str, id_: str) -> str:
 
 
 def message_prefixes(subscription: str) -> tuple[str, str]:
-    """Return the two possible prefixes of a subscription's message ids: the usual one, and that from `qualified`."""
+    """Return the two prefixes that a subscription's message ids can have: the usual one, and that for id clashes."""
     own = f"{subscription}/"
     return own, qualified(SUBSCRIPTION_QUEUE + subscription, own)
 

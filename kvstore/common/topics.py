@@ -67,7 +67,7 @@ def id_key(topic: str, id_: str) -> bytes:
 
 
 def split_key(key: bytes) -> tuple[str, bytes] | None:
-    """Return the topic and the key of a message, or None if the store key is not that of a message."""
+    """Split a store key into the topic name and the message key. Return None if it is not a topic's key."""
     topic, slash, rest = key.removeprefix(TOPIC_KEYS).partition(b"/")
     if not key.startswith(TOPIC_KEYS) or not slash or b":" in topic:
         return None
@@ -81,9 +81,10 @@ def topic_prefix(key: bytes) -> bytes:
 
 
 def is_reclaim(user: str, request_id: str) -> bool:
-    """Whether a deletion with this user and request id was made by the cluster to free space, and is not a message.
+    """Whether this user and request id mark a deletion that the cluster made to free space.
 
-    The user is checked too, because any client can choose a request id. Members make their requests as root.
+    Such a deletion is not a message. Any client can choose a request id, so the user must also be root, as it is in the
+    members' own requests.
     """
     return request_id == RECLAIM and user == "root"
 

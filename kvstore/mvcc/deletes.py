@@ -26,9 +26,10 @@ from raft.varint import varint
 # A delete or revoke is big if its write group would then exceed this many keys or bytes.
 BIG_DELETE: Final = 10_000
 BIG_DELETE_BYTES: Final = 16 << 20
-FILE_KEYS_MIN: Final = 30_000  # for fewer deletions, a table file's flush and fsyncs cost more than the file saves
+# With fewer deletions than this, a separate table file is not used: its flush and fsyncs would cost more than it saves.
+FILE_KEYS_MIN: Final = 30_000
 FILE_BYTES: Final = 16 << 20  # the size of one table file; its keys take about as much memory until it is written
-_DELETION_BYTES: Final = 45  # about the size of a deletion's two rows, without the key that each contains
+_DELETION_BYTES: Final = 45  # the approximate size of a deletion's two rows, not counting the deleted key
 _CHUNK: Final = 256
 
 _Found = tuple[list[bytes], list[bytes]]  # some keys, and their KeyValues
@@ -73,7 +74,8 @@ async def revoke(group: WriteGroup, lease: int) -> None:
     budget = group.budget()
     keys: list[bytes] = []  # the keys found so far, while the revoke may still turn out to be small
     kvs: list[bytes] = []
-    # If an earlier revoke of this lease ID has left hidden rows, this revoke counts as big, so that they stay hidden.
+    # An earlier revoke of this lease ID may have left stale rows that readers must skip. Only a big revoke keeps them
+    # hidden, so this revoke then counts as big.
     unseen, is_big = _UnseenRows(group, budget), bool(group.ended.get(lease))
     size = 0
     for key in _read_ahead(group, group.leases.keys(lease)):
@@ -155,7 +157,8 @@ class _KeyScan:
                 break
         if keys:
             self._at = schema.LATEST + keys[-1] + b"\0"
-        else:  # the range has ended or a read has failed; a checked scan of the rest raises if it is the latter
+        # The range has ended, or a read has failed silently. Go on with a checked scan, which raises on a failure.
+        else:
             self._scan = StoredScan(self._engine.scan(self._at, self._high), {})
             self._unchecked, self._may_skip_checks = None, False
         return keys, kvs
@@ -203,7 +206,8 @@ class _UnseenRows:
     async def _write_file(self) -> None:
         group, store = self._group, self._group.store
         await store.engine.hold_compactions()
-        # The file is durable at once, so all earlier rows are made durable first: a crash must leave no gap.
+        # Ingesting the file makes its rows durable at once. Flush all earlier rows first, so that a crash cannot keep
+        # the file and lose them.
         await group.spill(self._budget)
         with store.engine.table_file() as file:
             await asyncio.gather(store.engine.flush(), self._fill(file))

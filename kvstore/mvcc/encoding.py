@@ -50,7 +50,7 @@ def delete_event(key: bytes, mod: bytes) -> bytes:
 
 
 def delete_events(keys: list[bytes], mod: bytes) -> list[bytes]:
-    """Return `delete_event` of each key. The bytes before a key depend only on its length, so they are encoded once."""
+    """Return a delete event for each key. Keys of equal length share their leading bytes, which are encoded once."""
     tail = b"\x18" + mod
     heads = {size: delete_event(bytes(size), mod)[: -size - len(tail)] for size in set(map(len, keys))}
     return [heads[len(key)] + key + tail for key in keys]
@@ -82,7 +82,7 @@ def key_of(kv: bytes, at: int = 0) -> bytes:
 
 
 def leases_of(kvs: list[bytes]) -> set[int]:
-    """Return the leases of encoded KeyValues. The lease is the last field, so most keys without one need no parsing."""
+    """Return the leases of encoded KeyValues. For speed, only those with a lease tag near the end are parsed."""
     return {KeyValue.FromString(kv).lease for kv in kvs if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]} - {0}
 
 
@@ -107,7 +107,7 @@ def erased_event(event: bytes) -> bytes | None:
 
 
 def split_by_size(items: list[bytes], bytes_max: int) -> list[list[bytes]]:
-    """Split items into at least one list of at most `bytes_max`. A larger item gets a list of its own."""
+    """Split items into lists of at most `bytes_max` bytes. A larger item gets its own list; no items give `[[]]`."""
     lists: list[list[bytes]] = [[]]
     size = 0
     for item in items:

@@ -43,8 +43,8 @@ async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
 async def corrupt_key(reader: Reader) -> bytes | None:
     """Return the first key whose row of `latest` disagrees with its newest event, or None.
 
-    A small value is stored twice, and `hash_kv` sees only one of the copies. Both kinds of row have the same order, so
-    one walk over both is enough.
+    A small value is stored both in `latest` and in its event, but `hash_kv` covers only the event. `latest` and
+    `versions` are both in key order, so one pass over each is enough.
     """
     budget = reader.budget()
     versions = Versions(reader, b"", None, reader.current_revision, reader.current_revision)

@@ -35,7 +35,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
 _ROW: Final = Struct(">qq")
-_HEAD_BYTES: Final = 9  # the bytes before the key in a binding (row `k`): the row's kind and the lease ID
+_HEAD_BYTES: Final = 9  # a lease-to-key index row begins with 1 byte for its kind and 8 for the lease ID
 
 
 class LeaseRow(NamedTuple):
@@ -90,7 +90,7 @@ class LeaseChange(NamedTuple):
 
 @final
 class LeaseOverlay:
-    """A write group's uncommitted changes to leases and to their bindings to keys (rows `k`)."""
+    """A write group's uncommitted changes to leases, and to the index from each lease to its keys."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
@@ -132,7 +132,7 @@ class LeaseOverlay:
         return merge(stored, added)
 
     def end(self, lease: int, hidden_from: int) -> None:
-        """Remove the lease. `hidden_from` is the revoke's revision if LeaseSweeper must delete its rows, or else 0."""
+        """Remove the lease. `hidden_from` is the revision of a large revoke, and 0 for a small one."""
         self._rows[lease] = None
         self.changes.append(LeaseChange(lease, None, False))
         if hidden_from:
@@ -207,7 +207,7 @@ class LeaseSweeper:
             self._running = False
 
     async def _sweep_all(self) -> None:
-        """Sweep the leases in `store.ended` on one time budget, since there may be thousands with one key each."""
+        """Sweep all leases that have stale rows. They share time slices, since thousands may have one key each."""
         store = self._store
         engine, budget = store.engine, store.background_budget()
         store.newly_marked.clear()

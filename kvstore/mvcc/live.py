@@ -53,7 +53,7 @@ class LiveBytes(NamedTuple):
         return self if mark[1] < self.base_written else self._replace(base_keys=mark[0], base_written=mark[1])
 
     def put(self, batch: WriteBatch, before: "LiveBytes", revision: int) -> None:
-        """Write these sizes, and a size mark if one is due, to the batch that makes `revision` visible."""
+        """Add these sizes to the batch that commits `revision`. Every MARK_BYTES, also keep a copy by revision."""
         batch.put(schema.META_LIVE, _LIVE.pack(*self))
         if self.written // MARK_BYTES > before.written // MARK_BYTES:
             put_mark(batch, revision, self.keys, self.written)
@@ -81,13 +81,16 @@ def put_mark(batch: WriteBatch, revision: int, keys: int, written: int) -> None:
 
 
 def delete_marks(batch: WriteBatch, engine: Engine, revision: int) -> None:
-    """Remove the marks that are older than the newest one at or before this revision."""
+    """Delete the size records before `revision`, except the newest one at or before it."""
     for row in engine.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END).keys(1):
         batch.delete_range(row + b"\0", schema.LIVE_MARKS_END)
 
 
 def mark_at(scan: Scan) -> tuple[int, int]:
-    """Return the newest size mark at or before a revision, or NO_MARK. `scan` starts at that `live_mark_row`."""
+    """Return the sizes (`keys`, `written`) last recorded at or before a revision, or NO_MARK.
+
+    `scan` must start at that revision's `live_mark_row`.
+    """
     rows = scan.rows(1)
     if not rows:
         return NO_MARK

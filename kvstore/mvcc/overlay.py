@@ -56,7 +56,8 @@ class OverlayScan(LatestScan):
         self._written_end = len(written) if high is None else bisect_left(written, high)
         self._obsolete = obsolete
         self._at, self._high = schema.latest_rows(low, high)  # the stored rows before `_at` have been read
-        self._scan: LatestScan | None = None  # reads from `_at` to `_scan_end`, where an obsolete interval begins
+        # Reads from `_at` to `_scan_end`, where an interval without live rows begins
+        self._scan: LatestScan | None = None
         self._scan_end = self._high
         self._has_skipped = False  # whether rows after `_at` were read and skipped
         self._ahead: list[tuple[bytes, bytes]] = []  # rows that were read but not yet returned
@@ -78,7 +79,7 @@ class OverlayScan(LatestScan):
         began = self._clock()
         rows = self._scan.rows(count)
         is_slow = self._clock() - began > _STEP_NS + _ROW_NS * len(rows)
-        # The scan may have skipped a revoked lease's rows
+        # Fewer rows than requested may mean that the scan skipped the stale rows of a revoked lease.
         is_short = len(rows) < count and not self._scan.is_unfiltered
         for row, kv in rows:
             if row[1:] in self._overlay:

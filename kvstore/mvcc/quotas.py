@@ -78,7 +78,7 @@ class QuotaTable:
 
 @final
 class QuotaChanges:
-    """The quotas as a write group sees them. The table changes only with the commit."""
+    """The quotas as a write group sees them. The shared QuotaTable changes only when the group commits."""
 
     def __init__(self, table: QuotaTable) -> None:
         self._table = table
@@ -161,7 +161,8 @@ class QuotaChanges:
                 batch.delete(row)
             else:
                 batch.put(row, value)
-        for prefix, quota in self._edited.items():  # last, since a prefix may have been removed and added again
+        # Write the prefix quotas after the removals, since a prefix may have been removed and added again.
+        for prefix, quota in self._edited.items():
             batch.put(prefix_row(prefix), quota.SerializeToString(deterministic=True))
 
     def committed(self) -> None:

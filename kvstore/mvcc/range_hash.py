@@ -22,7 +22,7 @@ from kvstore.mvcc.reads.range import check_revision
 from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.store import ReadView
 
-RANGE_VERSIONS: Final = 1000  # a hashed range ends with the key that brings it to this many versions
+RANGE_VERSIONS: Final = 1000  # a hashed range ends at the next key once it has this many versions
 RANGE_BYTES: Final = 1 << 20  # a hashed range also ends at this size
 _CHUNK: Final = 128
 _HASH: Final = Struct(">I?")

@@ -25,20 +25,25 @@ SHARED: Final = schema.RECEIPT + b"s"
 RECEIPTS: Final = schema.RECEIPT + b"k"
 RESPONSES: Final = schema.RECEIPT + b"r"
 GENERATION_BYTES: Final = 4
-FULL_BYTES: Final = 3000  # a shared row of this size is full, so that it rarely grows into a blob file
+# A row that several receipts share takes no more once it has this size, so that RocksDB rarely moves it into a blob
+# file.
+FULL_BYTES: Final = 3000
 
-_END_AT: Final = GENERATION_BYTES + 14  # where GENERATION KEY is split between the shared row's key and END
+# A receipt's name is split here: the first part selects a shared row, and the rest identifies the receipt within that
+# row.
+_END_AT: Final = GENERATION_BYTES + 14
 _LENGTHS: Final = Struct(">II")  # the lengths of END and of RECEIPT
 _SIZES: Final = Struct(">4sQQ")
 
 
 @final
 class ReceiptRows:
-    """The stored rows, overlaid with the changes of the current write group. A `name` is GENERATION KEY."""
+    """The stored receipts, plus the current write group's changes. A `name` is a generation + an idempotency key."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
-        self._shared: dict[bytes, bytes] = {}  # by GENERATION START: the rows that were read; b"" if there is none
+        # The shared rows read so far, by the first part of a name; b"" if missing
+        self._shared: dict[bytes, bytes] = {}
         self._receipts: dict[bytes, bytes] = {}  # receipts that did not fit into their shared row, by row key
         self._responses: dict[bytes, bytes] = {}
         self._forgotten: list[bytes] = []  # the generations to delete at the commit
@@ -144,7 +149,8 @@ class ReceiptRows:
         for rows in (self._receipts, self._responses):
             for row, value in rows.items():
                 put(row, value)
-        for generation in self._forgotten:  # delete last, since this write group may have written to the generation
+        # Delete expired generations last, since this write group may just have written rows in them.
+        for generation in self._forgotten:
             for kind in (SHARED, RECEIPTS, RESPONSES):
                 batch.delete_range(kind + generation, schema.after(kind + generation))
         put(schema.RECEIPT, b"".join([_SIZES.pack(one, *sizes) for one, sizes in sorted(self._sizes.items())]))

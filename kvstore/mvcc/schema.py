@@ -36,7 +36,7 @@ RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years 
 _SUB_MAX: Final = 2**32 - 1
 
 AUTH: Final = b"a"  # + a row of kvstore/auth/table.py: users and roles
-LATEST: Final = b"l"  # + key: its KeyValue, or, from LARGE_BYTES on, the row key of the event that holds it
+LATEST: Final = b"l"  # + key: its KeyValue, or the row key of its event if the KeyValue has LARGE_BYTES or more
 LARGE_BYTES: Final = 4 << 10
 VERSION: Final = b"v"
 EVENT: Final = b"e"
@@ -44,12 +44,14 @@ RECORD: Final = b"r"
 META: Final = b"m"
 CLUSTER: Final = b"c"
 LEASE: Final = b"g"  # + id
-LEASED: Final = b"k"  # + id + key: a binding, which counts only if the key's KeyValue names the lease (leases.py)
+# + lease id + key: the index from a lease to its keys. An entry is valid only while the key's KeyValue names that lease
+# (leases.py).
+LEASED: Final = b"k"
 
 DEADLINE: Final = b"t"  # + log time + key: the order in which keys expire (ttls.py)
 TTL: Final = b"x"  # + key: the key's deadline, and the mod revision that the deadline is for
 TTL_RECORD: Final = b"y"  # + revision + key: what the history knows about the TTL of that change
-TTLS_UNRECORDED: Final = TTL_RECORD  # the last revision whose TTLs were not recorded; absent if all were
+TTLS_UNRECORDED: Final = TTL_RECORD  # holds the last revision that predates TTL records; absent if there is none
 
 RECEIPT: Final = b"i"  # + a row of receipts.py: the outcomes of writes with an idempotency key
 TASK: Final = b"q"  # + a row of kvstore/state/tasks/
@@ -65,14 +67,14 @@ META_FORMAT: Final = META + b"format"
 META_STATE: Final = META + b"state"
 # The revision up to which pruned history has been deleted (history/pruning.py).
 META_PRUNED: Final = META + b"forgotten"
-META_HORIZON: Final = META + b"horizon"  # META_PRUNED for each key, if keys differ: a HistoryHorizon
+META_HORIZON: Final = META + b"horizon"  # a HistoryHorizon: like META_PRUNED, but by key range, if ranges differ
 META_COMPACTED: Final = META + b"compacted"  # how far an earlier release has deleted the rows of `versions`
-META_ERASED: Final = META + b"erased"  # how many erasures are done, and the last row that the next one has handled
+META_ERASED: Final = META + b"erased"  # the number of finished erasures, and the row that the next one has reached
 META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have also been removed from RocksDB's files
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
 META_ENDED: Final = META + b"ended/"  # + id of a revoked lease whose rows are not all deleted yet (leases.py)
 META_LIVE: Final = META + b"live"  # the size that the quota counts (live.py)
-LIVE_MARKS_END: Final = META_LIVE + b"0"  # the upper bound of the size marks (live.py)
+LIVE_MARKS_END: Final = META_LIVE + b"0"  # the end of the rows that record the size at past revisions (live.py)
 META_SEEN: Final = META + b"seen/"  # + member, 8 bytes: (boot, sequence) of its newest request
 
 _REVISION_SUB: Final = Struct(">QI")
@@ -125,7 +127,7 @@ def version_keys(keys: list[bytes], revision: int, first_sub: int) -> list[bytes
 
 
 def _numbered(head: bytes, first: int, count: int) -> list[bytes]:
-    """Return `head` plus each of `count` consecutive sub-revisions. For speed, they share all but the last byte."""
+    """Return `head` + sub-revision for `count` consecutive sub-revisions. Shared leading bytes are encoded once."""
     rows: list[bytes] = []
     while len(rows) < count:
         high, low = divmod(first + len(rows), 256)

@@ -191,8 +191,10 @@ class EngineReader(Reader):
     """A Reader that finds all rows in the engine."""
 
     first_revision: int  # the oldest revision whose state the history has; 0 if nothing is pruned
-    horizon: Horizon  # `first_revision` for each key, which is later where a prefix has a shorter retention
-    pruned: Horizon  # up to which revision each key's rows get deleted: `horizon`, or later for topics with limits
+    horizon: Horizon  # like `first_revision`, but by key, since a prefix may have a shorter retention
+    # For each key, the revision up to which its rows are deleted. This equals `horizon`, except that topics with limits
+    # may be pruned further.
+    pruned: Horizon
     indexed_revision: int  # from this revision on, every change has its row of `versions`
     hidden: Hidden
 
@@ -228,7 +230,7 @@ class EngineReader(Reader):
 
     @abstractmethod
     def deadlines_from(self) -> bytes:
-        """Return a lower bound for the rows of deadlines (rows `t`)."""
+        """Return the row key at which to start a scan of TTL deadlines. No deadline is stored before it."""
 
     def count_expired(self, low: bytes, high: bytes | None) -> int | None:
         until = self.expired_until()
@@ -409,7 +411,7 @@ class MvccStore(EngineReader):
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
             self.hidden = ANYWHERE if any(self.ended.values()) else NOWHERE
-            self.newly_marked: set[int] = set()  # leases added to `ended` since LeaseSweeper began its pass
+            self.newly_marked: set[int] = set()  # leases that got stale rows since LeaseSweeper began its pass
             self.live = load_live(engine)
             self.deadlines = Deadlines(engine)
             self.auth = load_auth(engine)
@@ -429,8 +431,8 @@ class MvccStore(EngineReader):
         self.erased = int.from_bytes((self.engine.get(schema.META_ERASED) or b"")[:8], "big")
         self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
-        # Not 0 while the rows of `versions` that an earlier release deleted are being rebuilt (history/pruning.py).
-        # Until then, only the states since the compact revision can be read.
+        # An earlier release may have deleted rows of `versions`. This is non-zero until history/pruning.py has rebuilt
+        # them, and meanwhile nothing before the compact revision can be read.
         self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)
         self.indexed_revision = max(self.first_revision, self.compacted_revision and self.compacted_revision + 1)
 
@@ -537,7 +539,7 @@ class MvccStore(EngineReader):
             self._counting = None
 
     async def flush(self) -> int:
-        """Make the state durable. Returns the applied index up to which it certainly is."""
+        """Make the state durable. Returns an applied index that is known to be durable."""
         # Read the index first, since the flush may miss entries that are applied while it runs.
         index = self.applied_index
         await self.engine.flush()

@@ -61,18 +61,18 @@ class WriteGroup(Reader):
         self._large: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
         self._sorted: list[bytes] | None = None  # the overlay's live keys in order; built by the first scan
         self._cleared: list[bytes] = []  # the key intervals that big deletes have removed (overlay.py)
-        self._obsolete: list[bytes] = []  # `_cleared`, plus other intervals without live stored rows; scans skip them
+        self._obsolete: list[bytes] = []  # key intervals that scans skip, since they have no live stored rows
         self._has_scanned = False
-        self.deleted_bytes = 0  # the size of the KeyValues of `died`
+        self.deleted_bytes = 0  # the total size of the KeyValues that were deleted one by one
         self._events_bytes = 0
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
-        self.is_metered = True  # False during a request whose response every member must build
+        self.is_metered = True  # False if every member must build the response, so that no memory limit may refuse it
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
         self.write_receipts: Callable[[WriteBatch], None] | None = None
         self._born: list[bytes] = []  # keys that were created; `died` has those that were deleted one by one
         self.died: list[bytes] = []
-        self._live = store.live  # the sizes that the quota counts; the next two fields accumulate its sums
+        self._live = store.live  # the sizes that the quota counts; the next two fields are their running totals
         self._live_keys = store.live.keys
         self._written = store.live.written
         self._permanent_bytes = self.spills = 0
@@ -83,7 +83,7 @@ class WriteGroup(Reader):
         self._expired_until = 0
         self.auth = AuthChanges(store.auth)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None if no prefix has a quota
-        self.ended, self._hidden = store.ended, NOWHERE  # `_hidden`: stale rows of this group's revokes
+        self.ended, self._hidden = store.ended, NOWHERE  # `_hidden`: where this group's revokes leave stale rows
         self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
         self.tasks: dict[bytes, bytes | None] = {}  # changed rows of tasks; None: deleted
         self.has_subscriptions = False  # whether the tasks include a subscription
@@ -186,8 +186,8 @@ class WriteGroup(Reader):
         self._cost = None
 
     def begin_keyed_request(self, is_metered: bool) -> None:
-        # This reset is in a method because, if the caller assigned None itself, its compiled code would assume that the
-        # field is still None, and reject the bool that it reads later.
+        # Do not inline this reset. Compiled code that assigns None to the field assumes that it stays None, and would
+        # reject the bool that the txn stores there.
         self.txn_succeeded = None
         self.is_metered = is_metered
 
@@ -353,7 +353,10 @@ class WriteGroup(Reader):
                 self._add_event(key, events[at], True, kvs[at])
 
     def count_deletions(self, keys: list[bytes], kvs: list[bytes]) -> int:
-        """Count deletions in the request and the sizes, without writing events. Returns the first sub-revision."""
+        """Update the sub-revision, sizes and quotas for these deletions. Returns the first deletion's sub-revision.
+
+        This writes no events.
+        """
         if self._expired_until:
             self._record_expiries(keys, kvs)
         self._live_keys -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
@@ -402,7 +405,7 @@ class WriteGroup(Reader):
         add_interval(self._obsolete, *schema.latest_rows(low, high))
 
     def hide_keys(self, keys: list[bytes]) -> None:
-        """Prepare `hide_lease` for sorted keys: note their range, and remove those that this group has changed."""
+        """Record the range of these sorted keys for `hide_lease`, and delete those that are in the overlay."""
         if keys:
             self._hidden = self._hidden.union(Hidden(*schema.latest_rows(keys[0], keys[-1] + b"\0")))
         for key in keys:
@@ -412,8 +415,8 @@ class WriteGroup(Reader):
     def hide_lease(self, lease: int) -> None:
         """Hide the stored keys of a lease. Their rows of `latest` stay until they are swept (leases.py)."""
         self._stored = self._sub > 0
-        # A revoke without keys creates no revision. Use the current one then, so that keys that the next revision binds
-        # to the same lease ID are not hidden.
+        # A revoke that deletes no keys creates no revision, so `latest_revision` is then the current one. Recording the
+        # next revision instead would hide keys that it attaches to a new lease with the same ID.
         self.ended = self.ended | {lease: self.latest_revision}
 
     @property
@@ -565,7 +568,7 @@ class WriteGroup(Reader):
     def _put_latest(self, batch: WriteBatch) -> None:
         for at in range(0, len(self._cleared), 2):
             batch.delete_range(self._cleared[at], self._cleared[at + 1])
-        # Write the overlay after the range deletions, because its keys in these intervals were put after them.
+        # Write single keys after the range deletions, because a key within a deleted range was put after that deletion.
         put, large_bytes = batch.put, self._large_bytes
         for key, kv in self._overlay.items():
             if kv is None:

@@ -41,7 +41,7 @@ def deadline_keys(rows: list[bytes]) -> list[bytes]:
 
 
 def ttl_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
-    """Return the bounds of the TTL rows (rows `x`) of the keys in [low, high)."""
+    """Return the bounds of the rows that store the TTLs of the keys in [low, high)."""
     return schema.TTL + low, schema.after(schema.TTL) if high is None else schema.TTL + high
 
 
@@ -51,7 +51,7 @@ def ttl_bytes(key: bytes) -> int:
 
 
 def deadline_in(ttl: bytes | None, kv: bytes) -> int:
-    """Return when the encoded KeyValue expires, or NEVER. `ttl` is the value of its key's row `x`."""
+    """Return when the encoded KeyValue expires, or NEVER. `ttl` is the stored TTL of its key, if any."""
     if ttl is None:
         return NEVER
     deadline, revision = schema.unpack_pair(ttl)
@@ -70,14 +70,15 @@ class Deadlines:
         first = engine.scan(schema.DEADLINE, schema.after(schema.DEADLINE)).keys(1)
         self.is_used = bool(first)  # False if the store has no TTL
         self.has_records = bool(engine.scan(schema.ttl_record_row(0), schema.after(schema.TTL_RECORD)).keys(1))
-        self.floor = first[0] if first else deadline_row(NEVER)  # a lower bound for the rows of deadlines (rows `t`)
+        self.floor = first[0] if first else deadline_row(NEVER)  # no deadline is stored before this row key
         self._earliest = split_deadline(self.floor)[0]
         self._is_exact = True  # False if `floor` may be earlier than the first stored deadline
-        # How many keys have been given a TTL since the store was opened. The leader sets the rate of expiry by it.
+        # How many keys have been given a TTL since the store was opened. The leader uses this count to choose how fast
+        # it deletes expired keys.
         self.created = 0
 
     def earliest(self, now: int) -> int:
-        """Return the earliest deadline if it has passed. If it has not, return a lower bound for it after `now`."""
+        """Return the earliest deadline if it has passed, or else a time between `now` and that deadline."""
         if self._earliest <= now and not self._is_exact:
             end = deadline_row(now + LOOK_AHEAD_NS)
             first = self._engine.scan(self.floor, end).keys(1)
@@ -88,7 +89,7 @@ class Deadlines:
         self.floor, self._earliest, self._is_exact = floor, split_deadline(floor)[0], is_exact
 
     def changed(self, rows: dict[bytes, bool]) -> None:
-        """Note the rows of deadlines (rows `t`) that a commit has added (True) or removed (False)."""
+        """Update the earliest deadline after a commit. `rows` maps deadline rows to True (added) or False (removed)."""
         for row, is_added in rows.items():
             if is_added and row < self.floor:
                 self.is_used = True
@@ -104,8 +105,8 @@ class TtlChanges:
     def __init__(self, engine: Engine, stored: Deadlines) -> None:
         self._engine = engine
         self._stored = stored
-        self._ttls: dict[bytes, bytes | None] = {}  # key -> its new TTL (row `x`), or None if removed
-        self._deadlines: dict[bytes, bool] = {}  # deadlines (rows `t`) that were added (True) or removed (False)
+        self._ttls: dict[bytes, bytes | None] = {}  # key -> its new encoded TTL, or None if the TTL was removed
+        self._deadlines: dict[bytes, bool] = {}  # deadline row -> True if it was added, False if it was removed
         self._earliest = NEVER  # the earliest of the added deadlines
         self._created = 0
         self.added_bytes = 0
@@ -147,7 +148,7 @@ class TtlChanges:
             self.removed_bytes += ttl_bytes(key)
 
     def due(self, now: int, count: int) -> list[bytes]:
-        """Return the first `count` deadlines (rows `t`) that have passed. Their TTLs may have been cancelled."""
+        """Return the rows of the first `count` deadlines that have passed. Some may belong to cancelled TTLs."""
         end, changed = deadline_row(now + 1), self._deadlines
         scan = self._engine.scan(self._stored.floor, end)
         rows: list[bytes] = []
@@ -181,7 +182,7 @@ class TtlChanges:
 
 @final
 class TtlRecords:
-    """The history's TTL records (rows `y`), as a write group sees and changes them."""
+    """The records that keep TTLs in the history, including a write group's uncommitted changes."""
 
     def __init__(self, engine: Engine, stored: Deadlines) -> None:
         self._engine = engine
@@ -197,7 +198,7 @@ class TtlRecords:
         return record.SerializeToString()
 
     def current(self, key: bytes, ttl: bytes) -> tuple[int, str]:
-        """Return the milliseconds and the user that a live key's TTL was last set with. `ttl` is its row `x`."""
+        """Return the duration in milliseconds of a live key's TTL, and the user who set it. `ttl` is the stored TTL."""
         return _last_set(self._get(schema.ttl_record_row(schema.unpack_pair(ttl)[1], key)))
 
     def add_put(self, key: bytes, revision: int, ttl_ms: int, user: str) -> None:

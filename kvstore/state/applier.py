@@ -75,7 +75,8 @@ class LogEntry(Protocol):
     def kind(self) -> int: ...
 
 
-# Decodes a configuration entry to (whether it is joint, its context). Injected, since this layer does not import Raft.
+# A function that decodes a configuration entry to (is it a joint configuration, its context). The caller supplies it,
+# because this layer must not import Raft.
 ReadConfiguration = Callable[[bytes], tuple[bool, bytes]]
 
 
@@ -84,7 +85,7 @@ def _no_configurations(data: bytes) -> tuple[bool, bytes]:
 
 
 class ApplySinks(Protocol):
-    """Callbacks that run after each commit, in the order below (but see `results`). They must not raise."""
+    """Callbacks that run after each commit, in the order below; `results` may run earlier. They must not raise."""
 
     @property
     def watched(self) -> bool:
@@ -168,11 +169,13 @@ class Applier:
         group.has_subscriptions = bool(self.tasks.ledger.sources)
         await fail_async("applyBeforeCommit")
         await group.settle()
-        # Delivering a message reads the message and the permissions from the store, so it must wait for the commit.
+        # To deliver a message, the member reads it and the consumer's permissions from the store. So assignments may
+        # have to wait for the commit.
         must_wait = self.tasks.ledger.assigned and (has_changes or group.auth.table.enabled)
         if group.has_data_only and not must_wait:
-            # Send assignments and responses before the commit, which takes as long as all the work before it. That is
-            # safe: the entry is durable on a quorum, and no read can run on this member until the commit below.
+            # Send assignments and responses now, because the commit takes as long as all the work before it. Sending
+            # early is safe: the entry is durable on a quorum, and no read can run on this member until the commit
+            # below.
             self.tasks.announce()
             if results:
                 self._sinks.results(results)
@@ -180,7 +183,8 @@ class Applier:
         group.commit(entry.index, entry.term)
         await fail_async("applyAfterCommit")
         if (group.auth.tokens or group.auth.rows) and self._token_sink is not None:
-            self._token_sink(group.auth.tokens)  # first, so that nothing is delivered to a user who has lost access
+            # Report auth changes first, so that nothing is delivered to a user who has lost access.
+            self._token_sink(group.auth.tokens)
         self.tasks.committed()
         if group.leases.changes and self._lease_sink is not None:
             self._lease_sink(group.leases.changes)
@@ -277,7 +281,8 @@ class Applier:
                 source, seen, author = member, group.seen(member), encode_author(member)
             ours = member == self._member_id and identity[0] == self._boot
             if identity <= seen:
-                # The request was forwarded twice, or a later one overtook it. Skip it, and report an unknown outcome.
+                # The request was forwarded twice, or a later request from the same member was applied first. Skip the
+                # request, and report its outcome as unknown.
                 if ours:
                     results.append((sequence, errors.TIMEOUT))
                 continue
@@ -313,7 +318,7 @@ class Applier:
             _read_ahead(group, requests)
 
     def _try_fast(self, group: WriteGroup, request: Request, ours: bool, has_tag: bool) -> Result | None:
-        """Like `try_fast_path`, also for plain puts with an idempotency key. None means that nothing was changed."""
+        """Like `try_fast_path`, but also handles plain puts with an idempotency key. On None, nothing has changed."""
         if not has_tag:
             return try_fast_path(group, self.tasks, request, ours)
         if not request.HasField("put"):
@@ -405,7 +410,7 @@ class Applier:
 
 
 def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
-    """Prefetch the keys of puts, or the first key that each txn compares. The first request's type decides which."""
+    """Prefetch the keys of puts if the first request is a put, or each first compared key if it is a txn."""
     if requests[0].HasField("put"):
         group.read_ahead([one.put.key for one in requests])
     elif requests[0].HasField("txn"):

@@ -35,7 +35,7 @@ def _user(table: AuthTable, who: Identity, _: Request) -> KvError | None:
 
 
 def _members(_: AuthTable, __: Identity, ___: Request) -> None:
-    """Allow a request that members propose themselves. If a client caused it, the service has checked that client."""
+    """Allow a request that a member proposes. If it acts for a client, the member has already checked permissions."""
 
 
 def _history(table: AuthTable, who: Identity, request: Request) -> KvError | None:
@@ -44,12 +44,13 @@ def _history(table: AuthTable, who: Identity, request: Request) -> KvError | Non
 
 
 def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    # The leader reschedules without a user
+    # Only correcting the time needs root. Moving a schedule is the leader's own request, which has no user.
     return table.refuse_root(who) if request.time.HasField("correct_to") else None
 
 
 def _quota(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    return None if request.quota.HasField("count") else table.refuse_root(who)  # the leader counts usage without a user
+    # Counting a prefix's usage is the leader's own request, which has no user.
+    return None if request.quota.HasField("count") else table.refuse_root(who)
 
 
 def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError | None:
@@ -57,7 +58,7 @@ def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError 
 
 
 def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
-    """Allow the request for now: `refuse` checks its txn, and state/tasks/permissions.py checks its queues."""
+    """Require nothing here: `refuse` checks the request's txn, and state/tasks/permissions.py checks its queues."""
 
 
 # The requests that change users and roles. Each function receives the Request field that its key names.
@@ -101,7 +102,7 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
     table, who = group.auth.table, Identity(request.user, request.auth_revision)
     op = request.WhichOneof("op")
     if op is None:
-        return None  # a request type of a newer version; apply then stops this member
+        return None  # a request type from a newer version; applying it will stop this member
     rule = _RULES.get(op)
     if rule is None:
         return errors.PERMISSION_DENIED
@@ -109,7 +110,7 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
     if refused is not None or table.is_root(who.user):
         return refused
     is_guarded = group.feature_level >= schema.LEVEL_GUARDED
-    # The user must be able to write all keys of the leases that the request attaches keys to, or revokes.
+    # To attach a key to a lease or to revoke a lease, the user must be allowed to write all keys of that lease.
     leases = list(dict.fromkeys([one.request_put.lease for one in all_ops(txn) if one.request_put.lease]))
     if op == "lease_revoke" and not request.lease_revoke.term:
         leases += request.lease_revoke.ids
@@ -128,7 +129,8 @@ async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, leas
     """Check that the user may write all keys of a lease.
 
     The cost is bounded: the check reads one key in each range that the user may write, and skips the rest of that
-    range. Any other key ends the check with a refusal, unless the key is deleted and its binding only awaits cleanup.
+    range. A key outside these ranges causes a refusal, unless it no longer belongs to the lease and only its index row
+    is left.
     """
     budget = group.budget()
     keys = group.leases.keys(lease) if group.has_lease(lease) else iter(())

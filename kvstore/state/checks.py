@@ -70,7 +70,7 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
 
 
 def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
-    """Validate a txn. Returns whether it may read much, in which case it is measured before it is proposed.
+    """Validate a txn. Returns True if it may read a lot, so that its cost must be measured before it is proposed.
 
     max_ops: --max-txn-ops, which all levels of nesting share; None for no limit.
     """

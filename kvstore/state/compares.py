@@ -26,7 +26,10 @@ _LESS: Final = Compare.LESS
 
 
 async def choose_path(reader: Reader, request: AnyTxn, allowance: Allowance | None, budget: Budget) -> list[bool]:
-    """Whether each txn on the path succeeds, depth first. Raises KvError if the allowance is exceeded."""
+    """Return whether the compares hold, for the txn and each nested txn that will run, depth first.
+
+    Raises KvError if the allowance is exceeded.
+    """
     path = [True]
     for compare in request.compare:
         if not await _holds(reader, compare, allowance, budget):
@@ -46,7 +49,8 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
         if kv is None:
             return holds_for_none(compare)
         if allowance is not None:
-            allowance.charge(0, len(kv))  # charge only bytes: the entry's size limits the number of keys
+            # Charge only bytes, because the size of a log entry already limits how many single keys it can compare.
+            allowance.charge(0, len(kv))
         return compares(compare, KeyValue.FromString(kv))
     scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
     found, count, until = False, 1, reader.expired_until()

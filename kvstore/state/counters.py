@@ -21,12 +21,12 @@ _SHOWN_BYTES: Final = 100  # how much of a key an error shows
 
 
 def _refusal(kind: str, key: bytes, problem: str) -> KvError:
-    """Return an error without the key's value, since the error may be stored for repeats and outlive an erasure."""
+    """Build an error that omits the key's value, because a stored error would keep the value after an erasure."""
     return KvError(Code.FAILED_PRECONDITION, f"{kind}the value of {repr(key[:_SHOWN_BYTES])[1:]} {problem}")
 
 
 def _next_number(request: IncrementRequest, kv: bytes | None) -> int:
-    """Return what the increment makes of the encoded KeyValue, or of a missing key. Raises KvError."""
+    """Return the counter's value after the increment. `kv` is None for a missing key. Raises KvError."""
     value = b"0" if kv is None else KeyValue.FromString(kv).value
     number = int(value) if _NUMBER.fullmatch(value) else _SIGN_BIT
     if not -_SIGN_BIT <= number < _SIGN_BIT:
@@ -44,7 +44,8 @@ def _next_number(request: IncrementRequest, kv: bytes | None) -> int:
 def new_values(reader: Reader, ops: Iterable[AnyOp]) -> dict[bytes, bytes]:
     """Return what the increments among a txn's operations will write, by key. Raises KvError if one is refused.
 
-    The only write that may precede the increment of its key is a delete with an open end (checks.py).
+    Validation (checks.py) rejects a txn that writes a key before incrementing it, except by a delete of all keys from
+    some key on. So only such deletes are considered here.
     """
     values: dict[bytes, bytes] = {}
     deleted_from: bytes | None = None

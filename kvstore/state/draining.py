@@ -58,12 +58,15 @@ def drains(group: WriteGroup, prefix: bytes, ops: list[AnyOp], queue: str) -> bo
 
 
 def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:
-    """Whether the txn needs space only for recording the progress of an ordered subscriber."""
+    """Whether all of the txn's writes that need space only record an ordered subscriber's progress."""
     return txn is not None and all(is_progress(table, level, op.request_put) for op in all_ops(txn) if op_cost(op))
 
 
 def is_draining(group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
-    """Whether to apply a request despite NOSPACE. The member that proposes it refuses it at twice the quota."""
+    """Whether a request helps a subscriber drain its backlog, and is therefore applied despite NOSPACE.
+
+    The member that receives such a request still refuses it once the store has reached twice the quota.
+    """
     if request.HasField("task"):
         return request.task.HasField("add_dead_letter") and group.feature_level >= schema.LEVEL_TRANSACTIONS
     return only_progress(group.store.quotas, group.feature_level, txn)

@@ -14,8 +14,8 @@ from kvstore.pb.command_pb2 import EncodedFields
 from kvstore.state.command import Op
 from raft.varint import varint
 
-# The paths from a Request to the strings, lists and messages of level 4, by field number. Numbers and flags are not
-# listed: they cannot be malformed, so apply only has to ignore them.
+# The string, list and message fields that level 4 added, as paths of field numbers from a Request. Numeric and boolean
+# fields need no stripping, because they cannot be malformed; apply just ignores them.
 _PATHS: Final[dict[int, Any]] = {
     Op.TASK: {
         1: {15: None},  # submit.keys_txn

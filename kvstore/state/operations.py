@@ -20,7 +20,7 @@ from kvstore.state.txn import AppliedResult, is_plain, single, try_compare_and_s
 
 Result: TypeAlias = AppliedResult | KvError
 
-NO_RESULT: Final = AppliedResult(0, b"")  # stands in for the result of a request that another member responds to
+NO_RESULT: Final = AppliedResult(0, b"")  # a placeholder result, used if the request's client waits on another member
 
 
 def txn_in(request: Request) -> AnyTxn | None:

@@ -34,7 +34,7 @@ _REQUEST_PUT: Final = 0x12
 
 @final
 class Guard:
-    """The condition of a guarded put."""
+    """The compare of a txn that puts a key only if the key has the expected mod revision."""
 
     __slots__ = ("end", "mod_revision", "start")
 
@@ -124,7 +124,8 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
     else:
         key_start, key_end, value_start = _put(data, start, end)
         value_end = end
-    if key_end == _NO:  # check first: compiled code raises an error for a slice that ends before it begins
+    # Check before slicing, because compiled code raises an error for a slice that ends before it begins.
+    if key_end == _NO:
         return _NO
     run.sequences.append(sequence)
     run.keys.append(data[key_start:key_end])

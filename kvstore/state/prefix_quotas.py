@@ -65,7 +65,7 @@ def check_tasks(group: WriteGroup, tasks: Iterable[Task]) -> None:
 
 
 def check_new_offset(group: WriteGroup, name: str) -> None:
-    """Check that a new subscription's offset key fits the quotas, since its puts are never refused. Raises KvError."""
+    """Raise KvError unless a new subscription's offset key fits the quotas. Later puts of it are never refused."""
     quotas, key = group.quotas, offset_key(name)
     if quotas is not None:
         for prefix in quotas.covering(key):
@@ -114,7 +114,7 @@ async def check_txn(
 def _net_writes(
     group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes]
 ) -> tuple[dict[bytes, int], list[bytes]]:
-    """Return the value size of each put that the txn does not delete again, and the key intervals that it deletes."""
+    """Return the txn's net writes: the value size of each key that remains put, and the deleted key intervals."""
     written = {op.request_put.key for op in ops} | counters.keys()
     puts: dict[bytes, int] = {}
     deleted: list[bytes] = []

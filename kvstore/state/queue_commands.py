@@ -76,7 +76,7 @@ class Tasks:
         self._is_announced = False
         self.mark = 0  # the id of the current entry's `mark` command, which forces a commit; 0 if it has none
         self.on_mark: list[Callable[[int], None]] = []  # called with that id right after the commit; must not raise
-        # A lower bound for the rows of stored timers. The leader advances it, so that its scans skip deleted timers.
+        # No stored timer sorts before this row key. The leader advances it, so that its scans skip deleted timers.
         self.timers_from = TIMERS
         self._store = store
         self._count()
@@ -144,7 +144,10 @@ class Tasks:
             notify(events)
 
     async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:
-        """Apply a request. `answer` says whether its caller waits on this member. A raised KvError changes nothing."""
+        """Apply a request. If this raises KvError, nothing has changed.
+
+        `answer` is True if the client waits for the response on this member.
+        """
         tasks, command, now = self.lifecycle, request.task, group.entry_time
         who = Identity(request.user, request.auth_revision)
         if request.HasField("ack"):

@@ -24,9 +24,11 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.state.txn import AppliedResult
 
 DIGEST_BYTES: Final = 8
-OPAQUE: Final = b"\xff" * GENERATION_BYTES  # stands for the generation in the tag of an idempotency key without a time
-INLINE_BYTES_MAX: Final = 512  # a response up to this size is always kept
-RESPONSES_BYTES_MAX: Final = 128 << 20  # the most bytes that the larger responses of one generation may take
+# In the idempotency tag of a key that has no timestamp, these bytes take the place of the generation (the key's period
+# of time).
+OPAQUE: Final = b"\xff" * GENERATION_BYTES
+INLINE_BYTES_MAX: Final = 512  # a response up to this size is always stored for repeats
+RESPONSES_BYTES_MAX: Final = 128 << 20  # The most bytes of separately stored responses in one retention period.
 # One response may take 1/RESPONSE_PARTS of the remaining space, so that large responses leave room for small ones.
 RESPONSE_PARTS: Final = 64
 
@@ -52,7 +54,7 @@ class Receipts:
     def __init__(self, store: MvccStore) -> None:
         self.rows = ReceiptRows(store)
         self._number = -1  # the number of the current generation, which is a period of RETENTION_MS
-        self._kept: list[bytes] = []  # the previous, the current and the next generation
+        self._kept: list[bytes] = []  # the ids of the previous, current and next retention period
         # Counts since this process started, for /metrics.
         self.repeats = 0
         self.reused = 0
@@ -80,7 +82,7 @@ class Receipts:
         return [self._kept[1] + key, previous + key] if self.rows.has_generation(previous) else [self._kept[1] + key]
 
     def recall(self, tag: bytes, user: str) -> AppliedResult | KvError | None:
-        """Return the stored result or an error if the request must not be applied, or None if its key is new."""
+        """Look up an idempotency tag. Return None if its key is new, and otherwise the stored result or an error."""
         names = self._names(tag, user)
         if not names:
             self.out_of_time += 1
@@ -139,7 +141,7 @@ class Receipts:
     # The fast path for plain puts, which have no user and an empty response
 
     def new_names(self, tags: list[bytes]) -> list[bytes] | None:
-        """Return the name for each tag's receipt, or None unless all keys are new, different and acceptable."""
+        """Return the name under which to store each tag's receipt, or None if a key is repeated or has a bad time."""
         names = looked = [tag[DIGEST_BYTES:] for tag in tags]
         generation = min(names)[:GENERATION_BYTES]
         if not (generation in self._kept and max(names).startswith(generation)):
@@ -150,5 +152,5 @@ class Receipts:
         return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else names
 
     def remember_puts(self, names: list[bytes], tags: list[bytes], revisions: list[int]) -> None:
-        pack = _RECEIPT.pack  # `pack` keeps only the digest at the start of an idempotency tag
+        pack = _RECEIPT.pack  # `pack` truncates each idempotency tag to its first bytes, the request's digest
         self.rows.put_receipts(names, [pack(tag, _INLINE, revisions[at]) for at, tag in enumerate(tags)])

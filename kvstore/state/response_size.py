@@ -23,7 +23,7 @@ class Read(NamedTuple):
 
     key: bytes
     range_end: bytes
-    is_past: bool  # whether it reads an older revision, whose values may differ between members during an erasure
+    is_past: bool  # Whether the read is at an older revision. During an erasure, old values may differ between members.
     written: list[int]  # the sizes of what the request itself may write in this range before the read
 
 

@@ -15,7 +15,10 @@ def put_cost(request: AnyPut) -> int:
 
 
 def task_cost(request: TaskCommand) -> int:
-    """Return the cost of new tasks and of the command's txn. Completing a task frees space, so that costs nothing."""
+    """Return the space that the command's new tasks, dead letter and txn need.
+
+    Completing a task is not charged, because it frees space.
+    """
     tasks = sum([PUT_OVERHEAD + task.ByteSize() for task in request.submit.tasks])
     return tasks + request.add_dead_letter.ByteSize() + txn_cost(txn_of(request))
 

@@ -151,10 +151,10 @@ def _on_path(request: AnyTxn, path: Iterator[bool]) -> Iterator[AnyOp]:
 
 
 def _check_path(reader: Reader, ops: list[AnyOp]) -> None:
-    """Raise the first error on the chosen path, found before anything is changed (etcd checkTxn).
+    """Raise the first error among the operations that will run, before anything is changed (etcd checkTxn).
 
-    The check for duplicate keys allows a put after a delete with an open end (checks.py). With ignore_value or
-    ignore_lease such a put refers to a key that is gone by then. etcd does not check that, and crashes.
+    Validation (checks.py) allows a put after a delete of all keys from some key on. If that put has ignore_value or
+    ignore_lease, it needs a key that the delete has removed. etcd does not check that, and crashes.
     """
     deleted_from: bytes | None = None
     for op in ops:
@@ -189,7 +189,9 @@ class TxnOutcome(NamedTuple):
     """A txn that has been carried out."""
 
     succeeded: bool  # whether its compares held; the same on every member
-    result: AppliedResult | KvError  # an error if this member cannot send the response; the state must not depend on it
+    # An error if this member cannot send the response. That differs between members, so the state must not depend on
+    # it.
+    result: AppliedResult | KvError
 
 
 async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
@@ -341,7 +343,7 @@ def try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
 def try_guarded_put(
     group: WriteGroup, key: bytes, value: bytes, mod_revision: int, answer: bool
 ) -> AppliedResult | None:
-    """The fast path for a guarded put (plain_puts.py) whose compare holds. Otherwise return None and change nothing."""
+    """Put the key if it has this mod revision, as a fast path for such txns. If not, return None and do nothing."""
     kv = group.get_unexpired(key)
     parsed = None if kv is None else KeyValue.FromString(kv)
     if mod_revision != (0 if parsed is None else parsed.mod_revision) or (kv is not None and len(kv) > SHARE_BYTES):
@@ -432,7 +434,8 @@ class _Run:
         if self._meter is None:
             return b""
         if group is not None and request.revision > 0:
-            await group.spill(group.budget())  # past revisions are read from the engine, so write this group's rows
+            # Reads of past revisions bypass the write group, so write its pending rows to RocksDB first.
+            await group.spill(group.budget())
         try:
             # A plain get, as after a failed compare-and-swap, needs no scan
             if request == RangeRequest(key=request.key):

@@ -61,15 +61,17 @@ BUFFER_BYTES: Final = 32 << 20  # the size of a memtable
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
 _FILES_MERGED: Final = 8  # files of level 0 that start a compaction
 _HOLD_SECONDS: Final = 5.0
-# With this many files in level 0, compactions are not postponed; writes slow down at twice as many
+# Compactions are postponed only while level 0 has fewer files than this. RocksDB slows writes at twice as many.
 _LEVEL0_HELD_MAX: Final = 20
 _CACHED_READS: Final = 8  # one read in this many fills the block cache, so it holds mostly hot blocks
 _READ_AHEAD_BYTES: Final = 64 << 10
 _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
 # Bytes per second. RocksDB's rate limiter starts at a twentieth of this, and doubles the rate in 7 s when needed.
 _WRITE_RATE_MAX: Final = 3200 << 20
-_BLOBS_CHECKED: Final = 0.25  # compactions move the live values out of this fraction of the blob files, the oldest
-_GARBAGE_MAX: Final = 0.5  # a compaction begins if more than this fraction of those oldest files is garbage
+# Compactions move the live values out of the oldest blob files. This is the fraction of all blob files that counts as
+# oldest.
+_BLOBS_CHECKED: Final = 0.25
+_GARBAGE_MAX: Final = 0.5  # a compaction begins if more than this fraction of the oldest blob files is garbage
 # Compactions move no values until more than this fraction of all blob files is garbage. While much of the history is
 # being pruned, many files are partly garbage, and moving their remaining values would be wasted work.
 _GARBAGE_KEPT: Final = 1 / 3
@@ -146,9 +148,10 @@ def _options(cache_bytes: int) -> Options:
     # The memtable's Bloom filter gets 20 bits per row of 256 B, so that it fits into a CPU's cache.
     options.set_memtable_prefix_bloom_ratio(0.01)
     options.set_memtable_whole_key_filtering(True)  # a get of a key that does not exist does not search the memtables
-    # Compactions share the cores with the event loops. With zstd and the default files, they take a third of a put's
-    # CPU time. With lz4 and twice as many files of twice the size, they take a tenth. The first two levels are
-    # rewritten too soon for compression to pay: a put costs each member 2.1 us with it, and 1.3 us without.
+    # Compactions compete with the event loop for CPU. With zstd and RocksDB's default file settings, they take a third
+    # of a put's CPU time; with lz4 and twice as many files of twice the size, a tenth. The first two levels are not
+    # compressed, because they are soon rewritten: a put costs each member 2.1 us with compression there, and 1.3 us
+    # without.
     options.set_compression_per_level([DBCompressionType.none()] * 2 + [DBCompressionType.lz4()] * 5)
     options.set_level_zero_file_num_compaction_trigger(_FILES_MERGED)
     # Large values are in blob files, which compactions do not rewrite. They belong to events, which are pruned oldest

@@ -25,14 +25,16 @@ WAITING_MAX: Final = 4096
 # The most bytes of large values that apply prefetches at once, since a txn may name gigabytes that it never reads.
 APPLY_BYTES_MAX: Final = 64 << 20
 SLOW_READ_SECONDS: Final = 0.0001
-# The threads are used once the event loop waits this long per second for the disk. They slow all reads down.
+# Prefetch threads are used only once the event loop waits this long per second for the disk, because using them slows
+# all reads down.
 _WAITED_SECONDS_MIN: Final = 0.02
-# Waits shorter than _FAST_DISK_SECONDS count only with _FAST_DISK_WEIGHT. They are too short to delay other calls, and
-# cost less than the threads unless they are very frequent.
+# A disk wait shorter than _FAST_DISK_SECONDS is multiplied by _FAST_DISK_WEIGHT when it is counted. Such waits do not
+# delay other calls, and cost less than prefetching in threads unless they are very frequent.
 _FAST_DISK_SECONDS: Final = 0.001
 _FAST_DISK_WEIGHT: Final = 0.1
 _BLOCKS_MIN: Final = 128  # the threads stay in use while they fetch this many blocks of 512 bytes per second (ten rows)
-_BLOCKS_A_ROW: Final = 2  # the first blocks of each row do not count towards _BLOCKS_MIN: one page per four rows
+# This many disk blocks per row read (one page per four rows) do not count towards _BLOCKS_MIN.
+_BLOCKS_A_ROW: Final = 2
 _ACTIVE_SECONDS: Final = 2.0
 _THREADS: Final = 8
 _JOB_ROWS_MAX: Final = 32
@@ -46,13 +48,13 @@ def _usage() -> tuple[int, int]:
 
 
 def _fetched(before: tuple[int, int], after: tuple[int, int]) -> int:
-    """Return the blocks fetched between two results of `_usage`, or 0 after a page fault, which fetches code."""
+    """Return the disk blocks read between two `_usage` results, or 0 if a page fault may have loaded code instead."""
     return max(after[0] - before[0], 0) if after[1] == before[1] else 0
 
 
 @final
 class _Allowance:
-    """How many bytes of large values one prefetch may still read. Its threads may lose updates, which is harmless."""
+    """How many bytes of large values one prefetch may still read. Threads share it unlocked; races are harmless."""
 
     def __init__(self, bytes_max: float) -> None:
         self.bytes_left = bytes_max
@@ -62,13 +64,13 @@ class _Allowance:
 class ColdReads:
     def __init__(self, db: Rdict) -> None:
         self._db: Any = db  # the type stub does not distinguish the results of its overloads
-        # Every write and every linearizable read waits for apply, so apply does not queue behind readers.
+        # Apply has its own thread pool, because every write and every linearizable read waits for apply.
         self._for_apply = ThreadPoolExecutor(_THREADS, "cold-apply")
         self._for_readers = ThreadPoolExecutor(_THREADS, "cold-read")
         self._waiting = 0  # how many rows are queued for the readers' threads
         self._usage = _usage()  # the event loop thread's usage after its last slow read
-        # The counts of the second that ends at `_count_until`: the loop's time waiting, and the blocks that threads
-        # fetched.
+        # Totals for the one-second window that ends at `_count_until`: how long the event loop waited for the disk, and
+        # how many disk blocks the threads read.
         self._waited = 0.0
         self._blocks = 0
         self._count_until = 0.0
@@ -86,7 +88,7 @@ class ColdReads:
             self._count(seconds * (_FAST_DISK_WEIGHT if seconds < _FAST_DISK_SECONDS else 1), 0)
 
     def _count(self, waited: float, blocks: int) -> None:
-        """Add to this second's counts, and activate the threads if they are high. Lost updates are harmless."""
+        """Add to this second's totals, and enable the threads if a total reaches its threshold. Races are harmless."""
         now = monotonic()
         if now >= self._count_until:
             self._waited, self._blocks, self._count_until = 0.0, 0, now + 1

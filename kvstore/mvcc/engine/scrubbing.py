@@ -78,7 +78,7 @@ async def scrub(store: MvccStore) -> bool:
 
 
 def unused_files(engine: Engine) -> set[str]:
-    """Return the names of files that are still being written, or are replaced but still read by an iterator."""
+    """Return the files on disk that RocksDB does not list: unfinished files, and old ones held by an iterator."""
     names = [path.name for path in engine.path.iterdir() if path.suffix in (".sst", ".blob") and path.stem.isdecimal()]
     used = _files(engine).numbers
     return {name for name in names if int(name.partition(".")[0]) not in used}

@@ -37,7 +37,7 @@ def read_erasure(store: MvccStore, number: int) -> Erasure:
 
 
 async def comparable_view(store: MvccStore) -> ReadView:
-    """Wait until no erasure is half done, and return a view. Members with equal `erasures` then have equal views."""
+    """Wait until all erasures are complete, so that the returned view can be compared with other members' views."""
     while store.erased < store.erasures:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
     return store.view()
@@ -49,7 +49,7 @@ async def erase_rows(store: MvccStore) -> None:
     while store.erased == done < store.erasures:
         await store.engine.settle(budget)
         await fail_async("eraseBeforeBatch")
-        if store.compacted_revision:  # rows of `versions` are still being rebuilt (pruning.py)
+        if store.compacted_revision:  # wait for pruning.py to finish rebuilding the rows of `versions`
             await asyncio.sleep(_POLL_SECONDS)
         elif store.erased == done < store.erasures and not _erase_some(store, budget):
             await budget.pause_if_spent()
@@ -83,7 +83,7 @@ def _erase_some(store: MvccStore, budget: Budget) -> bool:
 
 
 def _is_replaced(row: bytes, previous: bytes, revision: int) -> bool:
-    """Whether a version was replaced at or before `revision`. `previous` is the row before it, which is newer."""
+    """Whether a key's version was replaced at or before `revision`. `previous` is the preceding row in the scan."""
     return previous[:-12] == row[:-12] and schema.split_version(previous)[1] <= revision
 
 

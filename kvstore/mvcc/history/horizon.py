@@ -77,14 +77,14 @@ class Horizon:
 
     def raised(self, other: "Horizon") -> "Horizon":
         steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
-        # sorted, so that a topic's later start wins in the dict
+        # Sort, so that the dict below keeps the later start of a topic that is in both horizons.
         starts = sorted([*self.topics.items(), *other.topics.items()])
         return Horizon(steps.keys, steps.revisions, {topic: at for topic, at in starts if at > steps.at(topic)})
 
     def held(self, holds: Sequence[tuple[int, bytes, bytes | None]]) -> "Horizon":
-        """Lower each step to the lowest revision that is held for any of its keys.
+        """Lower the revision of each key range, so that no history that a hold protects is pruned.
 
-        Each hold is (revision to retain, low key, high key or None).
+        Each hold is (oldest revision to retain, low key, high key or None).
         """
         revisions = list(self.revisions)
         for revision, low, high in holds:

@@ -15,21 +15,27 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.pb.kv_pb2 import KeyValue
 
-SPARED_PARTS: Final = 16  # the other keys' older history may exceed the size limit by 1/SPARED_PARTS of it
+# To spare keys that are not counters, the history may exceed its size limit by 1/SPARED_PARTS of the limit.
+SPARED_PARTS: Final = 16
 SAMPLES: Final = 256
 HOT_SAMPLES: Final = 6  # a key or prefix that occurs in this many samples is hot
-STEPS_MAX: Final = 1024  # the most steps that the horizon (horizon.py) may have, since every pruning rewrites it
+# The most key ranges that may have their own start of history (horizon.py). It is limited because every pruning
+# rewrites the whole list.
+STEPS_MAX: Final = 1024
 PREFIX_BYTES_MAX: Final = 256
 _PART: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # a segment of a key, with the separators that follow it
 
 
 def counter_horizon(store: MvccStore, limit: int) -> Horizon:
-    """If most revisions write counters, return a horizon that prunes only the counters, as far as `limit` requires."""
+    """Return how far to prune the hot counters for the history to fit into `limit` bytes.
+
+    The result prunes nothing unless most revisions write counters.
+    """
     if not limit or store.feature_level < schema.LEVEL_TRANSACTIONS or len(store.horizon.keys) > STEPS_MAX:
         return Horizon()
     first = due_revision(store, HistoryBudget(bytes=limit), 0)
-    # Start sampling a little before `first`, since a small limit leaves too few revisions after it. Samples are
-    # pseudo-random, since regular intervals would miss counters that are written in turn.
+    # Start sampling a little before `first`, because with a small limit there are too few revisions after `first`. Pick
+    # revisions pseudo-randomly, because a fixed stride could miss counters that are written in rotation.
     low = first_with(store, written_at(store, first) - MARK_BYTES, first)
     keys: Counter[bytes] = Counter()
     for sample in range(SAMPLES if first else 0):

@@ -18,7 +18,7 @@ from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.records import pruned_error
 from kvstore.mvcc.store import EngineReader
 
-StoredEvent = tuple[bytes, bytes]  # the row key (the event's offset) and the encoded event
+StoredEvent = tuple[bytes, bytes]  # the event's row key (its revision and sub-revision), and the encoded event
 
 INDEXED_MAX: Final = 10_000  # the most rows of `versions` that a lookup examines, which takes 5 ms
 LIST_EVENTS: Final = 1024
@@ -26,7 +26,7 @@ LIST_BYTES: Final = 512 << 10
 # Up to this many revisions are always read from the log, since a lookup in `versions` would cost more
 _FEW: Final = 100
 _CHUNK: Final = 256
-_SHORT: Final = 40  # chunks of the log that are read before throttling begins, which takes 15 ms
+_SHORT: Final = 40  # a scan of the event log is throttled after this many chunks, which take 15 ms
 
 
 async def events_of(
@@ -90,7 +90,7 @@ async def indexed_rows(
         chunks.append(rows)
         await budget.pause_if_spent()
     found: list[bytes] = []
-    for rows in chunks:  # decode only after the scan, since a scan of a busy range usually gives up above
+    for rows in chunks:  # Decode the rows only now, because for a busy range the loop above usually returns early.
         found += [schema.event_row(*schema.split_version(row)[1:]) for row in rows]
         await budget.pause_if_spent()
     return sorted(row for row in found if first <= row < end)
@@ -169,6 +169,6 @@ def _revisions(first: bytes, end: bytes) -> int:
 
 
 def _part(low: bytes, high: bytes | None) -> bytes:
-    """Return bytes that every key of [low, high) contains. Searching an event for them is faster than parsing it."""
+    """Return a byte string that all keys of [low, high) contain, to rule out other events without parsing them."""
     is_prefix = low.strip(b"\xff") and high == schema.after(low)
     return low if is_prefix or high == low + b"\0" else b""

@@ -43,7 +43,9 @@ _EVENTS: Final = 128  # events that are read in one step
 _VERSIONS: Final = 256
 _BATCH_BYTES: Final = 32 << 10
 _HANDLED_MAX: Final = 50_000  # the most keys that are remembered as already pruned; they take a few MB
-_SWEPT_ROWS_MAX: Final = 32  # with more stored rows per pruned revision, reading the events is cheaper than a sweep
+# If the store has more rows than this per revision to prune, it is cheaper to find the keys from the events than to
+# scan all of `versions`.
+_SWEPT_ROWS_MAX: Final = 32
 
 
 class _Swapped(Exception):
@@ -58,7 +60,7 @@ class Compactor:
         self._store = store
         self.running = False
         self.removed = 0  # changes deleted since the process started
-        self._kept = b""  # the key and revision of the last put that was found and must not be deleted
+        self._kept = b""  # the key and revision of the last put that pruning decided to keep
         self.reload()
         store.on_swap.append(self.reload)
 
@@ -81,7 +83,7 @@ class Compactor:
         store = self._store
         if store.compacted_revision:
             return True
-        # Rows that a large revoke has left behind may point to pruned events, so LeaseSweeper must delete them first.
+        # Wait for LeaseSweeper: the stale rows of a large revoke may point to events that pruning would delete.
         return self._done != store.pruned and not any(store.ended.values())
 
     async def run(self) -> None:
@@ -99,7 +101,7 @@ class Compactor:
             self.running = False
 
     async def _index(self) -> None:
-        """Rebuild the rows of `versions` that an earlier release has deleted, and the size marks of live.py."""
+        """Rebuild the rows of `versions` that an earlier release has deleted, and the size records of live.py."""
         store, engine, budget = self._store, self._store.engine, self._store.background_budget()
         end, written = schema.event_from(store.compacted_revision + 1), store.live.base_written
         while rows := store.scan_back(schema.event_from(0), end).rows(_EVENTS):
@@ -125,13 +127,15 @@ class Compactor:
         for begin, target in sorted({(done, due) for _, done, due in steps if done < due}):
             if store.feature_level >= schema.LEVEL_TRANSACTIONS:
                 await self._remove_records(engine, max(begin, checked), target, budget)
-                checked = max(checked, target)  # a record covers all keys, so overlapping intervals need one check
+                # A record (author and time) belongs to all keys, so each revision needs to be checked only once.
+                checked = max(checked, target)
             goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
             await self._reach(engine, goal, begin, target, budget)
 
     async def _reach(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
         """Prune the keys of `goal` from revision `begin` up to `target`, if they changed in these revisions."""
-        # Topics are swept: each has its own interval of revisions, so the events would be read once for each topic.
+        # For topics, scan `versions` and not the events. Each topic is pruned over its own interval of revisions, so
+        # the same events would be read again for each topic.
         only_topics = all(topic_prefix(key) for key in goal.keys if goal.at(key))
         if only_topics or engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX:
             await self._sweep(engine, goal, target, budget)
@@ -154,8 +158,8 @@ class Compactor:
             lasts = [schema.unpack_u64(row[1:]) for row, _ in rows]
             origins = EntryRecord.FromString(rows[0][1]).origins
             first = origins[0].revision if origins else lasts[0]
-            # Keep the record of each revision in the horizon, since it has the time at which those keys' history
-            # begins.
+            # Keep the record of each revision at which some keys' history begins, because it holds the time of that
+            # beginning.
             kept = {bisect_left(lasts, revision) for revision in horizon.revisions if revision >= first}
             async for revision, _ in retained(store, horizon, first, lasts[-1] + 1, budget):
                 kept.add(bisect_left(lasts, revision))
@@ -198,8 +202,8 @@ class Compactor:
     ) -> WriteBatch:
         """Add the removals for the keys of a scan of `versions` to the batch. Returns the batch to use next."""
         at_target = schema.pack_u64(schema.REVISION_MAX - target)
-        # A key's newest deletion is removed last. If it went first, an older version would become the key's newest, or
-        # a crash would leave that version with no event that leads to it (`_creates`).
+        # Remove a key's newest tombstone after its older versions. Otherwise an older version would become the key's
+        # newest, and after a crash no event would lead pruning back to that version (see `_creates`).
         prefix = deletion = b""
         while rows := versions.rows(_VERSIONS):
             for row, mark in rows:
@@ -228,7 +232,8 @@ class Compactor:
         if revision < target:
             batch.delete(version)
             batch.delete(schema.event_row(revision, sub))
-            # Keep the TTL record if a kept put shares it: one txn may delete and put a key.
+            # A txn may delete and put the same key, and both changes then share one TTL record. Keep that record if the
+            # put is kept.
             if self._store.has_ttl_records() and version[:-4] != self._kept:
                 batch.delete(schema.ttl_record_row(revision, schema.version_user_key(prefix)))
             self.removed += 1
@@ -254,5 +259,5 @@ class Compactor:
 
 
 def _creates(event: bytes) -> bool:
-    """Whether the event created the key. If so, the previous version is a deletion, whose own event gets it pruned."""
+    """Whether the event created its key. Pruning skips such events: the preceding deletion has its own event."""
     return not is_delete(event) and KeyValue.FromString(event_kv(event)).version == 1

@@ -127,7 +127,7 @@ def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | 
 
 
 def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:
-    """Return the error for pruned history. `first` is where these keys' history begins, if later than the rest."""
+    """Return the error for pruned history. `first` is where the requested keys' history begins, if that is later."""
     first = max(first, reader.first_revision)
     whose = "the history" if first == reader.first_revision else "the history of some of these keys"
     made = _moment(time_of(reader, first) + 999_999_999)  # round up, so that a query for the time shown succeeds

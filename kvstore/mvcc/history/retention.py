@@ -55,7 +55,7 @@ def first_with(store: MvccStore, written: int, last: int) -> int:
 
 
 def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
-    """Return the lowest horizon that subscriptions may hold pruning back to: `extra_bytes` of history before `due`."""
+    """Return how far slow subscriptions may hold back pruning: to `extra_bytes` of history before `due`."""
     if not extra_bytes:
         return due
     floor = cache(lambda revision: first_with(store, written_at(store, revision) - extra_bytes, revision))
@@ -63,13 +63,13 @@ def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
 
 
 def held_bytes(store: MvccStore, due: Horizon) -> int:
-    """Return the bytes of history that are kept although `due` would prune them, for the range that keeps most."""
+    """Return how many bytes of history are overdue for pruning, in the key range that lags most behind `due`."""
     steps = due.beside(store.horizon)
     return max([0, *[written_at(store, wanted) - written_at(store, first) for _, wanted, first in steps]])
 
 
 def due_horizon(store: MvccStore, budget: HistoryBudget, now: int) -> Horizon:
-    """The store's horizon, raised where keys have changes that are older than their prefix allows."""
+    """Return the revision at which each key's history should begin, given the maximum age for its prefix."""
     ages = {b"": budget.age_seconds if budget.HasField("age_seconds") else _FOR_EVER}
     by_key = Horizon.of_prefixes(ages | {one.prefix: one.age_seconds for one in budget.prefixes})
     aged = cache(lambda age, first: _aged(store, age, first, now))  # most steps have the same arguments
@@ -77,7 +77,7 @@ def due_horizon(store: MvccStore, budget: HistoryBudget, now: int) -> Horizon:
 
 
 def _aged(store: MvccStore, seconds: int, first: int, now: int) -> int:
-    """Return where a history that now begins at `first` must begin so that it is at most `seconds` old."""
+    """Return the revision to prune to, so that the history is at most `seconds` old. `first` is its current start."""
     age = seconds * SECOND_NS
     if store.compact_revision > max(first, 1) and time_of(store, max(first, 2)) < now - age - age // SLACK:
         newest = newest_at(store, now - age)

@@ -23,7 +23,7 @@ _ROWS: Final = 128  # rows that are read in one step
 async def retained(
     store: MvccStore, horizon: Horizon, first: int, end: int, budget: Budget
 ) -> AsyncGenerator[tuple[int, int], None]:
-    """Yield the revision and the size of each change in the revisions [first, end) that the horizon keeps."""
+    """Yield the revision and the size of each change in the revisions [first, end) that `horizon` does not prune."""
     low, high = schema.event_from(first), schema.event_from(end)
     while low < high and (rows := store.scan(low, high).rows(_ROWS)):
         for row, event in rows:
@@ -45,12 +45,13 @@ class HistorySize:
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         self._horizon = Horizon()
-        self._parts: list[_Part] = []  # sizes of the revisions from the horizon's lowest to its highest
+        self._parts: list[_Part] = []  # the measured sizes of the revisions in which only some keys are pruned
 
     @property
     def bytes(self) -> int:
         """The size of the history before the compact revision, when pruned to the horizon that was measured last."""
-        # Revisions after the horizon count from the next size mark on; the previous mark would include pruned changes.
+        # The size of the unpruned revisions comes from the running totals that live.py stores at intervals. Count from
+        # the first total after the pruned revisions, because an earlier one would include pruned changes.
         store = self._store
         before = written_at(store, self._horizon.highest() - 1)
         marked = written_at(store, first_with(store, before + 1, store.compact_revision))

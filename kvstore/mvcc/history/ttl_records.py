@@ -14,7 +14,8 @@ def record_of(reader: EngineReader, revision: int, event: bytes) -> TtlRecord | 
     if row is None:
         return None
     record = TtlRecord.FromString(row)
-    return record if record.expired == is_delete(event) else None  # a txn's put and delete of a key share the row
+    # A txn's put and delete of one key share this row, so check that the record is for this kind of event.
+    return record if record.expired == is_delete(event) else None
 
 
 def event_fields(record: TtlRecord | None) -> bytes:

@@ -22,7 +22,8 @@ from kvstore.mvcc.engine import Engine
 WALKED_MIN: Final = 5_000  # fewer keys than this are quick to count, so their counts are not cached
 COUNTS_MAX: Final = 8  # the most intervals whose counts are cached
 BLOCK_MAX: Final = 2048  # the most keys in a block, which is a run of adjacent keys with one cached count
-# A walk's counts are discarded if more keys than this change during the walk. Applying this many changes takes 5 ms.
+# The counts of a scan are discarded if more keys than this change while it runs. Catching up with this many changes
+# takes 5 ms.
 WAITING_MAX: Final = 10_000
 _CHUNK: Final = 256
 
@@ -30,13 +31,13 @@ _CHUNK: Final = 256
 @final
 class KeyCounts:
     def __init__(self, low: bytes, high: bytes, ended: "Callable[[KeyCounts, int], None]") -> None:
-        """`ended` is called when the walk finishes, with the number that was passed to `end`."""
+        """`ended` is called when the counting scan finishes, with this object and the number of rows scanned."""
         self._ended = ended
         self.low = low
         self.high = high
         self._lows: list[bytes] = [low]  # where each block begins
         self._counts: list[int] = [0]
-        self._waiting: list[tuple[bytes, int]] | None = []  # changes committed during the walk; None after it
+        self._waiting: list[tuple[bytes, int]] | None = []  # changes committed during the counting scan; None after it
         self._large: set[bytes] = set()  # the first rows of the blocks that must be split
         self.dropped = False
 
@@ -48,11 +49,11 @@ class KeyCounts:
         self._counts[-1] += len(rows)
 
     def end(self, passed: int) -> None:
-        """Finish the walk. `passed` is the number of rows that it covered, or 0 if it was abandoned."""
+        """Finish the counting scan. `passed` is the number of rows scanned, or 0 if the scan was abandoned."""
         self._ended(self, passed)
 
     def use(self) -> None:
-        """Apply the changes that were committed during the walk, so that the counts match the current state."""
+        """Apply the changes that were committed during the counting scan, so that the counts are current."""
         waiting, self._waiting = self._waiting or [], None
         for row, change in waiting:
             self._add(row, change)
@@ -64,7 +65,7 @@ class KeyCounts:
         return low < self.high and self.low < high
 
     def outside(self, low: bytes, high: bytes) -> "list[KeyCounts]":
-        """Return the counts of the blocks before and after [low, high). The walk must have finished."""
+        """Return the cached counts that lie entirely outside [low, high). The counting scan must have finished."""
         if not self.overlaps(low, high):
             return [self]
         before, after = bisect_right(self._lows, low) - 1, bisect_left(self._lows, high)

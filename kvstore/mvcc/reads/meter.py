@@ -8,7 +8,8 @@ from kvstore.common.memory_budget import Reservation, ResponseBudget
 from kvstore.errors import REQUEST_CANCELED, KvError
 
 _KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
-# A streamed part is in memory as read, parsed, in the response and encoded, along with the next part
+# Each part of a streamed response is in memory four times (raw, parsed, in the response message, and encoded), while
+# the next part is being read.
 _STREAMED_COPIES: Final = 5
 
 T = TypeVar("T")
@@ -16,7 +17,7 @@ T = TypeVar("T")
 
 @final
 class Allowance:
-    """How many keys and bytes a series of requests may still examine. Each request first uses its own share."""
+    """How many keys and bytes requests may still examine. Each uses up its own share before the common pool."""
 
     __slots__ = ("_common", "_error", "_share", "keys", "size")
 

@@ -35,7 +35,7 @@ _CHUNK_BYTES: Final = 256 << 10  # the bytes of values that are read in one step
 _PART_BYTES: Final = 64 << 10
 _SORT_RUN: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
 _PRUNE_BYTES: Final = 4 << 20  # each time a range has read this much, it discards the keys beyond its limit
-_SEEK_ROWS: Final = 32  # each step over old versions is charged this many extra rows
+_SEEK_ROWS: Final = 32  # a read at an old revision is charged this many extra rows for each step of its scan
 SMALL_ROWS: Final = 128
 
 
@@ -149,7 +149,9 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     if known is None:
         known = count + await count_rest(source, meter, budget)
     else:
-        meter.examine(max(0, known - count), 0)  # charge for the unread keys too, as apply does, which must scan them
+        # Charge for the keys that were not read too, so that the cost is the same as during apply, which has no cached
+        # count and must scan them.
+        meter.examine(max(0, known - count), 0)
     if sorts:
         kvs = await _sorted(kvs, request.sort_target, descending, limit + 1 if limit else None, budget)
     elif len(kvs) == fetch_max > 0 and not isinstance(source, Unexpired):
@@ -175,7 +177,7 @@ def _note_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: i
 async def count_keys(store: MvccStore) -> int:
     """Count all keys. The store counts in time slices, so that other requests can run, and caches the result."""
     with store.view() as view:
-        # Naming a revision skips the check of each key's TTL.
+        # With an explicit revision, the range does not check each key's TTL.
         request = RangeRequest(key=b"\0", range_end=b"\0", count_only=True, revision=view.current_revision)
         return (await range_(view, request)).count
 
@@ -286,7 +288,7 @@ async def _sorted(kvs: list[bytes], target: int, descending: bool, limit: int | 
         run.sort(key=by_key, reverse=descending)
         runs.append(run)
         await budget.pause_if_spent()
-    # Runs shrink as they are merged, because freeing a million tuples at once would take long.
+    # Free each run's tuples during the merge, because freeing a million at once would block the event loop.
     ordered = merge(*[_drain(run) for run in runs], key=by_key, reverse=descending)
     found: list[bytes] = []
     while limit is None or len(found) < limit:

@@ -32,7 +32,7 @@ class Versions:
         self._scan = reader.scan(*schema.version_rows(low, high))
         self._oldest = oldest
         self._newest = newest
-        self._settled = b"\xff"  # the prefix of the last key whose version at or before `oldest` was found
+        self._settled = b"\xff"  # the row prefix of the last finished key, whose older versions are skipped
         self._count = _ROWS_MAX
 
     @property

@@ -127,7 +127,7 @@ class StoredEvents:
         )
         budget = self._store.budget()
         encoded: list[wire.Encoded] = []
-        # With prev_kv, one event per step: values may be large
+        # With prev_kv, encode one event at a time, because each previous value may be large.
         step, prev_bytes = 1 if watcher.variant & PREV_KV else CHUNK, 0
         for item in found:
             events: list[bytes] = []

@@ -62,7 +62,7 @@ def _footprint(key: bytes, range_end: bytes) -> int:
 
 @final
 class Watcher:
-    """One watch of one stream. It is synced and in the index, or it has to catch up."""
+    """One watch of one stream. A watcher is either up to date (synced) and in the index, or catching up."""
 
     __slots__ = (
         "compaction_progress",
@@ -123,7 +123,7 @@ class WatchHub:
         self.watcher_bytes = 0  # the approximate memory of all watchers
         self.sent_events = 0  # the total over all watchers
         self._deliveries = 0
-        self._unflushed_bytes = 0  # large responses that no sink has yet, so the memory budget does not count them
+        self._unflushed_bytes = 0  # large responses not yet passed to a stream, nor counted in the memory budget
         self.starved: dict[WatchStream, int] = {}  # streams that wait for memory, and how many bytes they need
         self._next_progress = 0.0  # the earliest `next_progress` of all streams
         self._reported_compaction = store.compact_revision
@@ -150,7 +150,8 @@ class WatchHub:
 
         batch: empty if nobody was watching when it was applied.
         """
-        if not batch or not self.streams:  # watchers created since the batch was applied read from the store
+        # No events were collected, so a watcher created since the batch was applied must read them from the store.
+        if not batch or not self.streams:
             self.reload()
             return
         if not self._unsynced and not self._concerns_anybody(batch):
@@ -315,7 +316,9 @@ class WatchHub:
                 found, high = self._recent.read(watcher, self.revision)
             else:
                 found, high = await self._stored.read(watcher, self.revision, meter)
-            if not meter.size:  # cached events are not metered yet, and the response will copy them
+            # Events from a cache have not been charged to the memory budget. Charge them, since the response copies
+            # them.
+            if not meter.size:
                 for _, events in found:
                     meter.keep(events)
         except KvError as error:
@@ -337,7 +340,8 @@ class WatchHub:
             self.sent_events += count
             watcher.stream.queue(watcher, responses)
             watcher.stream.flush()
-        # No events were found. Report progress, since these revisions may be pruned before the client resumes.
+        # The compacted revisions had no events for this watcher. Report progress, so that the client does not resume
+        # from revisions that may be pruned by then.
         elif watcher.next_revision < compacted:
             watcher.stream.queue(watcher, [self.header(high)])
             watcher.stream.flush()
@@ -502,7 +506,7 @@ class WatchStream:
             self._sink.send(messages)
 
     def notify_compaction(self) -> None:
-        """After a compaction, report progress to watchers that opted in, so they can resume once history is pruned."""
+        """Report progress after a compaction, so that clients that opted in do not resume from pruned revisions."""
         header = self.hub.header(self.hub.revision)
         for watcher in self.watchers.values():
             if watcher.compaction_progress and watcher.synced and not watcher.is_ahead and not self.is_over_budget:

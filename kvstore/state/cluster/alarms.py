@@ -23,7 +23,7 @@ from kvstore.state.txn import AppliedResult
 
 Raised = frozenset[int]  # the types of all active alarms
 
-# etcd lacks this check, and such a request crashes all its members.
+# etcd does not validate an alarm's type and action, and an unknown one crashes all its members.
 UNKNOWN_ALARM: Final = KvError(Code.INVALID_ARGUMENT, "etcdserver: unknown alarm type or action")
 
 _ROWS: Final = schema.CLUSTER + b"alarm/"
@@ -102,7 +102,8 @@ def refusal(alarms: Raised, request: Request, txn: AnyTxn | None) -> KvError | N
     op = request.WhichOneof("op")
     if AlarmType.CORRUPT in alarms and op in _WRITES:
         return errors.CORRUPT
-    if op == "lease_grant" and request.request_id == WORKER_LEASE:  # a worker's lease, from LEVEL_DELIVERY on
+    # A worker gets its lease even if the store is full (from LEVEL_DELIVERY on).
+    if op == "lease_grant" and request.request_id == WORKER_LEASE:
         return None
     needs_space = op == "lease_grant" or (task_cost(request.task) if op == "task" else txn_cost(txn)) > 0
     return errors.NO_SPACE if needs_space and AlarmType.NOSPACE in alarms else None

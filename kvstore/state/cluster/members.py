@@ -35,7 +35,8 @@ from kvstore.state.command import UnknownRequest
 from kvstore.state.txn import AppliedResult
 
 _ID_ROW: Final = schema.CLUSTER + b"id"
-_FIRST_ROW: Final = schema.CLUSTER + b"first"  # an encoded MemberListResponse; it exists after the first change
+# The founding members as a MemberListResponse; written at the first change
+_FIRST_ROW: Final = schema.CLUSTER + b"first"
 _MEMBERS: Final = schema.CLUSTER + b"member/"  # + id, 8 bytes: instance, 8 bytes, then an encoded Member
 _MEMBERS_END: Final = schema.CLUSTER + b"member0"
 _REMOVED: Final = schema.CLUSTER + b"removed/"  # + id, 8 bytes: empty
@@ -44,7 +45,8 @@ _VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 by
 _INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
 _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
 _TIMELINE: Final = schema.CLUSTER + b"timeline"  # the timeline's name; missing until a member ships the log
-# The origin of a restored or forced cluster (backup/complete/lineage.py); apply ignores it
+# Where a cluster came from, if it was restored or forced to a new membership (backup/complete/lineage.py). Apply
+# ignores this row.
 _LINEAGE: Final = schema.CLUSTER + b"lineage"
 
 OTHER_INSTANCE: Final = KvError(
@@ -84,7 +86,7 @@ class Member:
 
 
 def member_id(peer_urls: list[str], token: str) -> int:
-    """The id of one of the first members. For a member that is added later, `token` is the time."""
+    """Compute a member's id. `token` is the cluster token, or the current time for a member that is added later."""
     digest = sha1(("".join(sorted(peer_urls)) + token).encode(), usedforsecurity=False).digest()
     return int.from_bytes(digest[:8], "big")
 
@@ -160,7 +162,7 @@ class ClusterTable:
         return (self._store.get(_TIMELINE) or b"").decode()
 
     def lineage(self) -> str:
-        """Return the encoded lineage of a restored or forced cluster, or ""."""
+        """Return the encoded origin of a cluster that was restored or forced to a new membership, or ""."""
         return (self._store.get(_LINEAGE) or b"").decode(errors="replace")
 
     def first(self) -> list[Member]:

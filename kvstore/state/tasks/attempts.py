@@ -81,7 +81,7 @@ def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
 
 
 def _stop_run_timeouts(tasks: Lifecycle, tokens: Sequence[int]) -> None:
-    """Cancel the run timeouts of attempts that are waiting for the cluster. The worker still enforces its own."""
+    """Cancel the run timeouts of attempts that are stalled waiting for the cluster. Workers keep their own timers."""
     for token in tokens:
         delivery = tasks.ledger.held.get(token)
         if delivery is not None:
@@ -177,7 +177,7 @@ def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
 
 
 def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | None, now: int) -> "TaskState.ValueType":
-    """Return a task that was taken from its worker to its queue, without counting the attempt."""
+    """Requeue a task that its worker has released. The attempt does not count against the retries."""
     delivery.attempt -= 1
     delivery.at = 0
     if delay_ms is not None:

@@ -27,7 +27,8 @@ def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
 def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
     """Remove the next messages, running ones first, so that their consumers can no longer complete them."""
     ledger = tasks.ledger
-    tasks.match(now)  # first enqueue the successors of messages that earlier timers of this entry have finished
+    # Earlier timers in this entry may have finished messages. Enqueue the next message of each of their keys first.
+    tasks.match(now)
     queue = ledger.queues.get(name)
     if queue is None or not queue.row.clearing:
         return
@@ -53,7 +54,8 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
     row.clearing = ""
     source = ledger.sources.get(name)
     if source is not None and not source.is_ordered:
-        source.id = ledger.next_number()  # a new id restarts the dispatcher, which was refused during clearing
+        # The dispatcher's requests were refused during clearing. A new subscription id makes it restart.
+        source.id = ledger.next_number()
         ledger.changed_sources.add(name)
 
 
@@ -77,7 +79,7 @@ def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int
 
 
 def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
-    """Delete a message that has left the ledger, and enqueue the next one of its key, so that it is removed too."""
+    """Delete a dequeued message. Enqueue the next message with its ordering key, so that clearing finds that one."""
     ledger = tasks.ledger
     ledger.totals.bytes -= tasks.rows.delete_large(TASKS + delivery.item.encode()) + TASK_BYTES + delivery.error_bytes
     tasks.ended.append(delivery.item)

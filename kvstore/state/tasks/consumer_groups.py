@@ -21,7 +21,8 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.tasks.ledger.assignment import Ledger
 
-OPTIONS: Final = ("retries", "backoff_ms", "backoff_max_ms", "run_timeout_ms")  # kept unless a request sets them
+# The options of a subscription that an update leaves unchanged unless the request sets them.
+OPTIONS: Final = ("retries", "backoff_ms", "backoff_max_ms", "run_timeout_ms")
 _OFFSET: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
 KEEP_MESSAGE_MS: Final = 60_000  # how long a completed message is kept, so that repeating the completion is idempotent
 
@@ -97,7 +98,7 @@ def next_revision(offset: Place) -> int:
 
 
 def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:
-    """Advance the offset. Returns the `message_template` for the new tasks. Raises KvError."""
+    """Advance a consumer group's offset, and return the template for its new tasks. Raises KvError."""
     source = ledger.sources.get(found.queue)
     if source is None or source.id != found.id or source.place != found.after:
         raise OFFSET_ADVANCED.fresh()
@@ -120,7 +121,7 @@ def message_template(source: Subscription) -> Task:
 
 
 def message_key(store: EngineReader, task: Task) -> bytes:
-    """Return the key that a message is about. The task itself has only the beginning of a long key."""
+    """Return a message's full key, read from its event. The task's payload holds only the start of a long key."""
     offset = message_offset(task.id)
     event = None if offset is None else store.get(schema.event_row(*offset))
     return task.payload if event is None else event_key(event)

@@ -37,7 +37,7 @@ class Groups:
         self._rows = rows
 
     def check(self, tasks: Sequence[Task]) -> None:
-        """Raise KvError if `then` of a new task does not name a task that is waiting for its group."""
+        """Raise KvError unless each task's `then` names the last task of a group that is new or still incomplete."""
         new = {task.id for task in tasks if task.waits_for}
         for then in {task.then for task in tasks if task.then}:
             if then not in new and self.left(then) is None:
@@ -53,7 +53,7 @@ class Groups:
         self._rows.put(GROUPS + id_.encode(), _COUNT.pack(left) + self.serial(id_).encode() if left > 0 else None)
 
     def left(self, id_: str) -> int | None:
-        """Return how many tasks this last task still waits for, or None if it is not waiting."""
+        """Return how many tasks of its group the task `id_` still waits for, or None if it is not waiting."""
         found = self._rows.get(GROUPS + id_.encode())
         return None if found is None else int(_COUNT.unpack_from(found)[0])
 
@@ -66,7 +66,7 @@ class Groups:
         return left == 1
 
     def one_retried(self, id_: str) -> None:
-        """Make the last task wait again for a retried task, which had been counted as finished when it failed."""
+        """Make a group's last task wait for one more task, because a task that counted as finished is being retried."""
         self._set_left(id_, (self.left(id_) or 0) + 1)
 
     def bind(self, id_: str, identity: str) -> None:

@@ -13,7 +13,7 @@ from kvstore.state.tasks.rows import TaskRows
 
 
 def id_in_queue(rows: TaskRows, queue: str, id_: str) -> str:
-    """Return the id under which this queue has the task, or will create it."""
+    """Return the id that the task has or will get in this queue: `id_`, or a qualified id if `id_` is taken."""
     other = qualified(queue, id_)
     if queue_of(rows, other) == queue:  # the task keeps its qualified id even if the plain id is free again
         return other

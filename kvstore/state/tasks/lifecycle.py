@@ -57,7 +57,8 @@ class Lifecycle:
         self.has_delivery = False  # whether the rules of LEVEL_DELIVERY apply
         self.has_transactions = False  # whether the rules of LEVEL_TRANSACTIONS apply
         self.counts_errors = False  # whether error texts count towards the quota (from LEVEL_WRITES on)
-        self.gone: list[Delivery] = []  # finished tasks with an ordering key; `match` releases their successors
+        # Finished tasks that have an ordering key. `match` enqueues the next task of each such key.
+        self.gone: list[Delivery] = []
         # The events of the current write group (TaskEvents).
         self.cancelled: list[tuple[int, int]] = []
         self.ended: list[str] = []
@@ -234,7 +235,7 @@ class Lifecycle:
             self._create_once(handler, end.time)
 
     def counts_failure(self, id_: str, then: str) -> bool:
-        """Whether the waiting last task `then` counts the task `id_` as finished even if it has not succeeded."""
+        """Whether `then`, the last task of the group of `id_`, is waiting and accepts that `id_` has failed."""
         is_waiting = self.has_transactions and self.groups.left(then) is not None
         return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
 
@@ -251,8 +252,9 @@ class Lifecycle:
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
         """Update a group after one of the tasks that its last task waits for has finished."""
         if state != DONE and not self.counts_failure(id_, then):
-            # Fail the last task through a timer, not directly: it may belong to another group, and so on, without a
-            # bound on the recursion. The branch below is safe: a last task that allows failures is in no group.
+            # Fail the group's last task through a timer. That task may itself be in another group, so failing it
+            # directly could recurse without limit. The branch below cannot recurse like that, because a last task that
+            # allows failures is in no other group.
             self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
         elif self.groups.one_done(then):
             task, end = read_options(self.rows, then), read_end(self.rows, then)
@@ -275,7 +277,10 @@ class Lifecycle:
             self.end(new_delivery(last), FAILED, now, error=error)
 
     def _cancel_if_no_room(self, last: Task, now: int) -> bool:
-        """Cancel a group's last task or a failure handler if it would create one queue too many. Returns True if so."""
+        """Cancel a group's last task or a failure handler if its queue would exceed the limit on queues.
+
+        Returns True if the task was cancelled.
+        """
         if not self.is_guarded or has_room_later(self.ledger, last.queue):
             return False
         self.end(new_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")

@@ -17,8 +17,11 @@ from kvstore.state.tasks.reads import read_options
 
 WORKER_GONE: Final = "the worker is gone"
 COUNT_MAX: Final = 2**32 - 1
-MESSAGE_LOSSES: Final = 1  # losses that make a message a suspect; a consumer runs one message at a time anyway
-# The same for a task. A worker runs suspects one at a time, so with 1, a single crash would serialise its long tasks.
+# After this many lost consumers, a message is suspected of killing them. Suspects run one at a time, but so do all of a
+# consumer's messages.
+MESSAGE_LOSSES: Final = 1
+# After this many lost workers, a task is suspected of killing them. Suspects run one at a time, so with 1, a single
+# crash would make all of that worker's long tasks run in sequence.
 TASK_LOSSES: Final = 2
 
 
@@ -28,7 +31,10 @@ def is_suspect(delivery: Delivery) -> bool:
 
 
 def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now: int) -> None:
-    """Enqueue a lost worker's task again, or fail the attempt. It always fails if the worker reports no starts."""
+    """Requeue the task of a lost worker, or fail its attempt.
+
+    The attempt always fails if the worker does not report when it starts a task.
+    """
     if not reports_starts or delivery.task.is_cancelled:
         tasks.attempt_failed(delivery, WORKER_GONE, now)
         return

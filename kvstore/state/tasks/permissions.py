@@ -97,7 +97,8 @@ def refuse_guarded(
     for task in with_handlers([*_made(command), command.set_schedule.schedule.task]):
         if task.HasField("on_failure") and (queue := task.on_failure.queue) != task.queue:
             refused = refused or table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
-            refused = refused or refuse_queue(table, who, task.queue)  # the handler gets to read the task's error
+            # The failure handler receives the task's error, so the user must be allowed to read the task's queue.
+            refused = refused or refuse_queue(table, who, task.queue)
     if command.HasField("work"):
         refused = refused or refuse_worker(table, who, command.work.worker, ledger)
     if command.fail.is_leaving and command.fail.token in ledger.held:  # leaving affects all the worker's queues
@@ -117,7 +118,7 @@ def refuse_work_guarded(table: AuthTable, queues: Iterable[str], who: Identity, 
 
 
 def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -> KvError | None:
-    """Return why the user may not use this lease, if it belongs to a worker, or None."""
+    """If the lease belongs to a worker that the user may not control, return the error. Otherwise return None."""
     worker = ledger.workers.get(lease)
     if worker is None or worker.row.user == who.user or table.is_root(who.user):
         return None

@@ -8,7 +8,7 @@ from kvstore.mvcc.store import EngineReader
 
 # Larger values are split, because RocksDB would move them to blob files, which this store never garbage-collects.
 PIECE_BYTES: Final = schema.LARGE_BYTES - 96
-RECENT_BYTES: Final = 1 << 20  # the size at which the cache `_recent` becomes `_older`
+RECENT_BYTES: Final = 1 << 20  # at this size, the write cache `_recent` replaces `_older` and starts afresh
 _PIECE: Final = b"p"
 _INDEX: Final = Struct(">H")
 

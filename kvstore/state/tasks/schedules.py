@@ -100,7 +100,10 @@ class Schedules:
         return schedule, task
 
     def made(self, schedule: TaskSchedule, id_: str, task: Task, totals: LedgerTotals, number: int) -> None:
-        """Record a run, which was skipped unless `id_` is the id of `task`. `number` identifies the next timer."""
+        """Record a run of the schedule, and set its next timer under `number`.
+
+        If `id_` is not the id of `task`, the task was not created, and the run counts as skipped.
+        """
         if id_ == task.id:
             schedule.last_id = id_
         else:

@@ -24,7 +24,8 @@ from kvstore.state.tasks.limits import has_room_later
 from kvstore.state.tasks.reads import read_end, read_options
 from kvstore.state.tasks.timer_rows import SECOND, STAGED, STEP_BYTES, timer_row
 
-IDLE_SECONDS: Final = 60  # how long a group waits for its next part, and how long a repeated last part is recognised
+# How long a partly submitted group waits for its next part. A repeat of the last part is recognised for the same time.
+IDLE_SECONDS: Final = 60
 
 PART_LOST: Final = KvError(
     Code.FAILED_PRECONDITION,
@@ -72,7 +73,7 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, 
 
 
 def _check_ids(tasks: Lifecycle, key: str, wanted: TaskSubmitRequest, isolates: bool) -> None:
-    """Raise KvError if a task of the part exists, unless the whole group has been submitted before."""
+    """Raise KvError if a task id in this part is taken, unless the request repeats an earlier group's submission."""
 
     def exists(task: Task) -> bool:
         return tasks.is_known(id_in_queue(tasks.rows, task.queue, task.id) if isolates else task.id)

@@ -44,7 +44,8 @@ NOT_DISMISSIBLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be dismissed"
 )
 REPLACED_MAX: Final = 16  # the most cancelled tasks with large payloads that one request may replace
-RECEIPT_MS: Final = 600_000  # how long a submission's receipt is kept; longer than clients retry a request
+# How long the record that a submission's txn has run is kept. Clients stop retrying a request sooner.
+RECEIPT_MS: Final = 600_000
 
 _RECEIPTS: Final = b"r"
 
@@ -57,7 +58,9 @@ async def submit(
         staged = submit_part(tasks, group, wanted, user)
         if staged is not None:
             return staged
-        if not tasks.is_known(wanted.tasks[0].then):  # known if a lower feature level began the group unstaged
+        # No earlier part is staged. That is valid only if the group was begun at a lower feature level, which creates
+        # tasks at once, so that the group's last task exists.
+        if not tasks.is_known(wanted.tasks[0].then):
             raise PART_LOST.fresh()
     if tasks.isolates(group):
         isolate(tasks.rows, wanted.tasks)
@@ -88,7 +91,7 @@ async def submit(
 
 
 def _moves_offset(group: WriteGroup, wanted: TaskSubmitRequest) -> bool:
-    """Whether the submission advances an ordered subscriber's offset (`done`). A full queue must not refuse that."""
+    """Whether the submission's txn advances an ordered subscriber's offset. A full queue must not prevent that."""
     txn = txn_of(wanted)
     return txn is not None and bool(advanced_queue(group, [*txn.success[:1]]))
 
@@ -112,7 +115,7 @@ def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
 
 
 def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[Task]:
-    """Drop the tasks of groups whose last task already exists. They would be counted in place of the original tasks."""
+    """Drop the tasks of groups that already exist, or the group would count them in place of its original tasks."""
     known = {task.id for task in wanted if task.waits_for and tasks.is_known(task.id)}
     return [task for task in wanted if task.then not in known] if known and tasks.has_delivery else wanted
 
@@ -152,10 +155,10 @@ def _repeated_ids(tasks: Lifecycle, wanted: Sequence[Task]) -> list[str]:
 
 
 def _receipt(tasks: Lifecycle, wanted: TaskSubmitRequest) -> str:
-    """Return the name of the receipt that records that the request's txn has run, or "" if none is needed.
+    """Return the name under which to record that the request's txn has run, or "" if no record is needed.
 
-    If one of the request's tasks is deleted soon, a retry looks like a new request with some known ids. Only the
-    receipt then keeps the txn from running twice.
+    If one of the request's tasks has a short retention and is deleted, a retry looks like a new request with some known
+    ids. Only this record then keeps the txn from running twice.
     """
     has_txn = txn_of(wanted) is not None and not (tasks.has_transactions and wanted.skip_duplicates)
     if len(wanted.tasks) > 1 and has_txn and any(0 < one.keep_ms < RECEIPT_MS for one in wanted.tasks):

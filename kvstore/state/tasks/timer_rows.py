@@ -10,7 +10,7 @@ TIMERS: Final = b"t"  # the prefix of these rows
 
 # Kinds of timers. schedules.py has one more.
 DELIVERY: Final = b"d"  # a delayed task becomes ready
-CLEAR: Final = b"c"  # more messages from before a seek are removed
+CLEAR: Final = b"c"  # the next batch of a subscription's old messages is removed, after a seek or deletion
 DELETE: Final = b"f"  # a finished task is deleted
 LATE: Final = b"l"  # the start timeout of a task expires
 DEADLINE: Final = b"x"  # the deadline of a task passes
@@ -18,13 +18,13 @@ STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
 GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the last task fails
 
-STEP_BYTES: Final = 2048  # the bytes charged to timers.DUE_BYTES_MAX for handling one task
+STEP_BYTES: Final = 2048  # each task handled counts as this many bytes towards timers.DUE_BYTES_MAX
 
 SECOND: Final = 1_000_000_000
 MILLISECOND: Final = 1_000_000
 
 _TIMER: Final = Struct(">cQQ")
-_TIME_MAX: Final = 2**64 - 1  # a later time, which an old log may hold, would overflow the row key
+_TIME_MAX: Final = 2**64 - 1  # later times, which old log entries may contain, are capped to fit the row key
 
 
 def timer_row(time: int, number: int) -> bytes:

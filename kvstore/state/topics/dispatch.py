@@ -10,7 +10,7 @@ from kvstore.state.tasks.reads import TASKS
 def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
     """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
     source = tasks.ledger.sources.get(found.queue)
-    # Below LEVEL_DELIVERY, ignore these fields of the subscription: older members store them but do not obey them.
+    # Below LEVEL_DELIVERY, skip these checks, because older members store the fields but do not check them.
     if source is not None and tasks.has_delivery:
         is_closed = source.is_ordered or tasks.ledger.queues[found.queue].row.clearing
         if is_closed or source.deferrals != found.deferrals:

@@ -17,7 +17,8 @@ from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.submission import cancel
 
-# The id of a gap's task ends in an offset that no change has, so older clients treat it as a pruned message.
+# A task that reports pruned messages (a gap) has this sub-revision in its id. No real change has it, so older clients
+# treat the task as a pruned message.
 _GAP_SUB: Final = 999_999_999
 _GAP_PRIORITY: Final = 255
 
@@ -34,18 +35,18 @@ def row_after(offset: Place) -> bytes:
 
 
 def is_checked(source: Subscription, offset: Place) -> bool:
-    """Whether the last check before pruning is still valid for this offset. A seek backwards invalidates it."""
+    """Whether the leader's last scan for unread messages applies to this offset. A seek backwards invalidates it."""
     return source.HasField("checked") and row_after(source.checked.after) <= row_after(offset)
 
 
 def resume_revision(source: Subscription, offset: Place) -> int:
-    """Return the first revision that can have an unread change, or 0 if reading starts where the history does."""
+    """Return the first revision that can have an unread change, or 0 to read from the start of the history."""
     checked = source.checked.before_revision if is_checked(source, offset) else 0
     return max(next_revision(offset) if offset.revision else 0, checked)
 
 
 def has_open_gap(source: Subscription, offset: Place) -> bool:
-    """Whether an ordered subscriber at this offset has yet to be told of the subscription's gap."""
+    """Whether an ordered subscriber at this offset has yet to be told that unread messages were pruned."""
     return source.HasField("gap") and is_checked(source, offset) and next_revision(offset) <= source.gap.last_revision
 
 
@@ -92,7 +93,7 @@ def _move_past(offset: Place, revision: int) -> None:
 
 
 def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:
-    """Cancel an unassigned gap task, so that a group without consumers finds a single, merged gap when they return."""
+    """Cancel an unassigned task that reports pruned messages, so that it can be merged with the next such report."""
     delivery = tasks.ledger.find(id_)
     if delivery is None or delivery.holder or delivery.queue != queue:
         return False
@@ -101,7 +102,10 @@ def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:
 
 
 def _report(tasks: Lifecycle, source: Subscription, queue: str, gap: Gap, now: int) -> str:
-    """Create the task that tells a group of its gap. The payload is a key, on which permissions are checked."""
+    """Create the task that tells a consumer group that unread messages were pruned.
+
+    Its payload is the subscribed key, because a consumer's permissions are checked on that key.
+    """
     id_ = f"{source.name}/{source.id}/gap{source.gaps}/{gap.last_revision}.{_GAP_SUB}"
     task = Task(
         id=id_in_queue(tasks.rows, queue, id_),

@@ -43,7 +43,7 @@ async def subscribers(reader: Reader, name: str) -> list[KeyValue]:
 
 
 async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
-    """Return the ordered subscriptions of which only the offset is known, because older clients created them."""
+    """Return the ordered subscriptions that older clients created, which have an offset key but no definition."""
     found: list[Subscription] = []
     for kv in await _read(reader, SUBSCRIPTION_KEYS, UNREGISTERED_MAX):
         offset, suffix = _offset_in(kv), kv.key.removeprefix(SUBSCRIPTION_KEYS)

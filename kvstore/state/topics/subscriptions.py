@@ -55,7 +55,9 @@ async def set_subscription(tasks: Lifecycle, group: WriteGroup, request: TaskSet
     is_ordered = (wanted.is_ordered or has_offset) if known is None else known.is_ordered
     if wanted.is_ordered and not is_ordered:
         if request.keep and has_offset:
-            return b""  # earlier releases let both kinds share a name; leave the ordered one unregistered
+            # Earlier releases let a consumer group and an ordered subscription share a name. Succeed without
+            # registering the ordered one.
+            return b""
         raise IS_GROUP.fresh()
     if is_ordered and request.keep and not wanted.is_ordered:
         raise IS_ORDERED.fresh()
@@ -95,7 +97,9 @@ async def _set_ordered(
     if known is not None and request.keep:
         _check_keys(source, known)
         source.MergeFrom(consumer_groups.options_of(known))  # a subscriber may only add options that are not set
-    if request.keep:  # the subscriber's start applies only if there is no offset key, as after its deletion
+    # A connecting subscriber's start position applies only if no offset is stored, for example because the offset key
+    # was deleted.
+    if request.keep:
         is_seek = has_start(request) and not has_offset and not await subscribers(group, source.name)
     else:
         is_seek = has_start(request) or (known is None and not has_offset)
@@ -110,7 +114,7 @@ async def _set_ordered(
 
 
 async def _seek_unregistered(group: WriteGroup, request: TaskSetSubscriptionRequest, has_offset: bool) -> None:
-    """Seek a subscription that only older clients have opened. Its keys are unknown, so options cannot be set."""
+    """Seek a subscription that older clients left unregistered. Its key range is unknown, so options are refused."""
     if request.keep or not has_offset or not has_start(request):
         raise NO_KEYS.fresh()
     if consumer_groups.options_of(request.subscription).ByteSize():
@@ -140,7 +144,7 @@ def _put_offset(group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
 
 
 async def _interrupt(group: WriteGroup, name: str, count: int | None) -> None:
-    """Delete the lock keys of the first `count` subscribers, or of all for None. This fences older clients too."""
+    """Fence off the first `count` subscribers (all if None) by deleting their lock keys, which older clients obey."""
     for kv in (await subscribers(group, name))[:count]:
         _delete_key(group, kv.key)
 
@@ -160,7 +164,8 @@ async def delete_subscription(tasks: Lifecycle, group: WriteGroup, name: str) ->
     if known is None or (known.is_ordered and tasks.has_delivery):
         _delete_key(group, offset_key(name))
         _delete_key(group, attempts_key(name))
-        await _interrupt(group, name, None)  # standbys too, or one would take over and start from the first change
+        # Fence off the standby subscribers too, or one of them would take over and start from the first change.
+        await _interrupt(group, name, None)
     if known is not None:
         ledger.set_source(queue, None)
         if tasks.has_delivery:

@@ -64,7 +64,7 @@ class Ledger:
         self.load()
 
     def limit(self, starts: int, held: int) -> None:
-        """Allow at most `starts` more assignments. While `held` or more tasks run, each queue may run only SHARE."""
+        """Allow at most `starts` more assignments. Once `held` tasks run in total, limit each queue to SHARE."""
         self._starts_left, self._held_max = starts, held
 
     def _has_share(self, queue: Queue) -> bool:
@@ -91,7 +91,7 @@ class Ledger:
         self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
         self._dirty_queues: set[str] = set()  # the queues whose rows `flush` must write
         self._dirty_workers: set[int] = set()
-        self._is_behind = True  # whether `limit` may have prevented an assignment; used only by `opened`
+        self._is_behind = True  # whether the limits set by `limit` may have held back a task
         self.sources: dict[str, Subscription] = {}  # by queue
         for row, value in all_rows(self._rows, b"q"):
             name = row[1:].decode()
@@ -115,7 +115,7 @@ class Ledger:
             self._list(worker)
 
     def _queue(self, name: str) -> Queue:
-        """Return or create a queue in memory only. Commands must use `touch`, or members would diverge."""
+        """Return a queue, creating it in memory only. Commands must use `touch`, which also stores the queue."""
         found = self.queues.get(name)
         if found is None:
             found = self.queues[name] = Queue(name, LedgerQueue())
@@ -289,7 +289,7 @@ class Ledger:
         return [token for token, delivery in self.held.items() if 0 < delivery.at <= now]
 
     def opened(self, now: int) -> list[str]:
-        """Return the queues that a rate limit or `limit` held back, and that can now assign an item."""
+        """Return the queues that a rate limit or a global limit held back, and that can now assign a task."""
         queues = self.queues if self._is_behind else self._limited
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
         ready = [queue for queue in waiting if self._next_worker(queue) is not None]
@@ -380,7 +380,7 @@ class Ledger:
         return found
 
     def _list(self, worker: Worker) -> None:
-        """Add a worker with spare capacity to `free` of its queues. `_next_worker` removes stale entries lazily."""
+        """List a worker with spare capacity as free in each of its queues. `_next_worker` drops stale entries."""
         if worker.has_room:
             for name in worker.queues:
                 queue = self.queues[name]

@@ -12,7 +12,8 @@ WINDOW: Final = 256  # how many of a queue's waiting items are read into memory 
 
 _RANK: Final = Struct(">BQ")
 _PRIORITY_MAX: Final = 255
-_RATE_MIN: Final = 1e-9  # a lower rate, which an old log may hold, would overflow `interval`
+# Lower rates, which old log entries may contain, are raised to this one so that `interval` does not overflow.
+_RATE_MIN: Final = 1e-9
 
 
 def _waiting_rows(queue: str) -> bytes:
@@ -37,9 +38,11 @@ class Queue:
         self.submitted = self.completed = self.failed = 0  # for this member's metrics; not replicated
         self.low = _waiting_rows(name)
         self.window: list[tuple[bytes, bytes]] = []  # caches the first waiting items as (row, item), in order
-        self.bound: bytes | None = self.low if row.waiting else None  # where `window` ends; None if it has all rows
-        # A heap of (the worker's last fencing token, worker). It has every worker with spare capacity, and possibly
-        # others. Tokens only grow, so an outdated entry reaches the top too early, and is corrected there.
+        # The row key from which waiting items are not cached in `window`, or None if all are cached.
+        self.bound: bytes | None = self.low if row.waiting else None
+        # A heap of (the worker's last fencing token, worker id), with the longest idle worker on top. It holds every
+        # worker with spare capacity, and possibly others. An outdated entry has too low a token, so it reaches the top
+        # early and is corrected then.
         self.free: list[tuple[int, int]] = []
         self.listed: set[int] = set()  # the workers in `free`
 
