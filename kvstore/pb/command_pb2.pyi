@@ -394,7 +394,7 @@ class MemberPublish(_message.Message):
     def client_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def invitation(self) -> Global___Invitation:
-        """The following fields carry operators' requests. Older members ignore them, and see only a repeated publication.
+        """The following fields carry operators' requests. Older members ignore them, and only store the name and URLs again.
         An invitation that this member has issued.
         """
 
@@ -486,8 +486,8 @@ class LeaseRevoke(_message.Message):
     IDS_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     term: _builtins.int
-    """The term in which the leader found the leases expired. In an entry of another term, the command has no effect. 0: a
-    client's request, for which the lease must exist.
+    """The Raft term in which the leader found the leases expired. The command is ignored if it is committed in an entry
+    of another term. 0: a client requested the revocation, which fails if the lease does not exist.
     """
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -823,7 +823,9 @@ Global___HistoryCommand: _TypeAlias = HistoryCommand  # noqa: Y015
 
 @_typing.final
 class HistoryState(_message.Message):
-    """The row `c history`. A cluster that was bootstrapped by a release without retention has none, and keeps all history."""
+    """The stored retention policy, and how far the history is pruned. A cluster that was bootstrapped by a release without
+    retention has no HistoryState, and keeps all history.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -851,7 +853,9 @@ class HistoryState(_message.Message):
 
     @_builtins.property
     def pruned(self) -> Global___HistoryHorizon:
-        """`horizon`, raised past the messages that topics have dropped. Unset: equal to `horizon`."""
+        """How far each range of keys is pruned: like `horizon`, but further where topics' limits have dropped messages.
+        Unset: equal to `horizon`.
+        """
 
     def __init__(
         self,
@@ -907,7 +911,7 @@ Global___HistoryHorizon: _TypeAlias = HistoryHorizon  # noqa: Y015
 
 @_typing.final
 class TopicStart(_message.Message):
-    """The limits of the topic with this prefix have dropped its messages before this revision."""
+    """The first retained revision of the topic with this prefix. The topic's limits have dropped all earlier messages."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

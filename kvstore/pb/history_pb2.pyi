@@ -745,8 +745,8 @@ class HistoryBudgetResponse(_message.Message):
     whole_revision: _builtins.int
     """The oldest revision that is retained for all keys. 0: the member predates retention by prefix."""
     unread_bytes: _builtins.int
-    """Limit on the history that is kept beyond the policy because subscriptions have not read it. Default: the storage
-    quota.
+    """The most bytes of history that are kept for subscriptions that have not read them, in addition to what the
+    retention policy keeps. Default: the storage quota.
     """
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
@@ -1035,7 +1035,7 @@ class ErasureProgress(_message.Message):
     name: _builtins.str
     """The member's name."""
     finished: _builtins.int
-    """No file of the member holds a value of the erasures up to this number."""
+    """The member has completed all erasures up to this number, in all its files."""
     activity: _builtins.str
     """What the member is doing for later erasures, as text."""
     problem: _builtins.str

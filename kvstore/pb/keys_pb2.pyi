@@ -488,7 +488,7 @@ class KeysExpiry(_message.Message):
     """Maximum number of TTLs to process."""
     @_builtins.property
     def cancelled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Keys whose TTL no longer applies, so that its rows can be removed early."""
+        """Keys that were overwritten or deleted, whose stored TTLs can be removed early."""
 
     def __init__(
         self,

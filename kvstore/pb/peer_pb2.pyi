@@ -796,7 +796,7 @@ Global___Standing: _TypeAlias = Standing  # noqa: Y015
 
 @_typing.final
 class ShippingStatus(_message.Message):
-    """What the shipped log can restore, as one member has found by listing its files."""
+    """How recent a state can be restored from the shipped log. A member finds this out by listing the log's files."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1388,7 +1388,7 @@ class ReadStateRequest(_message.Message):
     """The file's position in the header."""
     offset: _builtins.int
     name: _builtins.str
-    """Instead of `number`: the name of a file that the receiver shares with another member's checkpoint."""
+    """An alternative to `number`: the name of a file in another member's checkpoint that the receiver also has."""
     size: _builtins.int
     """The size of that file, in bytes."""
     done: _builtins.bool

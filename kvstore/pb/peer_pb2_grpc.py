@@ -838,7 +838,8 @@ class PeersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CorrectTime(self, request, context):
-        """Sets a cluster time that is more than 1 s ahead back to the time on which a majority of the voters agrees.
+        """Sets the cluster time back to the time on which a majority of the voters' clocks agrees, if it is more than 1 s
+        ahead of that time.
         Permission: the root role.
         Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
         """
@@ -858,7 +859,7 @@ class PeersServicer:
     def Features(self, request, context):
         """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
         changes nothing unless `needed_level` is above the cluster's level.
-        Permission: none, not even a token; any user if `needed_level` raises the level.
+        Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
         Errors: as for RaiseFeatureLevel, if the level has to be raised.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

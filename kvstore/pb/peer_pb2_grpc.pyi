@@ -303,7 +303,8 @@ class PeersStub:
     Permission: any user.
     """
     CorrectTime: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]
-    """Sets a cluster time that is more than 1 s ahead back to the time on which a majority of the voters agrees.
+    """Sets the cluster time back to the time on which a majority of the voters' clocks agrees, if it is more than 1 s
+    ahead of that time.
     Permission: the root role.
     Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
     """
@@ -315,7 +316,7 @@ class PeersStub:
     Features: _grpc.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]
     """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
     changes nothing unless `needed_level` is above the cluster's level.
-    Permission: none, not even a token; any user if `needed_level` raises the level.
+    Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
     Errors: as for RaiseFeatureLevel, if the level has to be raised.
     """
     Backup: _grpc.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]
@@ -360,7 +361,8 @@ class PeersAsyncStub(PeersStub):
     Permission: any user.
     """
     CorrectTime: _aio.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]  # type: ignore[assignment]
-    """Sets a cluster time that is more than 1 s ahead back to the time on which a majority of the voters agrees.
+    """Sets the cluster time back to the time on which a majority of the voters' clocks agrees, if it is more than 1 s
+    ahead of that time.
     Permission: the root role.
     Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
     """
@@ -372,7 +374,7 @@ class PeersAsyncStub(PeersStub):
     Features: _aio.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
     """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
     changes nothing unless `needed_level` is above the cluster's level.
-    Permission: none, not even a token; any user if `needed_level` raises the level.
+    Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
     Errors: as for RaiseFeatureLevel, if the level has to be raised.
     """
     Backup: _aio.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]  # type: ignore[assignment]
@@ -456,7 +458,8 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.CorrectTimeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.CorrectTimeResponse, _abc.Awaitable[_peer_pb2.CorrectTimeResponse]]:
-        """Sets a cluster time that is more than 1 s ahead back to the time on which a majority of the voters agrees.
+        """Sets the cluster time back to the time on which a majority of the voters' clocks agrees, if it is more than 1 s
+        ahead of that time.
         Permission: the root role.
         Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
         """
@@ -480,7 +483,7 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_peer_pb2.FeaturesResponse, _abc.Awaitable[_peer_pb2.FeaturesResponse]]:
         """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
         changes nothing unless `needed_level` is above the cluster's level.
-        Permission: none, not even a token; any user if `needed_level` raises the level.
+        Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
         Errors: as for RaiseFeatureLevel, if the level has to be raised.
         """
 

@@ -51,7 +51,7 @@ class PrefixQuota(_message.Message):
     used_keys: _builtins.int
     """Number of live keys."""
     uncounted: _builtins.bytes
-    """Set while the existing keys are still being counted: the usage omits the keys from this one on."""
+    """The first key that `used_bytes` and `used_keys` do not include yet. Set only while existing keys are being counted."""
     backlog_bytes: _builtins.int
     """Under "kvstore/topics/", the size of the unread messages and their ids. Under "kvstore/tasks/", the size of the
     unfinished and dead-lettered tasks. While it exceeds `max_bytes`, new messages and tasks are rejected.

@@ -159,8 +159,8 @@ class Task(_message.Message):
     limit. Needs feature level 4.
     """
     allow_failures: _builtins.bool
-    """Only with `waits_for` and without `then`: dead-lettered and cancelled tasks of the group count as finished. Needs
-    feature level 4.
+    """Lets a final task start even if tasks of its group were dead-lettered or cancelled. Requires `waits_for`, and
+    cannot be combined with `then`. Needs feature level 4.
     """
     @_builtins.property
     def on_failure(self) -> Global___Task:
@@ -348,8 +348,8 @@ class TaskSubmitResponse(_message.Message):
     group: _builtins.str
     """With `part`: the id of the final task, once all parts are stored."""
     pending: _builtins.int
-    """With `part`: the number of stored tasks that are not in their queues yet. Each further part without tasks enqueues
-    some of them; otherwise the cluster does so by itself.
+    """With `part`: the number of stored tasks that are not in their queues yet. The client may send empty parts, each of
+    which enqueues some of these tasks. If it does not, the cluster enqueues them by itself.
     """
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
@@ -429,13 +429,13 @@ class TaskWorkRequest(_message.Message):
     is_gone: _builtins.bool
     """Set by the member, with `is_closed`: the worker counts as lost, and its tasks are assigned to other workers."""
     reports_starts: _builtins.bool
-    """The worker promises to report in `starting` before it runs a suspect, or a task with a run timeout, a heartbeat
-    timeout or no retries. The timeouts of such an attempt then begin at the report. If the worker is lost, its other
-    attempts do not count against their tasks' retries.
+    """The worker promises to report an attempt in `starting` before running it, if the attempt has `is_suspect` set or
+    its task has a run timeout, a heartbeat timeout or no retries. Those timeouts then begin at the report. If the
+    worker is lost, its other attempts do not count against their tasks' retries.
     """
     prefetch: _builtins.int
-    """The part of `capacity` that is for attempts that the worker buffers before it runs them. It is not used while one
-    of the worker's queues has a rate or concurrency limit.
+    """How many of the `capacity` attempts the worker only buffers, to run later. Nothing is prefetched while one of the
+    worker's queues has a rate or concurrency limit.
     """
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -451,8 +451,8 @@ class TaskWorkRequest(_message.Message):
 
     @_builtins.property
     def stalled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """With `is_beat`: fencing tokens of attempts that are waiting for the cluster, which stops enforcing their run
-        timeouts.
+        """With `is_beat`: fencing tokens of attempts that are stalled waiting for the cluster. The cluster stops enforcing
+        their run timeouts.
         """
 
     def __init__(
@@ -573,9 +573,11 @@ class TaskAttempt(_message.Message):
     number: _builtins.int
     """The number of this attempt, from 1."""
     awaits_start: _builtins.bool
-    """The cluster honours the worker's `reports_starts`, and has not committed the start of this attempt."""
+    """Set if the cluster has accepted the worker's `reports_starts` and has not yet recorded that this attempt started."""
     is_suspect: _builtins.bool
-    """The task was on workers that were lost, and may be the cause. A worker runs only one suspect at a time."""
+    """Workers were lost while they held this task, so it may be what kills them. A worker runs only one such task at a
+    time.
+    """
     releases: _builtins.int
     """How often the task has been released with a delay."""
     @_builtins.property
@@ -1644,11 +1646,11 @@ class Subscription(_message.Message):
 
     @_builtins.property
     def checked(self) -> Global___CheckedSpan:
-        """The span that retention has examined for this subscription. Unset: it has not needed to examine any."""
+        """The revisions that were searched for unread changes before history was pruned. Unset: no search was needed."""
 
     @_builtins.property
     def gap(self) -> Global___Gap:
-        """The newest gap. Unset: there has been none since the last seek."""
+        """The revisions last pruned before they were read. Unset: none since the last seek."""
 
     def __init__(
         self,
@@ -1729,7 +1731,7 @@ Global___DeferredKey: _TypeAlias = DeferredKey  # noqa: Y015
 
 @_typing.final
 class CheckedSpan(_message.Message):
-    """A span of the history that has no change for a subscription, apart from the changes in the subscription's gap."""
+    """A range of revisions in which a subscription has no unread change, except those already reported in its `gap`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2529,7 +2531,7 @@ Global___Delivery: _TypeAlias = Delivery  # noqa: Y015
 
 @_typing.final
 class TaskDelivery(_message.Message):
-    """The part of a Delivery that the assignment of tasks does not interpret."""
+    """The fields of a Delivery that play no part in assigning the task to a worker."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2550,7 +2552,7 @@ class TaskDelivery(_message.Message):
     error: _builtins.str
     """The error of the last failed attempt."""
     is_cancelled: _builtins.bool
-    """Cancellation was requested while the task was running or behind another task."""
+    """Cancellation was requested while the task was running, or waiting for an earlier task with the same ordering key."""
     then: _builtins.str
     """Id of the final task of this task's group."""
     late: _builtins.int
@@ -2603,7 +2605,7 @@ class StagedGroup(_message.Message):
     id: _builtins.str
     """Id of the final task, once it is created."""
     queue: _builtins.str
-    """Queue of the final task, followed by the group's serial once that task is created."""
+    """Queue of the final task. Once that task is created, a number that identifies the group is appended."""
     is_discarded: _builtins.bool
     timer: _builtins.bytes
     """Row key of the group's timer."""

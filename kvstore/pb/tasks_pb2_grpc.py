@@ -217,8 +217,8 @@ class TasksServicer:
 
     def List(self, request, context):
         """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
-        Permission: read on the queue key if `queue` is set; otherwise none if `prefix` is set; otherwise read on the
-        prefix "kvstore/tasks/".
+        Permission: with `queue`, read on its queue key. With neither `queue` nor `prefix`, read on the prefix
+        "kvstore/tasks/". A request with only `prefix` needs no permission.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -243,8 +243,8 @@ class TasksServicer:
 
     def Schedules(self, request, context):
         """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
-        Permission: read on the schedule's queue key if `name` is set; otherwise none if `owner` is set; otherwise read on
-        the prefix "kvstore/tasks/".
+        Permission: with `name`, read on that schedule's queue key. With neither `name` nor `owner`, read on the prefix
+        "kvstore/tasks/". A request with only `owner` needs no permission.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,8 +299,8 @@ class TasksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SkipPruned(self, request, context):
-        """Returns the revision at which an ordered subscriber continues after the history at its offset has been pruned, and
-        whether it has missed changes.
+        """An ordered subscriber calls this when the history at its offset has been pruned. It returns the revision at which
+        to continue, and whether the subscriber has missed changes.
         Permission: as for Work on the subscription's queue.
         Errors: NOT_FOUND if there is no ordered subscription with this name.
         """

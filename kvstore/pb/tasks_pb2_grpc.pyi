@@ -110,8 +110,8 @@ class TasksStub:
     """
     List: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]
     """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
-    Permission: read on the queue key if `queue` is set; otherwise none if `prefix` is set; otherwise read on the
-    prefix "kvstore/tasks/".
+    Permission: with `queue`, read on its queue key. With neither `queue` nor `prefix`, read on the prefix
+    "kvstore/tasks/". A request with only `prefix` needs no permission.
     """
     Queues: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskQueuesRequest, _tasks_pb2.TaskQueuesResponse]
     """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
@@ -124,8 +124,8 @@ class TasksStub:
     """
     Schedules: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSchedulesRequest, _tasks_pb2.TaskSchedulesResponse]
     """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
-    Permission: read on the schedule's queue key if `name` is set; otherwise none if `owner` is set; otherwise read on
-    the prefix "kvstore/tasks/".
+    Permission: with `name`, read on that schedule's queue key. With neither `name` nor `owner`, read on the prefix
+    "kvstore/tasks/". A request with only `owner` needs no permission.
     """
     SetSchedule: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetScheduleRequest, _tasks_pb2.TaskSetScheduleResponse]
     """Creates or replaces a schedule.
@@ -156,8 +156,8 @@ class TasksStub:
     Errors: NOT_FOUND if there is no such subscription.
     """
     SkipPruned: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSkipPrunedRequest, _tasks_pb2.TaskSkipPrunedResponse]
-    """Returns the revision at which an ordered subscriber continues after the history at its offset has been pruned, and
-    whether it has missed changes.
+    """An ordered subscriber calls this when the history at its offset has been pruned. It returns the revision at which
+    to continue, and whether the subscriber has missed changes.
     Permission: as for Work on the subscription's queue.
     Errors: NOT_FOUND if there is no ordered subscription with this name.
     """
@@ -236,8 +236,8 @@ class TasksAsyncStub(TasksStub):
     """
     List: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]  # type: ignore[assignment]
     """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
-    Permission: read on the queue key if `queue` is set; otherwise none if `prefix` is set; otherwise read on the
-    prefix "kvstore/tasks/".
+    Permission: with `queue`, read on its queue key. With neither `queue` nor `prefix`, read on the prefix
+    "kvstore/tasks/". A request with only `prefix` needs no permission.
     """
     Queues: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskQueuesRequest, _tasks_pb2.TaskQueuesResponse]  # type: ignore[assignment]
     """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
@@ -250,8 +250,8 @@ class TasksAsyncStub(TasksStub):
     """
     Schedules: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSchedulesRequest, _tasks_pb2.TaskSchedulesResponse]  # type: ignore[assignment]
     """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
-    Permission: read on the schedule's queue key if `name` is set; otherwise none if `owner` is set; otherwise read on
-    the prefix "kvstore/tasks/".
+    Permission: with `name`, read on that schedule's queue key. With neither `name` nor `owner`, read on the prefix
+    "kvstore/tasks/". A request with only `owner` needs no permission.
     """
     SetSchedule: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetScheduleRequest, _tasks_pb2.TaskSetScheduleResponse]  # type: ignore[assignment]
     """Creates or replaces a schedule.
@@ -282,8 +282,8 @@ class TasksAsyncStub(TasksStub):
     Errors: NOT_FOUND if there is no such subscription.
     """
     SkipPruned: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSkipPrunedRequest, _tasks_pb2.TaskSkipPrunedResponse]  # type: ignore[assignment]
-    """Returns the revision at which an ordered subscriber continues after the history at its offset has been pruned, and
-    whether it has missed changes.
+    """An ordered subscriber calls this when the history at its offset has been pruned. It returns the revision at which
+    to continue, and whether the subscriber has missed changes.
     Permission: as for Work on the subscription's queue.
     Errors: NOT_FOUND if there is no ordered subscription with this name.
     """
@@ -413,8 +413,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskListResponse, _abc.Awaitable[_tasks_pb2.TaskListResponse]]:
         """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
-        Permission: read on the queue key if `queue` is set; otherwise none if `prefix` is set; otherwise read on the
-        prefix "kvstore/tasks/".
+        Permission: with `queue`, read on its queue key. With neither `queue` nor `prefix`, read on the prefix
+        "kvstore/tasks/". A request with only `prefix` needs no permission.
         """
 
     @_abc_1.abstractmethod
@@ -445,8 +445,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskSchedulesResponse, _abc.Awaitable[_tasks_pb2.TaskSchedulesResponse]]:
         """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
-        Permission: read on the schedule's queue key if `name` is set; otherwise none if `owner` is set; otherwise read on
-        the prefix "kvstore/tasks/".
+        Permission: with `name`, read on that schedule's queue key. With neither `name` nor `owner`, read on the prefix
+        "kvstore/tasks/". A request with only `owner` needs no permission.
         """
 
     @_abc_1.abstractmethod
@@ -513,8 +513,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         request: _tasks_pb2.TaskSkipPrunedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskSkipPrunedResponse, _abc.Awaitable[_tasks_pb2.TaskSkipPrunedResponse]]:
-        """Returns the revision at which an ordered subscriber continues after the history at its offset has been pruned, and
-        whether it has missed changes.
+        """An ordered subscriber calls this when the history at its offset has been pruned. It returns the revision at which
+        to continue, and whether the subscriber has missed changes.
         Permission: as for Work on the subscription's queue.
         Errors: NOT_FOUND if there is no ordered subscription with this name.
         """

@@ -1,14 +1,14 @@
-"""Task groups: the last task of a group starts when all the others have completed.
+"""Task groups: the final task of a group starts when all the others have completed.
 
-    g ID                  -> COUNT SERIAL    how many tasks this last task still waits for
+    g ID                  -> COUNT SERIAL    how many tasks this final task still waits for
     b ID                  -> QUEUE SERIAL    the identity of this task's group; from LEVEL_GUARDED on
 
-The queue of the last task and the serial tell a group from a later one with the same id. The serial is a zero byte and
+The queue of the final task and the serial tell a group from a later one with the same id. The serial is a zero byte and
 a decimal number, and is empty below LEVEL_TRANSACTIONS.
 
-The last task is created first, so that the others can name it in `then`. If one of the others is dead-lettered or
-cancelled, the last task fails too. It starts automatically once that task has been retried and has completed.
-A last task with `allow_failures` instead starts when all the others have finished, in whatever state.
+The final task is created first, so that the others can name it in `then`. If one of the others is dead-lettered or
+cancelled, the final task fails too. It starts automatically once that task has been retried and has completed.
+A final task with `allow_failures` instead starts when all the others have finished, in whatever state.
 """
 
 from collections.abc import Sequence
@@ -37,7 +37,7 @@ class Groups:
         self._rows = rows
 
     def check(self, tasks: Sequence[Task]) -> None:
-        """Raise KvError unless each task's `then` names the last task of a group that is new or still incomplete."""
+        """Raise KvError unless each task's `then` names the final task of a group that is new or still incomplete."""
         new = {task.id for task in tasks if task.waits_for}
         for then in {task.then for task in tasks if task.then}:
             if then not in new and self.left(then) is None:
@@ -66,11 +66,11 @@ class Groups:
         return left == 1
 
     def one_retried(self, id_: str) -> None:
-        """Make a group's last task wait for one more task, because a task that counted as finished is being retried."""
+        """Make a group's final task wait for one more task, because a task that counted as finished is being retried."""
         self._set_left(id_, (self.left(id_) or 0) + 1)
 
     def bind(self, id_: str, identity: str) -> None:
-        """Tie a task to its group, so that it does not count for a later group that reuses the last task's id."""
+        """Tie a task to its group, so that it does not count for a later group that reuses the final task's id."""
         self._rows.put(_BOUND + id_.encode(), identity.encode())
 
     def bound_group(self, id_: str) -> str | None:

@@ -235,25 +235,25 @@ class Lifecycle:
             self._create_once(handler, end.time)
 
     def counts_failure(self, id_: str, then: str) -> bool:
-        """Whether `then`, the last task of the group of `id_`, is waiting and accepts that `id_` has failed."""
+        """Whether `then`, the final task of the group of `id_`, is waiting and accepts that `id_` has failed."""
         is_waiting = self.has_transactions and self.groups.left(then) is not None
         return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
 
     def group_identity(self, last: str) -> str | None:
-        """Return a string that distinguishes this last task's group from other groups that had its id (groups.py)."""
+        """Return a string that distinguishes this final task's group from other groups that had its id (groups.py)."""
         queue = queue_of(self.rows, last)
         return None if queue is None else queue + self.groups.serial(last)
 
     def _is_same_group(self, id_: str, then: str) -> bool:
-        """Whether `then` is still the last task of this task's group, and not a newer task that reuses the id."""
+        """Whether `then` is still the final task of this task's group, and not a newer task that reuses the id."""
         bound = self.groups.bound_group(id_)
         return bound is None or bound == self.group_identity(then)
 
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
-        """Update a group after one of the tasks that its last task waits for has finished."""
+        """Update a group after one of the tasks that its final task waits for has finished."""
         if state != DONE and not self.counts_failure(id_, then):
-            # Fail the group's last task through a timer. That task may itself be in another group, so failing it
-            # directly could recurse without limit. The branch below cannot recurse like that, because a last task that
+            # Fail the group's final task through a timer. That task may itself be in another group, so failing it
+            # directly could recurse without limit. The branch below cannot recurse like that, because a final task that
             # allows failures is in no other group.
             self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
         elif self.groups.one_done(then):
@@ -277,7 +277,7 @@ class Lifecycle:
             self.end(new_delivery(last), FAILED, now, error=error)
 
     def _cancel_if_no_room(self, last: Task, now: int) -> bool:
-        """Cancel a group's last task or a failure handler if its queue would exceed the limit on queues.
+        """Cancel a group's final task or a failure handler if its queue would exceed the limit on queues.
 
         Returns True if the task was cancelled.
         """

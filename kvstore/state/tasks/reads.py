@@ -66,7 +66,7 @@ def read_end(rows: TaskRows, id_: str) -> TaskEnd | None:
 
 
 def is_needed(rows: TaskRows, then: str) -> bool:
-    """Whether `then`, the last task of a group, may still read the results of the group's other tasks."""
+    """Whether `then`, the final task of a group, may still read the results of the group's other tasks."""
     end = read_end(rows, then)
     return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != TaskState.DONE)
 

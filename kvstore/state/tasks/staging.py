@@ -104,7 +104,7 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
     part = TaskSubmitRequest.FromString(encoded).tasks
     tasks.rows.large_bytes += STEP_BYTES * len(part)
     if staged.id and tasks.group_identity(staged.id) != staged.queue:
-        staged.is_discarded = True  # the group's last task was cancelled and has been deleted
+        staged.is_discarded = True  # the group's final task was cancelled and has been deleted
     if not staged.is_discarded:
         if all(has_room_later(tasks.ledger, task.queue) for task in part):
             _create(tasks, staged, part, isolates, now)

@@ -59,7 +59,7 @@ async def submit(
         if staged is not None:
             return staged
         # No earlier part is staged. That is valid only if the group was begun at a lower feature level, which creates
-        # tasks at once, so that the group's last task exists.
+        # tasks at once, so that the group's final task exists.
         if not tasks.is_known(wanted.tasks[0].then):
             raise PART_LOST.fresh()
     if tasks.isolates(group):

@@ -16,7 +16,7 @@ LATE: Final = b"l"  # the start timeout of a task expires
 DEADLINE: Final = b"x"  # the deadline of a task passes
 STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
-GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the last task fails
+GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the final task fails
 
 STEP_BYTES: Final = 2048  # each task handled counts as this many bytes towards timers.DUE_BYTES_MAX
 
