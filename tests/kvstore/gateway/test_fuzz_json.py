@@ -16,9 +16,10 @@ from kvstore.gateway.json.rpc import Gateway
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.gate import Gate, Rules
 from kvstore.rpc.server.local import LocalMethods
+from tests.support.seed import tries_all
 
 LIMIT = 4000
-EXAMPLES = 300
+EXAMPLES = 300 if tries_all() else 100
 
 leaves = st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary().map(repr) | st.just("YQ==")
 names = st.sampled_from(sorted({name for route in ROUTES.values() for name in route.request.DESCRIPTOR.fields_by_name}))

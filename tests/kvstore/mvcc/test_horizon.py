@@ -22,6 +22,7 @@ from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, PrefixAge
 from tests.kvstore.mvcc.test_history_size import filled
 from tests.kvstore.mvcc.test_history_state import joined, written
+from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import State
 
 HOUR = 3600
@@ -53,7 +54,7 @@ async def test_prefix_age_may_be_shorter_or_longer_than_the_default(tmp_path: Pa
     state.close()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", first_seeds(2, of=6))
 async def test_history_retained_by_prefix_matches_a_model(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

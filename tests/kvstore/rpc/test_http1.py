@@ -291,6 +291,7 @@ async def takes_a_place(opened: Port) -> None:
         with contextlib.suppress(ConnectionError):
             answer = await reader.read()
         writer.close()
+        await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize(
@@ -331,8 +332,15 @@ def test_idle_connection_and_slow_handler_are_not_evicted(run: Callable[[Awaitab
     run(test())
 
 
-@pytest.mark.parametrize("is_needed", [False, True], ids=["no other", "another connection"])
-@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+@pytest.mark.parametrize(
+    ("tls", "is_needed"),
+    [
+        pytest.param(False, False, id="plain-no other"),
+        pytest.param(False, True, id="plain-another connection"),
+        pytest.param(True, False, id="tls-no other", marks=pytest.mark.long),
+        pytest.param(True, True, id="tls-another connection"),
+    ],
+)
 def test_slow_reader_is_evicted_only_if_its_slot_is_needed(
     run: Callable[[Awaitable[None]], None], certificates: Certificates, tls: bool, is_needed: bool
 ) -> None:

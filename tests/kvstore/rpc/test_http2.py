@@ -17,6 +17,7 @@ from kvstore.rpc.http2.headers import Heads
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from tests.kvstore.rpc import raw
 from tests.kvstore.rpc.raw import END_HEADERS, HEADERS, PREFACE, REQUEST, RST, SETTINGS, block, frame, headers, message
+from tests.support.seed import tries_all
 
 SIZES = [0, 1, 300, 16_379, 16_380, 70_000, 300_000]
 
@@ -107,7 +108,7 @@ def test_small_response_does_not_wait_for_a_large_one():
 
 def test_header_decoding_agrees_with_hpack_even_for_corrupt_blocks():
     refused = 0
-    for seed in range(300):
+    for seed in range(0, 300, 1 if tries_all() else 2):
         rng = random.Random(seed)
         encoder, theirs, ours = hpack.Encoder(), hpack.Decoder(1 << 20), Heads()
         pool = [*REQUEST, *[(b"n%d" % n, b"%x" % rng.getrandbits(rng.choice([4, 4, 700]))) for n in range(seed // 3)]]

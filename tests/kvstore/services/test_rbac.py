@@ -1,7 +1,7 @@
 """S-62: compares all RPCs and txn nestings, for all callers, with a model of permissions (rbac.py).
 
 The same cells (pairs of a case and a caller) also run against a real etcd 3.5.1, except those that hit its known bugs
-(KNOWN_HOLES).
+(KNOWN_HOLES). `make test` tries half of the cases against etcd, and `make test-all` tries all of them.
 """
 
 import asyncio
@@ -319,6 +319,7 @@ async def test_real_etcd_matches_the_permission_model(tmp_path: Path, channels: 
         await asyncio.to_thread(wait_healthy, [url])
         channels.append(make_channel(url))
         cases = [case for case in CASES if not not_etcds(case)]
+        cases = share(cases, len(cases) // 2, "RBAC_SEED")
         cells = await walk(
             Proofs(channels[0]),
             cases,

@@ -286,8 +286,8 @@ async def test_pruned_prefix_does_not_count_against_the_history_size_limit(
     [
         (["app/hits"], 50_000),
         (["app/hits0", "app/hits1"], 150_000),
-        (["app/hits", "app/views"], 150_000),
-        ([f"rate:{one}" for one in range(1000)], 150_000),
+        pytest.param(["app/hits", "app/views"], 150_000, marks=pytest.mark.long),
+        pytest.param([f"rate:{one}" for one in range(1000)], 150_000, marks=pytest.mark.long),
         ([f"app/rate/{one * 7919:x}/minute" for one in range(1000)], 150_000),
     ],
 )

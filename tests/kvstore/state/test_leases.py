@@ -300,13 +300,14 @@ async def test_big_delete_detaches_all_keys_from_their_lease(state: State) -> No
     assert state.store.get_latest(b"k00004") is not None
 
 
+@pytest.mark.slow
 async def test_large_revoke_yields_to_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The revoke works in slices. Its 30,000 keys are scattered among others, so no single range covers them."""
-    count = 30_000
+    keys = names(30_000)
     state = State(tmp_path / "s", options=StoreOptions(slice_ns=1_000_000))
     await grant(state, 5)
-    for at in range(0, count, 500):
-        await put(state, 5, *names(count)[at : at + 500])
+    for at in range(0, len(keys), 500):
+        await put(state, 5, *keys[at : at + 500])
     await put(state, 0, *[name + b"x" for name in names(100)])
     pauses = 0
     pause = Budget.pause

@@ -10,6 +10,7 @@ from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.tasks.ledger import queue_state
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.timer_rows import DELIVERY, SECOND, timer_time
+from tests.support.seed import tries_all
 
 
 class Rows(dict[bytes, bytes]):
@@ -143,11 +144,12 @@ def check(member: Member, now: int) -> None:
         assert sorted(holder.held) == sorted([one.number for one in deliveries if one.holder == holder.id])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [1, 3, 256])
 def test_restarted_ledger_makes_the_same_assignments(monkeypatch: pytest.MonkeyPatch, window: int) -> None:
     monkeypatch.setattr(queue_state, "WINDOW", window)
 
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150 if tries_all() else 60, deadline=None)
     @given(STEPS)
     def run(steps: list[tuple]) -> None:
         members = [Member(restarts=False), Member(restarts=True)]

@@ -4,6 +4,8 @@ import random
 from collections import Counter
 from unittest.mock import Mock
 
+import pytest
+
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import Request, RequestBatch
 from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
@@ -42,9 +44,10 @@ def is_guarded(txn):
     )
 
 
-def test_bytes_accepted_as_a_guarded_put_parse_as_one_with_protobuf():
+@pytest.mark.parametrize("rounds", [8000, pytest.param(30_000, marks=pytest.mark.long)])
+def test_bytes_accepted_as_a_guarded_put_parse_as_one_with_protobuf(rounds):
     rng, passed = random.Random(1), 0
-    for _ in range(30_000):
+    for _ in range(rounds):
         key, value = rng.randbytes(rng.choice([0, 1, 1, 2, 128])), bytes(rng.choice([0, 1, 1, 128, 16_384]))
         raw = bytearray(guarded(key, value, rng.choice([0, 1, 300, 2**60, -1]), rng.randrange(2)).SerializeToString())
         for _ in range(rng.randint(1, 2)):
@@ -55,7 +58,7 @@ def test_bytes_accepted_as_a_guarded_put_parse_as_one_with_protobuf():
         if is_guarded_put(bytes(raw)):
             passed += 1
             assert is_guarded(TxnRequest.FromString(bytes(raw)))
-    assert passed > 500
+    assert passed > rounds // 60
 
 
 def batch_of(rng, sequences, most):
@@ -82,9 +85,11 @@ def request_in(batch, run, at):
     return request
 
 
-def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches():
+@pytest.mark.slow
+@pytest.mark.parametrize("rounds", [8000, pytest.param(30_000, marks=pytest.mark.long)])
+def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches(rounds):
     rng, read = random.Random(1), 0
-    for _ in range(30_000):
+    for _ in range(rounds):
         raw = bytearray(batch_of(rng, Counter(), 3))
         at = rng.choice([rng.randrange(70), len(raw) - 1])
         raw[at : at + rng.choice([0, 1, 1])] = rng.randbytes(rng.choice([0, 1, 1]))
@@ -94,9 +99,10 @@ def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches():
             assert RequestBatch.FromString(bytes(raw)) == RequestBatch(
                 format=1, time=time_of(bytes(raw)), requests=requests
             )
-    assert read > 3000
+    assert read > rounds // 10
 
 
+@pytest.mark.slow
 async def test_fast_parser_and_protobuf_produce_the_same_rows_and_results(tmp_path, monkeypatch):
     rng, sequences = random.Random(1), Counter()
     batches = [batch_of(rng, sequences, rng.choice([1, 5, 5, 600])) for _ in range(60)]

@@ -22,6 +22,7 @@ from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import Op
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.test_tasks import load_file
+from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state import support, workload
 from tests.kvstore.state.recount import assert_exact, recount
 from tests.kvstore.state.support import State, entry, state_hash
@@ -81,7 +82,8 @@ def a_request(rng: Random, store: MvccStore) -> Message:
     return workload.a_write(rng, store.current_revision, store.compact_revision)
 
 
-@pytest.mark.parametrize("seed", [*range(2), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12)]])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first_seeds(2, of=12))
 async def test_random_requests_keep_usage_exact_and_are_refused_only_over_quota(
     state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -19,6 +19,7 @@ from kvstore.pb.tasks_pb2 import Delivery, Task, TaskCommand, TaskSubmitRequest
 from kvstore.services.tasks.checks import check_submit
 from kvstore.state.tasks import clearing
 from kvstore.state.tasks.reads import list_tasks
+from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import State, entry, state_hash
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, put
 
@@ -115,7 +116,8 @@ async def drain(cluster: Cluster) -> None:
             return
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("WILD", "2"))))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first_seeds(1, of=int(os.environ.get("WILD", "2"))))
 async def test_members_agree_under_random_commands_and_no_rows_leak(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

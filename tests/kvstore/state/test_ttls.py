@@ -21,6 +21,7 @@ from kvstore.server.maintenance.task_hashes import hash_tasks
 from kvstore.state import expiry
 from kvstore.state.applier import AppliedResult
 from kvstore.state.checks import check_txn
+from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.model import refused
 from tests.kvstore.state.support import State, entry, live_bytes, state_hash
 from tests.kvstore.state.ttl_model import MILLISECOND, TtlModel
@@ -80,7 +81,8 @@ def _request(rng: Random):
     return made if isinstance(made, txn.Request) else op(made)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20)]])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first_seeds(2, of=20))
 async def test_random_requests_match_the_model_however_entries_are_grouped(tmp_path, monkeypatch, seed) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", [10_000, 1][seed % 2])
     rng, model = Random(seed), TtlModel()

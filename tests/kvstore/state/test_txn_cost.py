@@ -20,6 +20,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.state.applier import AppliedResult
+from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import MEMBER, State, entry, state_hash
 
 MB = b"x" * 1_000_000
@@ -88,11 +89,16 @@ async def test_responses_of_one_entry_share_the_memory_budget(state: State) -> N
     assert [isinstance(result, AppliedResult) for result in results] == [True] * 8 + [False] * 22 + [True]
 
 
-async def test_response_is_dropped_if_its_ranges_examine_too_many_keys(state: State) -> None:
-    await state.apply(*puts(10_000))
+@pytest.mark.parametrize("keys", [100, pytest.param(10_000, marks=pytest.mark.long)])
+async def test_response_is_dropped_if_its_ranges_examine_too_many_keys(
+    state: State, monkeypatch: pytest.MonkeyPatch, keys: int
+) -> None:
+    if keys < 10_000:  # too few to reach the real limit
+        monkeypatch.setattr(entry_cost, "ENTRY_KEYS", 100 * keys)
+    await state.apply(*puts(keys))
     (result,) = await state.apply(pb.TxnRequest(success=[*[COUNT] * 128, PUT]))
     assert isinstance(result, KvError)
-    assert "applied at revision 10002 (its compares succeeded)" in result.message
+    assert f"applied at revision {keys + 2} (its compares succeeded)" in result.message
     assert "ranges examine more than" in result.message
 
 
@@ -123,6 +129,7 @@ async def test_the_limit_on_compares_does_not_depend_on_grouping(
     assert [state.sinks.answers[2000 + at] == COMPARES_TOO_COSTLY for at in (0, 2, 4)] == [False, True, False]
 
 
+@pytest.mark.slow
 async def test_bytes_copied_by_ignore_value_puts_are_limited_per_entry(state: State) -> None:
     await state.apply(GUARD, *puts(1, MB), pb.PutRequest(key=b"small"))
     touch = pb.PutRequest(key=b"k00000", ignore_value=True)
@@ -132,6 +139,7 @@ async def test_bytes_copied_by_ignore_value_puts_are_limited_per_entry(state: St
     assert state.store.get_latest(b"done") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["range", "single", "revoke"])
 async def test_keys_deleted_earlier_in_an_entry_are_not_rescanned(state: State, rows_read: list[int], how: str) -> None:
     count = deletes.BIG_DELETE + 1 if how == "revoke" else 2000
@@ -146,6 +154,7 @@ async def test_keys_deleted_earlier_in_an_entry_are_not_rescanned(state: State, 
     assert sum(rows_read) <= 2 * count
 
 
+@pytest.mark.slow
 async def test_previous_values_buffered_for_watchers_are_limited(state: State) -> None:
     for request in (pb.PutRequest, pb.DeleteRangeRequest):
         await state.apply(*puts(50, MB))
@@ -154,6 +163,7 @@ async def test_previous_values_buffered_for_watchers_are_limited(state: State) -
         assert not state.sinks.revisions  # the watch hub reads the events from the store instead
 
 
+@pytest.mark.slow
 async def test_many_small_deletes_in_one_entry_count_as_a_big_one(state: State) -> None:
     await state.apply(*puts(20_000))
     state.sinks.revisions.clear()
@@ -162,7 +172,7 @@ async def test_many_small_deletes_in_one_entry_count_as_a_big_one(state: State) 
     assert not state.store.scan_latest(b"k", None).rows(1)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", first_seeds(6, of=20))
 async def test_scans_of_a_write_group_match_a_dictionary(
     state: State, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -272,7 +272,7 @@ async def test_child_process_crash_fails_only_its_attempt(member: RunningMember)
 
 
 async def test_worker_whose_lease_is_revoked_stops_its_tasks_and_registers_again(member: RunningMember) -> None:
-    async with working():
+    async with working(grace=0):  # the endless task is assigned again, and would use up the grace period
         await app.submit(wait_for_ever)
         await until(lambda: "started" in seen)
         (lease,) = (await app.client.leases()).ids

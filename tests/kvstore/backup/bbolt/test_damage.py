@@ -62,6 +62,7 @@ HEADS = st.integers(0, len(GOOD) // PAGE_BYTES - 1).flatmap(
 )
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     changes=st.one_of(

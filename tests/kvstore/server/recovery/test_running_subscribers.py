@@ -13,7 +13,12 @@ BUMP = ("--bump-revision=1000000", "--mark-compacted")
 
 @pytest.mark.parametrize(
     ("kind", "options", "is_idle", "saved"),
-    [("backup", BUMP, True, 1), ("snapshot", BUMP, True, 0), ("backup", BUMP, False, 0), ("snapshot", (), False, 1)],
+    [
+        ("backup", BUMP, True, 1),
+        pytest.param("snapshot", BUMP, True, 0, marks=pytest.mark.long),
+        ("backup", BUMP, False, 0),
+        ("snapshot", (), False, 1),
+    ],
 )
 async def test_a_subscriber_continues_at_the_restored_offset(tmp_path, kind, options, is_idle, saved):
     """`saved` is the number of messages that are acknowledged before the backup is taken."""
