@@ -84,7 +84,8 @@ class Client(
             make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=transport)
         self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)
         self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
-        # The blocking client's shortcut for gets. It is off with `make_channel`, whose channels it would bypass.
+        # Lets the blocking client send gets without the event loop. Disabled if the caller supplies `make_channel`,
+        # because these gets would not use its channels.
         self._direct_gets = None if self._connect_again is None else DirectGets(self._pool)
         self._watches = WatchHub(self._pool, dial_timeout)
         self._leases = LeaseHub(self._pool, dial_timeout)

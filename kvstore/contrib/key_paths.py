@@ -29,7 +29,7 @@ def text_of(encoded: bytes) -> str:
 
 
 def folder(*texts: str) -> bytes:
-    """Return the path of these texts, with a slash after each."""
+    """Encode each text as a path segment, and join the segments with a slash after each."""
     return b"".join(segment(text) + b"/" for text in texts)
 
 

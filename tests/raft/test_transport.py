@@ -1,4 +1,4 @@
-"""Tests that every Transport must pass, followed by gRPC's handling of identities, corrupt messages and ports."""
+"""The contract of every Transport, and how the gRPC transport handles identities, corrupt messages and ports."""
 
 import asyncio
 import socket

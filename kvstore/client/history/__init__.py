@@ -227,7 +227,7 @@ class HistoryCalls:
         self, request: pb.ReadHistoryRequest, limit: int, timeout: float, *, has_filters: bool
     ) -> AsyncIterator[Change]:
         """Yield the changes. `has_filters` means that the request has fields that older members would ignore."""
-        # The number of changes yielded so far, and how many of them belong to `revision`, the latest one
+        # `yielded` counts the changes so far. `at_revision` counts those of `revision`, the last change's revision.
         yielded = at_revision = revision = 0
         while True:
             # The server starts at the beginning of a revision, so the changes already yielded from that revision arrive

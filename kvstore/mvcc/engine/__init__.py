@@ -176,7 +176,7 @@ def _options(cache_bytes: int) -> Options:
 
 
 def _past_cache(db: Rdict) -> Rdict:
-    """Return a handle whose reads bypass the cache. It is needed because a `get` of a list ignores per-call options."""
+    """Return a handle whose reads bypass the cache. It is needed because a multi-get ignores per-call options."""
     options = ReadOptions()
     options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
     handle = db.get_column_family("default")

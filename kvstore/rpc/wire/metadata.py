@@ -57,7 +57,7 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
     """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
         return []
-    # The type is Any because programs also pass pairs as lists, which compiled code would refuse.
+    # Callers also pass each pair as a list instead of a tuple. Without Any, mypyc's type checks would refuse that.
     pairs: Any = metadata.items() if not isinstance(metadata, list) and isinstance(metadata, Mapping) else metadata
     headers = []
     for name, value in pairs:

@@ -66,7 +66,7 @@ class Groups:
         return left == 1
 
     def one_retried(self, id_: str) -> None:
-        """Make a group's final task wait for one more task, because a task that counted as finished is being retried."""
+        """Make a final task wait for one more task, because a task that counted as finished is being retried."""
         self._set_left(id_, (self.left(id_) or 0) + 1)
 
     def bind(self, id_: str, identity: str) -> None:

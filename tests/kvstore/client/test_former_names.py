@@ -63,7 +63,7 @@ def test_isolated_and_in_process_options_are_equivalent(option: str, value: bool
 
 
 @pytest.mark.parametrize("option", ["prefetch", "at_once"])
-async def test_prefetch_and_at_once_both_limit_unacknowledged_messages(address: str, option: str) -> None:
+async def test_prefetch_limits_unacknowledged_messages_under_both_of_its_names(address: str, option: str) -> None:
     async with Client(address) as client, asyncio.timeout(60):
         for _ in range(5):
             await client.publish(option, "a message")

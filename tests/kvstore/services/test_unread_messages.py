@@ -276,7 +276,7 @@ async def test_idle_subscriptions_are_not_rewritten_at_every_pruning(member: Run
     assert entries == [4, 1, 1], "three batches of checks, and then only the pruning"
 
 
-async def test_below_the_feature_level_unread_messages_are_kept_and_only_real_gaps_are_reported(
+async def test_below_level_2_unread_messages_are_kept_and_a_gap_is_reported_only_for_missed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Older members would exit at the entries that record a check for unread messages, so none is written."""
