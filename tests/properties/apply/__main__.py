@@ -13,25 +13,25 @@ from collections.abc import Iterator
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from tests.properties.apply.run import Run
+from tests.properties.apply.run import STEPS, Run
 
 MEMORY_BYTES = 2 << 30  # a member's limit in the Helm chart; here it also covers the followers and the generator
 SEED_SECONDS = 300  # the CPU time limit of one seed
 
 
-def _play(seed: int, folder: str, results: Connection) -> None:
+def _play(seed: int, steps: int, folder: str, results: Connection) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
     resource.setrlimit(resource.RLIMIT_CPU, (SEED_SECONDS, SEED_SECONDS))
     run, finding = Run(seed, Path(folder)), ""
     try:
-        run.play()
+        run.play(steps)
     except Exception as error:
         finding = f"{type(error).__name__}: {error}\n{traceback.format_exc()[-4000:]}"
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10
     results.send((run.store, run.counts, finding, memory, run.step_seconds))
 
 
-def play(seed: int) -> tuple[str, Counter[str], str, int, float]:
+def play(seed: int, steps: int) -> tuple[str, Counter[str], str, int, float]:
     """Run a seed in a child process.
 
     Return the kind of store, the counts, the finding or "", the peak memory in MiB, and the seconds of the longest
@@ -40,7 +40,7 @@ def play(seed: int) -> tuple[str, Counter[str], str, int, float]:
     context = multiprocessing.get_context("fork")
     results, sending = context.Pipe(duplex=False)
     with tempfile.TemporaryDirectory(prefix="apply-") as folder, results:
-        process = context.Process(target=_play, args=(seed, folder, sending))
+        process = context.Process(target=_play, args=(seed, steps, folder, sending))
         process.start()
         sending.close()
         try:
@@ -66,12 +66,13 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.properties.apply", description=__doc__)
     parser.add_argument("seeds", nargs="?", default="1..6", help="SEED or FIRST..LAST")
     parser.add_argument("--minutes", type=float, default=0, help="instead, try new seeds for so long")
+    parser.add_argument("--steps", type=int, default=STEPS, help="rounds of requests for each seed")
     parser.add_argument("--stop", action="store_true", help="stop at the first finding")
     options = parser.parse_args(arguments)
     totals: Counter[str] = Counter()
     peak, longest = 0, 0.0
     for seed in _seeds(options):
-        store, counts, finding, memory, step = play(seed)
+        store, counts, finding, memory, step = play(seed, options.steps)
         totals += counts + Counter(seeds=1, findings=int(bool(finding)))
         peak, longest = max(peak, memory), max(longest, step)
         if finding:

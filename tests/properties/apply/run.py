@@ -81,8 +81,8 @@ class Run:
 
         asyncio.Handle._run = timed
 
-    def play(self) -> None:
-        """Run the seed. Raise Finding, or any exception that apply raised."""
+    def play(self, steps: int) -> None:
+        """Run `steps` rounds of requests. Raise Finding, or any exception that apply raised."""
         rng, leader = self._rng, self._leader
         self._run(leader.start())
         self._run(self._prepare())
@@ -90,14 +90,14 @@ class Run:
         methods = [_method(path) for path in leader.methods.paths() if not path.startswith("/grpc.")]
         # Each seed favours some methods, so that it explores their state more deeply.
         weights = [weight(method.input_type) * rng.choice([0.7, 1, 3]) for method in methods]
-        for step in range(1, STEPS + 1):
+        for step in range(1, steps + 1):
             chosen = rng.choices(methods, weights, k=rng.choice([1, 1, 3, 12]))
             calls = [(method, self._make(method)) for method in chosen]
             if rng.random() < 0.4 and not chosen[0].server_streaming and chosen[0].name != "MemberAdd":
                 with suppress(DecodeError):  # a variant of the request is nested too deeply for protobuf
                     calls += [(chosen[0], [request]) for request in self._requests.sweep(chosen[0].input_type)]
             self._run(self._send(calls, rng.choice([0.01, 0.01, 0.01, 0.3, 2])))
-            if step % (10 if self.store == "empty" else 125) == 0:
+            if step % (10 if self.store == "empty" else 125) == 0 or step == steps:
                 self._compare(followers)
             if step % 10 == 0:
                 self._run(self._recover())
