@@ -9,8 +9,9 @@ from google.protobuf.message_factory import GetMessageClass
 from kvstore.embedded import Member
 from kvstore.pb import history_pb2, rpc_pb2, tasks_pb2
 from kvstore.pb.tasks_pb2_grpc import TasksStub
+from tests.support.seed import tries_all
 
-REQUESTS = int(os.environ.get("EXTREMES", "3000"))
+REQUESTS = int(os.environ.get("EXTREMES", "3000" if tries_all() else "1500"))
 SERVICES = {tasks_pb2: ["Tasks"], history_pb2: ["History"], rpc_pb2: ["KV", "Lease"]}
 METHODS = [
     method

@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 from tests.fuzz.peer import PeerPort
 from tests.fuzz.ports import PORTS
 from tests.fuzz.target import Target, fuzz, running_target, send_batch
-from tests.support.seed import seeds
+from tests.support.seed import seeds, tries_all
 
-BATCHES = 2  # a count and not a time, so that the inputs do not depend on the machine's speed
+# A count and not a time, so that the inputs do not depend on the machine's speed.
+BATCHES = 2 if tries_all() else 1
 
 
 @pytest.fixture(scope="module")

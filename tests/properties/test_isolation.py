@@ -3,14 +3,16 @@
 import pytest
 
 from tests.properties.isolation.run import run, uncalled
+from tests.support.seed import tries_all
 
-SEEDS = (2, 3, 4, 449396837385, 821449896608, 166013937382)  # multiples of 4 use JWTs instead of simple tokens
+SEEDS = (449396837385, 821449896608, 166013937382)  # multiples of 4 use JWTs instead of simple tokens
+MORE_SEEDS = (2, 3, 4) if tries_all() else ()
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_no_rpc_lets_a_user_read_or_write_beyond_their_permissions() -> None:
-    outcomes = [run(seed) for seed in SEEDS]
+    outcomes = [run(seed) for seed in SEEDS + MORE_SEEDS]
     assert [str(outcome) for outcome in outcomes if outcome.finding] == []
     assert uncalled(outcomes) == [], "make requests for these methods, or excuse them with a reason"
 

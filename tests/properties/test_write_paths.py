@@ -22,7 +22,7 @@ from tests.kvstore.state.support import MEMBER, OPS, Entry, State, state_hash
 from tests.support.seed import tries_all
 
 KEYS = ["a", "b", "c", "q/a", "q/b", "q/c"]
-SEEDS = range(100 if tries_all() else 3)
+SEEDS = range(100 if tries_all() else 2)
 ENTRIES = 300
 LEASE = 1
 

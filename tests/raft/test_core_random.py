@@ -20,7 +20,7 @@ from tests.support.seed import share
 STEPS = 600
 SEEDS = 400
 SEEDS_PER_TEST = 50
-TESTS = 3  # how many of the 8 blocks of seeds to run; `make test-all` runs all
+TESTS = 1  # how many of the 8 blocks of seeds to run; `make test-all` runs all
 
 
 class World:

@@ -13,7 +13,7 @@ from raft.errors import StorageError
 from raft.testing.disk import Fate, PowerCut, SimFileSystem
 from raft.types import Entry, HardState
 from tests.raft.segmented_model import PATH, Driver, SeededRng
-from tests.support.seed import share
+from tests.support.seed import share, tries_all
 
 OPERATIONS = 14
 
@@ -60,7 +60,7 @@ def test_log_recovers_from_a_crash_during_recovery(seed: int) -> None:
         driver.restart(Fate.LOST)
 
 
-@pytest.mark.parametrize("block", range(8))
+@pytest.mark.parametrize("block", range(8 if tries_all() else 3))
 def test_log_matches_the_model_under_random_crashes_and_io_errors(block: int) -> None:
     for seed in range(block * 25, block * 25 + 25):
         driver = Driver(seed, seed)

@@ -6,12 +6,14 @@
 import pytest
 
 from tests.sim.backups.world import run
-from tests.support.seed import seeds
+from tests.support.seed import seeds, tries_all
 
 pytestmark = pytest.mark.slow
 
+SLICE = 2 if tries_all() else 1
 
-@pytest.mark.parametrize("seed", [first + at for first in seeds("BACKUPS_SEED") for at in range(2)])
+
+@pytest.mark.parametrize("seed", [first + at for first in seeds("BACKUPS_SEED") for at in range(SLICE)])
 def test_seed_has_no_violation(seed: int) -> None:
     outcome = run(seed)
     assert outcome.ok, f"{outcome.violation}\nrepro: make sim WHAT=backups SEED={seed} ARGS=--trace"

@@ -28,9 +28,9 @@ from tests.sim.member.plan import Plan, run
 from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
-from tests.support.seed import seeds
+from tests.support.seed import seeds, tries_all
 
-SLICE = 8
+SLICE = 8 if tries_all() else 4
 GROUP = 4
 
 

@@ -14,9 +14,9 @@ from raft.testing.sim.options import SWITCHES
 from raft.testing.sim.shrink import chosen, read_numbers, replay_arguments, write_numbers
 from raft.testing.sim.trace import Trace
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
-from tests.support.seed import seeds
+from tests.support.seed import seeds, tries_all
 
-SLICE = 12
+SLICE = 12 if tries_all() else 8
 GROUP = 4
 
 
