@@ -2,12 +2,22 @@
 
 import json
 import subprocess
+import sys
 from pathlib import Path
 
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.client.clusters import BIN
 from tests.support.cluster import Cluster, clean_environment
 from tests.support.nursery import run
+
+# Runs a kvctl that waits 1 second instead of 20 for a member to start the job.
+IMPATIENT = """
+from kvstore.kvctl.commands import job
+from kvstore.kvctl.main import main
+assert job.START_SECONDS > 1
+job.START_SECONDS = 1
+main()
+"""
 
 
 def kvctl(cluster: Cluster, *arguments: str) -> "subprocess.CompletedProcess[bytes]":
@@ -20,7 +30,16 @@ def test_backup_and_check_jobs_run_on_request(tmp_path: Path) -> None:
     with Cluster(3, tmp_path) as cluster:
         cluster.wait_leader()
         cluster.kv().Put(pb.PutRequest(key=b"k", value=b"v"), timeout=5)
-        refused = kvctl(cluster, "job", "run", "backup")
+        impatient = [
+            sys.executable,
+            "-c",
+            IMPATIENT,
+            f"--endpoints={','.join(cluster.endpoints)}",
+            "job",
+            "run",
+            "backup",
+        ]
+        refused = subprocess.run(impatient, capture_output=True, check=False, env=clean_environment(), timeout=120)
         assert (refused.returncode, b"any member with a --backup-dir" in refused.stdout) == (1, True), refused
         saver = cluster.members[1]
         assert saver.stop() == 0

@@ -1,5 +1,6 @@
 """Tests joining through a single address: a cluster grows, loses a machine and gets a new one."""
 
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +13,15 @@ from tests.support import nursery
 from tests.support.certificates import Certificates, tls_flags
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.waiting import wait_for
+
+# Runs a member that retries a failed join for 2 seconds instead of 30.
+IMPATIENT = """
+from kvstore.cli.main import main
+from kvstore.server.members import auto_join
+assert auto_join.WAIT_SECONDS > 2
+auto_join.WAIT_SECONDS = 2
+main()
+"""
 
 
 def listed(cluster: Cluster) -> dict[str, bool]:
@@ -123,7 +133,8 @@ def test_peer_certificate_authorizes_a_join_while_authentication_is_enabled(
         stub.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"), timeout=10)
         stub.AuthEnable(rpc_pb2.AuthEnableRequest(), timeout=10)
         cluster.join_member(first).wait_ready()
-        stranger = cluster.join_member(first, *tls_flags(certificates, certificates.other))
+        program = [sys.executable, "-c", IMPATIENT, "serve"]
+        stranger = cluster.join_member(first, *tls_flags(certificates, certificates.other), program=program)
         assert stranger.wait_exit(60) == 1
         assert "or one side rejects the other's certificate" in stranger.log()
 

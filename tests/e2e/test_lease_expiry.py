@@ -47,7 +47,7 @@ def test_many_leases_survive_a_leader_change_and_then_expire_together(tmp_path: 
         assert keys(cluster, leader) == COUNT, "a lease was lost in the leader change"
         status = leader.status()
         assert status is not None
-        wait_for(none_left(cluster, leader), "all leases end", timeout=TTL + 60 + COUNT / 500)
+        wait_for(none_left(cluster, leader), "all leases end", timeout=TTL + 60 + COUNT / 500, interval=0.25)
         after = leader.status()
         assert after is not None
         assert (after.raftTerm, after.leader) == (status.raftTerm, status.leader), "their end has cost the leader"

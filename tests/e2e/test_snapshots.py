@@ -40,6 +40,7 @@ class Load:
     def __init__(self, cluster: Cluster, members: list[Member], clients: int = 3, value: bytes = VALUE) -> None:
         self._name = next(self._numbers)
         self._value = value
+        self.pause = 0.0  # seconds that each client waits after an acknowledged put
         self.acknowledged: dict[bytes, bytes] = {}
         self._cluster = cluster
         self._members = members
@@ -60,6 +61,7 @@ class Load:
                 self._stopping.wait(0.01)  # the outcome of this put is unknown
             else:
                 self.acknowledged[key] = value
+                self._stopping.wait(self.pause)
 
     def wait_more(self, count: int) -> None:
         target = len(self.acknowledged) + count
@@ -219,6 +221,7 @@ def test_slow_snapshot_transfer_causes_no_election_and_survives_a_kill_of_the_re
             assert not installed(away)
             away.kill()
             assert list(away.data_dir.glob("state-*.part"))
+            load.pause = 0.05  # writes at full speed would enlarge the snapshot and prolong the second transfer
             away.start()
             wait_for(lambda: installed(away), f"{away.name} installs a snapshot; its log:\n{away.log()[-3000:]}")
             away.wait_ready()

@@ -9,8 +9,10 @@ import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography import x509
@@ -26,9 +28,10 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
 TOOLS = ["etcdctl", "kvctl"]
+ALL_FRONTS = [*FRONTS, "relayed"]
 
 
-@pytest.fixture(params=[*FRONTS, "relayed"])
+@pytest.fixture(params=ALL_FRONTS)
 def front(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -95,15 +98,23 @@ def test_tls_cluster_serves_clients_with_a_valid_certificate(
         assert wait_for(lambda: cluster.kv(leader).Range(request, timeout=5).kvs, "the restarted member has the key")
 
 
+def fronts(*usual: str) -> list[Any]:
+    """Return every transport as a test parameter. Those that are not in `usual` are marked `long`."""
+    return [pytest.param(one, marks=[] if one in usual else [pytest.mark.long]) for one in ALL_FRONTS]
+
+
 @pytest.mark.parametrize(
-    "given",
+    ("front", "given"),
     [
-        [],
-        ["ca"],
-        ["ca", "other"],
-        ["other_ca", "client"],
+        pytest.param(*front.values, given, marks=front.marks, id=f"{front.values[0]}-{name}")
+        for name, given, usual in [
+            ("plain", [], ["native"]),
+            ("without a certificate", ["ca"], ALL_FRONTS),
+            ("certificate of another authority", ["ca", "other"], ALL_FRONTS),
+            ("believes another authority", ["other_ca", "client"], ["native"]),
+        ]
+        for front in fronts(*usual)
     ],
-    ids=["plain", "without a certificate", "certificate of another authority", "believes another authority"],
 )
 def test_client_with_missing_or_wrong_tls_credentials_is_rejected(
     front: str, one_secure: Callable[[str], Member], certificates: Certificates, given: list[str]
@@ -117,8 +128,10 @@ def test_client_with_missing_or_wrong_tls_credentials_is_rejected(
             pair = getattr(certificates, name)
             flags += [f"--cert={pair.cert}", f"--key={pair.key}"]
     endpoint = member.client_url if given else member.client_url.replace("https", "http")
-    for name in TOOLS:
-        refused = tool(name, f"--endpoints={endpoint}", "--command-timeout=2s", "--dial-timeout=2s", *flags, "get", "x")
+    arguments = [f"--endpoints={endpoint}", "--command-timeout=2s", "--dial-timeout=2s", *flags, "get", "x"]
+    with ThreadPoolExecutor() as pool:  # each tool retries until its timeout, so they run at the same time
+        outcomes = list(pool.map(lambda name: tool(name, *arguments), TOOLS))
+    for refused in outcomes:
         assert refused.returncode != 0, refused
         assert "Traceback" not in refused.stderr
     assert tool("kvctl", f"--endpoints={member.client_url}", *show(certificates), "get", "x").returncode == 0
@@ -148,6 +161,7 @@ def peers(member: Member) -> set[str]:
     return {line["peer"] for line in lines if line["msg"] == "peer connected"}
 
 
+@pytest.mark.parametrize("front", fronts(*FRONTS))
 def test_a_member_with_a_certificate_of_another_ca_is_rejected(
     front: str, make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
@@ -205,6 +219,7 @@ def test_unusable_tls_files_are_reported_before_the_data_directory_is_created(
     assert not member.data_dir.exists()
 
 
+@pytest.mark.parametrize("front", fronts(*FRONTS))
 def test_separate_http_port_also_requires_a_client_certificate(
     front: str, make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:

@@ -322,12 +322,13 @@ class Cluster:
         self.members.append(member)
         return member
 
-    def join_member(self, through: Member, *flags: str) -> Member:
+    def join_member(self, through: Member, *flags: str, program: list[str] = PROGRAM) -> Member:
         """Start and return a new member that knows only the peer address of `through`, which it gets by --join."""
         member = self._make(f"m{next(self._names)}", self._path, *free_ports(2), self._tls)
         self._prepare(member)
         member.arguments = [one for one in member.arguments if not one.startswith("--initial-cluster=")]
         member.arguments += [f"--join={through.peer_url.partition('://')[2]}", *flags]
+        member.program = program
         member.start()
         self.members.append(member)
         return member

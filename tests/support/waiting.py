@@ -10,8 +10,8 @@ import time
 WAIT_SECONDS = 30.0
 
 
-def wait_for(condition, what="the condition", timeout=WAIT_SECONDS):
-    """Poll until the condition is true.
+def wait_for(condition, what="the condition", timeout=WAIT_SECONDS, interval=0.02):
+    """Poll every `interval` seconds until the condition is true.
 
     `what` describes it in the failure message, and may be a function that returns the text.
     """
@@ -19,7 +19,7 @@ def wait_for(condition, what="the condition", timeout=WAIT_SECONDS):
     while not (value := condition()):
         if time.monotonic() > deadline:
             raise _timed_out(what, timeout)
-        time.sleep(0.02)
+        time.sleep(interval)
     return value
 
 
