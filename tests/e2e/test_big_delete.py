@@ -18,21 +18,22 @@ from kvstore.server.lag import VARIABLE
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
-KEYS = int(os.environ.get("KEYS", "100000"))  # deleting these in one go would block the event loop for a second
+# Deleting 100,000 keys in one go would block the event loop for a second, so 50,000 still far exceed STALL_MS_MAX.
+SIZES = [int(os.environ["KEYS"])] if "KEYS" in os.environ else [50_000, pytest.param(100_000, marks=pytest.mark.long)]
 KEYS_PER_TXN = 128  # the most that --max-txn-ops allows
 TXNS_IN_FLIGHT = 8
 STALL_MS_MAX = 50
 COUNT = rpc_pb2.RangeRequest(key=b"big/", range_end=b"big0", count_only=True, serializable=True)
 
 
-def load(cluster: Cluster, leader: Member) -> None:
-    """Write KEYS small keys under big/, with a few transactions in flight at a time."""
+def load(cluster: Cluster, leader: Member, keys: int) -> None:
+    """Write `keys` small keys under big/, with a few transactions in flight at a time."""
     kv = cluster.kv(leader)
-    numbers = range(0, KEYS, KEYS_PER_TXN)
+    numbers = range(0, keys, KEYS_PER_TXN)
     waiting: list[grpc.Future[rpc_pb2.TxnResponse]] = []
     for start in numbers:
         txn = rpc_pb2.TxnRequest()
-        for number in range(start, min(start + KEYS_PER_TXN, KEYS)):
+        for number in range(start, min(start + KEYS_PER_TXN, keys)):
             put = txn.success.add().request_put
             put.key, put.value = b"big/%07d" % number, b"value"
         waiting.append(kv.Txn.future(txn, timeout=60))
@@ -121,10 +122,10 @@ def report_lag(member: Member) -> dict[str, float]:
     return {name: float(value) for name, value in re.findall(r"(stall_ms|late_ms)=([\d.]+)", line)}
 
 
-def is_gone(kv: rpc_pb2_grpc.KVStub) -> bool:
+def is_gone(kv: rpc_pb2_grpc.KVStub, keys: int) -> bool:
     """Return whether all keys are deleted. Fail if only some are."""
     left = kv.Range(COUNT, timeout=60).count
-    assert left in {0, KEYS}, f"a delete half done was seen: {left} of {KEYS}"
+    assert left in {0, keys}, f"a delete half done was seen: {left} of {keys}"
     return bool(left == 0)
 
 
@@ -132,12 +133,13 @@ def is_gone(kv: rpc_pb2_grpc.KVStub) -> bool:
 @pytest.mark.slow
 @pytest.mark.timeout(500)
 @pytest.mark.load_sensitive
-def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Callable[..., Cluster]) -> None:
+@pytest.mark.parametrize("keys", SIZES)
+def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Callable[..., Cluster], keys: int) -> None:
     with make_cluster(3, environment={VARIABLE: "1"}) as cluster:
         leader = cluster.wait_leader()
-        load(cluster, leader)
+        load(cluster, leader, keys)
         kv = cluster.kv(leader)
-        assert kv.Range(COUNT, timeout=60).count == KEYS
+        assert kv.Range(COUNT, timeout=60).count == keys
         for member in cluster.members:
             # RocksDB keeps compacting the loaded files for some seconds, which would disturb the measurement.
             wait_for(CpuTime(member).is_low, f"{member} to have done with the load", 60)
@@ -149,7 +151,7 @@ def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Cal
                 report_lag(member)  # discard the lag that loading the keys caused
             start = time.monotonic()
             delete = rpc_pb2.DeleteRangeRequest(key=b"big/", range_end=b"big0")
-            deleted = KEYS
+            deleted = keys
             try:
                 deleted = kv.DeleteRange(delete, timeout=120).deleted
             except grpc.RpcError as error:
@@ -157,7 +159,7 @@ def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Cal
                     raise
             # Each member applies the delete atomically, so its count drops straight to zero.
             for member in cluster.members:
-                wait_for(partial(is_gone, cluster.kv(member)), f"{member} to apply the delete", 120)
+                wait_for(partial(is_gone, cluster.kv(member), keys), f"{member} to apply the delete", 120)
             seconds = time.monotonic() - start
             lags = {member.name: report_lag(member) for member in cluster.members}
         finally:
@@ -166,7 +168,7 @@ def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Cal
             f"deleted {deleted} keys on all members in {seconds:.1f} s; lag by member: {lags}; {writers.done} puts "
             f"beside it, the slowest {writers.slowest:.2f} s, {writers.timed_out} timed out"
         )
-        assert deleted == KEYS
+        assert deleted == keys
         assert not writers.errors
         for member in cluster.members:
             status, old = member.status(), before[member]

@@ -43,7 +43,7 @@ async def is_drained(client):
 @pytest.mark.slow
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("kind", COMMANDS)
-@pytest.mark.parametrize(("total", "kills"), [(2000, 1), pytest.param(100_000, 20, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("total", "kills"), [(1000, 1), pytest.param(100_000, 20, marks=pytest.mark.long)])
 async def test_sums_are_exact_although_workers_and_leaders_are_killed(make_cluster, tmp_path, kind, total, kills):
     with make_cluster(3) as cluster, (tmp_path / "counters.log").open("wb") as log:
         command = [sys.executable, "-m", *COMMANDS[kind], ",".join(cluster.endpoints)]

@@ -9,7 +9,7 @@ behind the data would show here, or in the entries left to replay.
 equals that of a store that applied the same requests without a crash.
 - The term, vote and commit index are valid, and the member accepts a write.
 
-A normal run tries a fixed fifth of the steps (CRASH_SEED selects others), and `make test-all` tries all of them.
+A normal run tries a fixed sample of the steps (CRASH_SEED selects others), and `make test-all` tries all of them.
 
 SIGKILL does not lose data that has reached the kernel. tests/raft/test_segmented_crash.py covers the lost and torn
 writes of a power cut.
@@ -290,17 +290,17 @@ def recorded(children: Children, start: Path | None = None) -> list[str]:
     return (folder / "steps").read_text().splitlines()
 
 
-def chosen(jobs: list[Job]) -> list[Job]:
-    """Select a fifth of the jobs, and at least two for each step name."""
+def chosen(jobs: list[Job], one_in: int) -> list[Job]:
+    """Select one in every `one_in` jobs, and at least two for each step name."""
     names: dict[str, list[Job]] = {}
     for job in jobs:
         names.setdefault(job[1][0] if job[1] else "", []).append(job)
-    return [job for one in names.values() for job in share(one, max(-(-len(one) // 5), 2), "CRASH_SEED")]
+    return [job for one in names.values() for job in share(one, max(-(-len(one) // one_in), 2), "CRASH_SEED")]
 
 
-def check_all(children: Children, jobs: list[Job], hashes: list[int]) -> set[str]:
+def check_all(children: Children, jobs: list[Job], hashes: list[int], one_in: int = 5) -> set[str]:
     """Run the selected jobs and check their folders. Return the names of the steps at which a process was killed."""
-    jobs = chosen(jobs)
+    jobs = chosen(jobs, one_in)
     died: set[str] = set()
     missed = 0
     for (start, point), (folder, end) in zip(jobs, children.run(jobs), strict=True):
@@ -378,7 +378,7 @@ def test_member_recovers_from_a_second_kill_at_every_step_of_its_recovery(childr
         jobs += [
             (folder, (*step, side)) for step in points(names[:begun]) for side in sides(step[0]) if side != "after"
         ]
-    died = check_all(children, jobs, hashes)
+    died = check_all(children, jobs, hashes, one_in=15)
     assert died >= {*REPAIR, "load: lock directory", "load: make directory", "member.json: write", "store: open"}
 
 
@@ -394,7 +394,7 @@ MANIFEST_CALLS = [(MANIFEST, "write", 7), (MANIFEST, "write", 8), (MANIFEST, "fd
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 def test_member_recovers_from_a_kill_at_every_system_call_of_a_rocksdb_flush(tmp_path: Path) -> None:
     hashes = asyncio.run(reference(tmp_path / "reference"))
-    for file, call, when in TABLE_CALLS + MANIFEST_CALLS:
+    for file, call, when in share(TABLE_CALLS, 2, "CRASH_SEED") + share(MANIFEST_CALLS, 1, "CRASH_SEED"):
         folder = tmp_path / f"{file}-{call}-{when}"
         inject = f"inject={call}:signal=SIGKILL:when={when}"
         strace = ["strace", "-f", "-qq", "-o", "/dev/null", "-P", f"{folder}/0/data/state-0/{file}", "-e", inject]

@@ -28,12 +28,12 @@ OLDER = "141811d"
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
 
-def old_cluster(make_cluster: Callable[..., Cluster], commit: str, *flags: str) -> Cluster:
+def old_cluster(make_cluster: Callable[..., Cluster], commit: str, *flags: str, size: int = 3) -> Cluster:
     try:
         build = build_of(commit_of(commit))
     except OSError as error:
         pytest.skip(f"machine limit: {error}")
-    cluster = make_cluster(3, flags=list(flags))
+    cluster = make_cluster(size, flags=list(flags))
     for member in cluster.members:
         member.wrapper = [*MEMORY, "env", f"--chdir={build}"]
     return cluster
@@ -89,15 +89,17 @@ def check_all_alike(cluster: Cluster) -> int:
 
 
 @pytest.mark.parametrize(
-    ("commit", "send", "tasks", "schedules"),
+    ("size", "commit", "send", "tasks", "schedules"),
     [
-        (OLDER, deep_txn, [], []),
-        (OLDER, schedule_of_centuries, [], ["late"]),
-        (RELEASED, huge_txn_response, ["huge"], []),
+        (3, OLDER, deep_txn, [], []),
+        (1, OLDER, schedule_of_centuries, [], ["late"]),
+        (1, RELEASED, huge_txn_response, ["huge"], []),
+        pytest.param(3, OLDER, schedule_of_centuries, [], ["late"], marks=pytest.mark.long),
+        pytest.param(3, RELEASED, huge_txn_response, ["huge"], [], marks=pytest.mark.long),
     ],
 )
-def test_log_entry_that_stopped_an_earlier_build_is_applied(make_cluster, commit, send, tasks, schedules) -> None:
-    with old_cluster(make_cluster, commit) as cluster:
+def test_log_entry_that_stopped_an_earlier_build_is_applied(make_cluster, size, commit, send, tasks, schedules) -> None:
+    with old_cluster(make_cluster, commit, size=size) as cluster:
         leader = cluster.wait_leader()
         for _ in range(3):  # retry, because a lost request fails with the same error as one that crashed the leader
             with suppress(grpc.RpcError):

@@ -6,6 +6,9 @@ process is killed just before that step, and the data directory is reopened (S-2
 - The log holds the entries that the state lacks, and no entry that conflicts with the state.
 - No temporary files remain, and the member's term and vote have not gone back.
 
+For the second kill, a normal run tries a fixed sample of the steps (CRASH_SEED selects others), and `make test-all`
+tries all of them.
+
 SIGKILL does not lose data that has reached the kernel, so the order of fsyncs and renames is checked separately (S-51).
 """
 
@@ -31,6 +34,7 @@ from raft.types import Entry, HardState
 from tests.e2e.snapshot_crash_child import META, SNAPSHOT, Step, close, opened, snapshots_of
 from tests.kvstore.state.support import MEMBER, Sinks, entry, state_hash
 from tests.support.cluster import clean_environment
+from tests.support.seed import share
 
 KILLED = -signal.SIGKILL
 OLD, NEW = 12, 40  # the follower's applied index, and the snapshot's index
@@ -164,10 +168,11 @@ async def check(folder: Path, world: World) -> str:
         await close(member)
 
 
-def check_all(children: Children, world: World, what: str, start: Path) -> list[str]:
-    """Kill a process at each step, and return the state ("old" or "new") found after each kill."""
+def check_all(children: Children, world: World, what: str, start: Path, one_in: int = 1) -> list[str]:
+    """Kill a process at one in every `one_in` steps, and return the state ("old" or "new") found after each kill."""
     found: list[str] = []
-    for step in children.steps(what, start):
+    steps = children.steps(what, start)
+    for step in share(steps, -(-len(steps) // one_in), "CRASH_SEED"):
         folder, end = children.run(what, start, step)
         assert end == KILLED, f"{step} was not reached"
         try:
@@ -216,7 +221,7 @@ def test_state_survives_a_second_kill_at_every_step_of_the_recovery(children: Ch
     for step, expected in left:
         start, end = children.run("receive", world.follower, step)
         assert end == KILLED
-        assert set(check_all(children, world, "start", start)) == {expected}, step
+        assert set(check_all(children, world, "start", start, one_in=3)) == {expected}, step
 
 
 def test_snapshot_files_are_synced_before_current_points_to_them(children: Children, tmp_path: Path) -> None:

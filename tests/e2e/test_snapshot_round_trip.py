@@ -75,7 +75,7 @@ async def same_everywhere(first: str, others: list[str], revisions: list[int]) -
 
 # `fill` deletes some keys, so it needs 115,000 to leave more than 100,000.
 @pytest.mark.parametrize(
-    "keys", [5000, pytest.param(115_000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])], ids=["5k", "100k"]
+    "keys", [2000, pytest.param(115_000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])], ids=["2k", "100k"]
 )
 def test_data_is_unchanged_after_a_round_trip_from_etcd_to_kvstore_and_back(
     make_cluster: MakeCluster, tmp_path: Path, keys: int

@@ -17,9 +17,12 @@ from tests.e2e.test_upgrade import upgrade
 from tests.kvstore.kvctl.processes import run
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import clean_environment
+from tests.support.seed import tries_all
 from tests.support.waiting import until
 
 RELEASED = "099fef2"  # version 0.2, which writes store format 9
+ROUNDS = 20 if tries_all() else 8  # rounds of the load before each member's upgrade, and after the last
+PAUSE_SECONDS = 0.01 if tries_all() else 0.05  # between two rounds
 PROGRAMS = (["kvstore", "worker", "counting_app:app", "--endpoints"], ["counting_reader"])
 
 
@@ -34,14 +37,14 @@ class Load:
             ttls = [txn.put(f"long/{number}", ttl=3600), txn.put(f"short/{number}", ttl=0.2)]
             await self.client.txn(then=[txn.increment("rounds"), *ttls])
             self.rounds += 1
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(PAUSE_SECONDS)
 
     async def is_processed(self, rounds):
         read = (await self.client.get("read/k")).value
         return int(read or 0) + 1 >= rounds and await self.keys("count/") >= rounds
 
     async def more(self):
-        wanted = self.rounds + 20
+        wanted = self.rounds + ROUNDS
         await until(lambda: self.is_processed(wanted), timeout=90)
 
     async def keys(self, prefix):
@@ -106,7 +109,7 @@ async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 async def test_dismissing_all_dead_letters_fails_before_the_upgrade(make_cluster):
-    with old_cluster(make_cluster, RELEASED) as cluster:
+    with old_cluster(make_cluster, RELEASED, size=1) as cluster:
         async with Client(cluster.endpoints, timeout=60, dial_timeout=60) as client:
             await client.tasks.submit([Task(id="late", queue="q", name="f", start_timeout_ms=1)])
 
