@@ -54,7 +54,7 @@ def data(servers: Cluster) -> Data:
 def run_check(client: str, check: str, endpoints: list[str], **task: Any) -> dict[str, Any]:
     """Run a check with the client's checker program, assert that it reports no errors, and return its verdict."""
     try:
-        program = programs.program(client)
+        program = programs.program(client, quick=True)
     except programs.Missing as missing:
         pytest.skip(str(missing))
     verdict = programs.ask(program, check=check, endpoints=endpoints, **task)

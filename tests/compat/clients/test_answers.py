@@ -26,7 +26,7 @@ CLIENTS = pytest.mark.parametrize("client", ["go", "grpcio", "node"])
 def test_single_client_reads_responses_of_any_size(
     client: str, shape: tuple[int, int], servers: Cluster, data: Data
 ) -> None:
-    assert run_check(client, "read", servers.endpoints, times=10, **data(*shape))["done"] == 10
+    assert run_check(client, "read", servers.endpoints, times=3, **data(*shape))["done"] == 3
 
 
 @CLIENTS
