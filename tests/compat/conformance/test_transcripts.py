@@ -22,8 +22,11 @@ from tests.compat.conformance.etcd import Members
 from tests.compat.conformance.record import ETCDCTLS, HERE, SCRIPTS
 from tests.compat.conformance.session import Session
 
+# `make test` runs only these first scripts with etcdctl 3.4. Each script needs the data of the scripts before it.
+ALWAYS_WITH_3_4 = ("01_kv", "02_delete", "03_txn", "04_watch")
 
-@pytest.fixture(scope="module", params=list(ETCDCTLS))
+
+@pytest.fixture(scope="module")
 def played(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Session]]:
     name: str = request.param
     if not ETCDCTLS[name].exists():
@@ -34,7 +37,21 @@ def played(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("played", ["etcdctl-3.5"], indirect=True)
 def test_etcdctl_output_matches_the_recorded_transcript(played: tuple[str, Session], script: Path) -> None:
+    compare_with_recording(played, script)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [pytest.param(one, id=one.stem, marks=() if one.stem in ALWAYS_WITH_3_4 else pytest.mark.long) for one in SCRIPTS],
+)
+@pytest.mark.parametrize("played", ["etcdctl-3.4"], indirect=True)
+def test_older_etcdctl_output_matches_the_recorded_transcript(played: tuple[str, Session], script: Path) -> None:
+    compare_with_recording(played, script)
+
+
+def compare_with_recording(played: tuple[str, Session], script: Path) -> None:
     """The scripts run in order on one cluster, so if several fail, fix the first."""
     name, session = played
     recorded = (HERE / "recorded" / name / script.name).read_text()

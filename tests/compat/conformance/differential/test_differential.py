@@ -23,7 +23,7 @@ from tests.compat.conformance.differential.shrink import report, shrink
 from tests.support.seed import share
 
 SEEDS = {("3.5.1", 1): range(60), ("3.4.23", 1): range(60, 100), ("3.5.1", 3): range(100, 130)}
-TRIED = 8  # seeds per configuration; `make test-all` tries them all
+TRIED = 4  # seeds per configuration; `make test-all` tries them all
 
 
 def put(key: bytes, value: bytes = b"") -> pb.RequestOp:
