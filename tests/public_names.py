@@ -144,7 +144,8 @@ def _variables() -> set[str]:
     settings = [_variable(prefix, flag) for flag in SETTINGS for prefix in ("KVSTORE_", "ETCD_")]
     notes = " ".join(resolve({}, dict.fromkeys(settings, "")).notes).split()
     files = [file for folder in ("raft", "kvstore") for file in (ROOT / folder).rglob("*.py")]
-    texts = {node.value for file in files for node in ast.walk(ast.parse(file.read_text())) if _is_text(node)}
+    sources = filter(VARIABLE.search, map(Path.read_text, files))  # parsing every file would take seconds
+    texts = {node.value for source in sources for node in ast.walk(ast.parse(source)) if _is_text(node)}
     return {
         *(name for name in settings if name not in notes),
         *(_variable(prefix, flag) for flag in OPTIONS for prefix in ENVIRONMENT_PREFIXES),

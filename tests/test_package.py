@@ -42,10 +42,17 @@ def cluster(tmp_path: Path) -> Cluster:
     return Cluster(1, tmp_path / "cluster")
 
 
+@pytest.fixture(scope="module")
+def client_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return wheel(CLIENT, tmp_path_factory.mktemp("client-wheel"))
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_client_distribution_works_without_the_server_package(tmp_path: Path, cluster: Cluster) -> None:
-    programs = installed(tmp_path, *OLDEST, wheel(CLIENT, tmp_path))
+def test_client_distribution_works_without_the_server_package(
+    tmp_path: Path, cluster: Cluster, client_wheel: Path
+) -> None:
+    programs = installed(tmp_path, *OLDEST, client_wheel)
     run(programs / "python", "-c", IMPORT_ALL, folder=tmp_path)
     with cluster:
         for rpc in ("native", "grpcio"):
@@ -95,8 +102,8 @@ def module_of(path: str) -> str:
     return path.rpartition(".")[0].removesuffix("/__init__").replace("/", ".")
 
 
-def test_the_client_wheel_holds_exactly_what_the_client_imports(tmp_path: Path) -> None:
-    with zipfile.ZipFile(wheel(CLIENT, tmp_path)) as packed:
+def test_the_client_wheel_holds_exactly_what_the_client_imports(client_wheel: Path) -> None:
+    with zipfile.ZipFile(client_wheel) as packed:
         files = {name for name in packed.namelist() if ".dist-info/" not in name}
     code = {name for name in files if name.endswith(".py")}
     assert {module_of(name) for name in code} == client_modules()

@@ -202,6 +202,7 @@ def sources() -> list[Source]:
     try:
         return [Source(path, (ROOT / path).read_text()) for path in paths if not GENERATED.search(path)]
     finally:
+        gc.freeze()
         gc.enable()
 
 

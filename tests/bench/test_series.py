@@ -57,6 +57,7 @@ def test_growth_table_shows_both_systems_side_by_side() -> None:
     assert lines[-1] == "| connections | 5,000 | 2,500 | 5.0 | 1,000 | 5.0 | 2.50 |"
 
 
+@pytest.mark.long  # test_report.py draws the same plots from the published results
 def test_plots_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plots, "RESULTS", tmp_path)
     drawn = [*growth.draw(points()), *soak.draw(samples())]
