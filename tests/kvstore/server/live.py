@@ -189,9 +189,11 @@ class Live:
         await asyncio.gather(*[member.stop() for member in self.members.values()])
 
     def all_published(self) -> bool:
+        """An initial member has its name from the bootstrap, so only its instance shows that it has published."""
         running = self.running
         return all(
-            len(one.server.cluster.members()) == len(running) and all(row.name for row in one.server.cluster.members())
+            len(one.server.cluster.members()) == len(running)
+            and all(row.instance for row in one.server.cluster.members())
             for one in running
         )
 
