@@ -87,7 +87,7 @@ async def flood(url: str, sent: Callable[[], None]) -> Counter[int]:
 
 @pytest.mark.alone
 @pytest.mark.load_sensitive
-def test_s66_excess_requests_are_rejected_and_the_cluster_recovers(tmp_path: Path) -> None:
+def test_excess_requests_are_rejected_and_the_cluster_recovers(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, admin=True) as cluster:
         leader = cluster.wait_leader()
         status = leader.status()

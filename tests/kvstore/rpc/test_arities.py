@@ -98,7 +98,14 @@ async def test_bidirectional_stream_delivers_all_messages_in_order(ends: Ends) -
 
 async def test_bidirectional_stream_responds_to_each_request_immediately(ends: Ends) -> None:
     """A response waits neither for the next request nor for the end of the requests."""
-    channel = await ends.connect(stream_stream=each_twice)
+    may_finish = asyncio.Event()
+
+    async def stay_open(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
+        async for response in each_twice(requests, context):
+            yield response
+        await may_finish.wait()  # a call that has finished refuses a write with another message
+
+    channel = await ends.connect(stream_stream=stay_open)
     call = method(channel, "stream_stream")()
     for number in range(20):
         await call.write(b"%d" % number)
@@ -106,6 +113,7 @@ async def test_bidirectional_stream_responds_to_each_request_immediately(ends: E
     await call.done_writing()
     with pytest.raises(asyncio.InvalidStateError, match=r'RPC is half closed after calling "done_writing"\.'):
         await call.write(b"late")
+    may_finish.set()
     assert await call.read() is EOF
     assert await call.code() is grpc.StatusCode.OK
 
