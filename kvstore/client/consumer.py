@@ -130,7 +130,8 @@ class Consumer:
         """Send pending acknowledgements, and return the other messages to the group."""
         if self._flushing is not None:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._flushing, self._timeout)
+                async with asyncio.timeout(self._timeout):
+                    await self._flushing
         await self._inbox.close(failure_of(error))
         if error is None:
             self._inbox.check()

@@ -275,7 +275,8 @@ async def _start(
     own = server.peers.own
     if own is None or not own.instance:  # the member has never been ready, so its store may be far behind
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(server.published.wait(), NEW_MEMBER_SECONDS)
+            async with asyncio.timeout(NEW_MEMBER_SECONDS):
+                await server.published.wait()
     urls = await rpc.start(list(config.listen_client_urls))
     http_urls = await http.start_clients()
     umask.admit_clients([*urls, *http_urls, *metrics_urls])

@@ -151,7 +151,8 @@ class Backups:
         disk.check_room(replica.config.data_dir, 0)
         is_current = False
         with suppress(KvError, TimeoutError):  # so that a member without a quorum can still be backed up
-            await asyncio.wait_for(replica.linearizable(), CONFIRM_SECONDS)
+            async with asyncio.timeout(CONFIRM_SECONDS):
+                await replica.linearizable()
             is_current = True
         try:
             folder = await self._snapshots.checkpoint()

@@ -94,7 +94,8 @@ async def _list(root: Bucket, config: ServerConfig) -> list[str]:
         return files + [one.bucket.location for one in timelines if one.bases() or one.parts()]
 
     try:
-        return await asyncio.wait_for(in_daemon_thread(find), WARN_SECONDS if only_warns else None)
+        async with asyncio.timeout(WARN_SECONDS if only_warns else None):
+            return await in_daemon_thread(find)
     except (BackupError, OSError) as error:  # TimeoutError is an OSError too
         problem = f"cannot tell whether {root.location} holds the backups of an earlier cluster"
         if not only_warns:

@@ -187,7 +187,8 @@ class LogShipper:
             and replica.store.feature_level >= schema.LEVEL_DELIVERY
         ):
             with suppress(KvError, TimeoutError):
-                await asyncio.wait_for(self._begin_timeline(""), NAME_SECONDS)
+                async with asyncio.timeout(NAME_SECONDS):
+                    await self._begin_timeline("")
 
     async def _supervise(self, root: Bucket) -> None:
         """Restart the shipping or standby tasks (the session) whenever this member's role or the timeline changes."""
@@ -213,7 +214,8 @@ class LogShipper:
         await self._session.stop()
         if self._writer is not None:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._attempt(self._writer.ship), STOP_SECONDS)
+                async with asyncio.timeout(STOP_SECONDS):
+                    await self._attempt(self._writer.ship)
 
     def _warn_if_stale(self) -> None:
         """Warn about a stale shipped log even if no attempt has failed, since a hanging destination raises no error."""

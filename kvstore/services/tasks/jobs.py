@@ -82,7 +82,9 @@ class MemberJobs:
             await self._task(work=pb.TaskWorkRequest(worker=lease, queues=self._queues, capacity=1))
             with suppress(TimeoutError):
                 while not keeping.done():
-                    await self._do(await asyncio.wait_for(self._assigned.get(), IDLE_SECONDS))
+                    async with asyncio.timeout(IDLE_SECONDS):
+                        delivery = await self._assigned.get()
+                    await self._do(delivery)
         finally:
             self._lease = 0
             keeping.cancel()

@@ -106,7 +106,8 @@ class Child:
             if self.is_ready:
                 with suppress(OSError):  # includes TimeoutError
                     self._socket.shutdown(socket.SHUT_WR)
-                    await asyncio.wait_for(self._exit_code(), EXIT_SECONDS)
+                    async with asyncio.timeout(EXIT_SECONDS):
+                        await self._exit_code()
         finally:
             self.kill()
             self._socket.close()

@@ -162,3 +162,30 @@ async def test_backup_without_a_quorum_succeeds_with_a_warning(
         await live.members["m2"].stop()
         code, _, err = await kvctl("backup", "create", str(tmp_path / "a.db"), "--endpoints", live.members["m1"].url)
     assert (code, err) == (0, "Warning: member m1 could not reach a majority, so it may lack the newest writes.\n")
+
+
+@pytest.mark.parametrize("turns", range(4))
+async def test_backup_is_cancelled_even_if_its_quorum_read_has_just_completed(
+    member: LiveMember, monkeypatch: pytest.MonkeyPatch, turns: int
+) -> None:
+    """A lost cancellation keeps the log shipper running, so that the member never stops."""
+
+    async def linearizable() -> None:
+        loop.call_soon(cancel_after, turns)
+        await asyncio.sleep(0)
+
+    def cancel_after(turns: int) -> None:
+        if turns:
+            loop.call_soon(cancel_after, turns - 1)
+        else:
+            task.cancel()
+
+    async def back_up() -> None:
+        async with member.server.backups.checkpoint():
+            pass
+
+    monkeypatch.setattr(member.server, "linearizable", linearizable)
+    loop = asyncio.get_running_loop()
+    task = asyncio.create_task(back_up())
+    await asyncio.wait([task])
+    assert task.cancelled()
