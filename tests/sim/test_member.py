@@ -14,6 +14,7 @@ import pytest
 
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
+from raft.testing.loop import SECOND, Process, SimLoop, Stuck
 from raft.testing.sim.rng import SimRng
 from tests.kvstore.state.support import State, state_hash
 from tests.kvstore.state.workload import a_write
@@ -21,7 +22,6 @@ from tests.sim.member.checks import Truth
 from tests.sim.member.cli import chosen, shrink
 from tests.sim.member.engine import MemoryBatch, MemoryEngine, RowsOnDisk
 from tests.sim.member.leases import check_leases
-from tests.sim.member.loop import SECOND, Process, SimLoop, Stuck
 from tests.sim.member.nemesis import Fault
 from tests.sim.member.options import SWITCHES
 from tests.sim.member.plan import Plan, run

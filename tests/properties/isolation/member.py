@@ -30,10 +30,10 @@ from kvstore.settings.config import ServerConfig
 from raft.runtime import Runtime, SeededRng
 from raft.storage.segmented import SegmentedStorage
 from raft.testing.disk import SimFileSystem
+from raft.testing.loop import SECOND, SimLoop
 from raft.testing.sim.rng import SimRng
 from raft.transport.grpc import PeerIdentity
 from tests.sim.member.engine import MemoryEngine, RowsOnDisk
-from tests.sim.member.loop import SECOND, SimLoop
 from tests.sim.member.network import Network, SimLeaderCalls, SimTransport
 from tests.sim.member.options import draw
 

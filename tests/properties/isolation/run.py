@@ -13,18 +13,19 @@ from typing import Any, Final
 from unittest.mock import patch
 
 import structlog
+from structlog.testing import capture_logs
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2 as rpc
 from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.rpc.server.local import Origin
+from raft.testing.loop import SECOND, SimLoop, Stuck
 from tests.properties.isolation import admin_requests, key_requests, reads, task_requests
 from tests.properties.isolation.member import AS_ROOT, PATHS, Exchange, Member
 from tests.properties.isolation.model import User
 from tests.properties.isolation.obligations import GRACE_SECONDS, Obligations
 from tests.properties.isolation.world import Attempt, Call, Finding, Request, State, World
 from tests.properties.isolation.writes import Writes
-from tests.sim.member.loop import SECOND, SimLoop, Stuck
 
 STEPS: Final = 500
 OPEN_CALLS_MAX: Final = 25
@@ -64,7 +65,8 @@ def run(seed: int, steps: int = STEPS) -> Outcome:
         except (Finding, Stuck) as finding:
             outcome.finding = " ".join(str(finding).split())
         finally:
-            loop.bury()
+            with capture_logs():  # hides Python 3.11's errors about async generators that are still running
+                loop.bury()
             member.release()
     return outcome
 

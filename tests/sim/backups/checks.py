@@ -21,12 +21,12 @@ from kvstore.server.data.restore import RestoreError
 from kvstore.server.recovery.point_in_time import Target
 from kvstore.server.recovery.shipper import SHIP_SECONDS
 from kvstore.settings.config import ServerConfig
+from raft.testing.loop import SECOND
 from tests.sim.backups.cluster import RETENTION, URL, Cluster, Member, State
 from tests.sim.backups.store import Store
 from tests.sim.backups.threads import Threads
 from tests.sim.member.clocks import WALL
 from tests.sim.member.environment import Environment
-from tests.sim.member.loop import SECOND
 
 PROMISE: Final = 10.0  # the guarantee: at most this many seconds of writes may be lost
 AUDIT: Final = 5.0  # seconds between two audits of the shipped files

@@ -19,10 +19,10 @@ from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import Op
 from raft.runtime import Runtime
+from raft.testing.loop import MILLISECOND, SECOND, Process
 from raft.transport.grpc import PeerIdentity
 from tests.sim.member.clocks import WALL
 from tests.sim.member.environment import Environment
-from tests.sim.member.loop import MILLISECOND, SECOND, Process
 from tests.sim.member.network import Network, SimLeaderCalls, SimTransport
 
 URL: Final = "s3://bucket"

@@ -5,9 +5,9 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.backup.complete.drivers import Forbidden, Missing, Stored, TimedOut, Transient
+from raft.testing.loop import SECOND
 from tests.sim.backups.threads import Threads
 from tests.sim.member.environment import Environment
-from tests.sim.member.loop import SECOND
 
 CALLS: Final = ("put", "get", "list", "delete")
 FAULTS: Final = ("hang", "late", "repeat", "forbidden", "slow")

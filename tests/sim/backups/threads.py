@@ -7,7 +7,7 @@ from concurrent.futures import Executor, Future
 from queue import SimpleQueue
 from typing import Any, final
 
-from tests.sim.member.loop import SECOND, SimLoop
+from raft.testing.loop import SECOND, SimLoop
 
 
 class _Killed(BaseException):

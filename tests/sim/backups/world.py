@@ -408,5 +408,6 @@ def _run(seed: int, trace: list[str] | None) -> Outcome:
                     cluster.lose()
                 world.threads.close()
                 asyncio.set_event_loop(loop)  # `finally` blocks may start tasks, which need a current loop
-                loop.bury()
+                with capture_logs():  # hides Python 3.11's errors about async generators that are still running
+                    loop.bury()
                 asyncio.set_event_loop(None)

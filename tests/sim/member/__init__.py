@@ -12,8 +12,7 @@ Running a seed:
     plan.py         runs one seed
     phases.py       the phases of a run, and its verdict
 
-The simulated system:
-    loop.py         virtual time and processes
+The simulated system, which runs on the virtual time and processes of raft/testing/loop.py:
     environment.py  the state that all members share
     world.py        the set of members, and the invariants that are checked during a run
     member.py       one member, with its processes and its data directory

@@ -12,9 +12,9 @@ from kvstore.mvcc.store import load_auth
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.state.command import decode_batch
+from raft.testing.loop import SECOND
 from raft.types import Entry, EntryKind
 from tests.sim.member.clients import Client
-from tests.sim.member.loop import SECOND
 from tests.sim.member.world import World
 
 _EVERY_SECONDS: Final = 0.5  # the mean time between two changes

@@ -14,9 +14,9 @@ from typing import Any, Final, final
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import SetVotersRequest
+from raft.testing.loop import SECOND
 from tests.sim.member.clients import Client
 from tests.sim.member.directed import bad_moment
-from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
 from tests.support.consistency.history import Outcome

@@ -12,8 +12,8 @@ from typing import Any, Final, final
 from kvstore.errors import NOT_ENOUGH_STARTED, Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.services.kv import MAX_STALENESS
+from raft.testing.loop import SECOND
 from raft.testing.sim.rng import SimRng
-from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.records import Asked
 from tests.sim.member.world import World

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from typing import Final
 
 from raft.messages import AppendEntries, Forward
+from raft.testing.loop import SECOND
 from raft.testing.sim.network import Hold, Link
 from raft.testing.sim.rng import SimRng
 from tests.sim.member.leases import keep_alive
-from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
 

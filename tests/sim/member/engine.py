@@ -21,8 +21,8 @@ from typing import Any, Final, TypeAlias, final
 from kvstore.mvcc.engine import StoreError, StoreInUse, corrupt_store
 from kvstore.mvcc.scans import LARGE, Scan, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
+from raft.testing.loop import Process
 from raft.testing.sim.rng import SimRng
-from tests.sim.member.loop import Process
 
 CHECKPOINT: Final = "ROWS"
 _NAME: Final = "NAME"

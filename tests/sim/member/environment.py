@@ -9,7 +9,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from tests.sim.member.loop import MILLISECOND, SimLoop
+from raft.testing.loop import MILLISECOND, SimLoop
 from tests.sim.member.marks import ALL_MARKS
 from tests.sim.member.network import Network
 from tests.sim.member.options import Options

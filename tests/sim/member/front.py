@@ -13,8 +13,8 @@ from kvstore.errors import Code, KvError
 from kvstore.rpc.server.base import Call, CallHandler, Stream, StreamHandler, StreamHandlerFactory
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.local import LocalMethods
+from raft.testing.loop import SECOND, Process
 from tests.sim.member.environment import Environment
-from tests.sim.member.loop import SECOND, Process
 
 RESET: Final = KvError(Code.UNAVAILABLE, "connection reset")
 DEADLINE: Final = KvError(Code.DEADLINE_EXCEEDED, "deadline exceeded")

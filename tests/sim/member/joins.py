@@ -15,7 +15,7 @@ from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members import admission, auto_join, static_join
 from kvstore.server.members.leader_calls import JOIN, MEMBERS
 from kvstore.settings.config import ServerConfig
-from tests.sim.member.loop import Process
+from raft.testing.loop import Process
 from tests.sim.member.world import World
 
 

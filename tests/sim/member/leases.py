@@ -9,9 +9,9 @@ import asyncio
 from typing import Any, Final, final
 
 from kvstore.pb import rpc_pb2 as pb
+from raft.testing.loop import SECOND
 from tests.sim.member.checks import Truth
 from tests.sim.member.clients import Client
-from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World

@@ -21,13 +21,13 @@ from raft.errors import StorageError
 from raft.runtime import Runtime
 from raft.storage.segmented import SegmentedStorage
 from raft.testing.disk import Fate, PowerCut, SimFileSystem
+from raft.testing.loop import SECOND, Process
 from raft.transport.grpc import PeerIdentity
 from raft.types import Entry, Role
 from tests.sim.member.clocks import WALL, wrong_offset
 from tests.sim.member.engine import MemoryEngine, RowsOnDisk, checkpoint_at
 from tests.sim.member.environment import Environment
 from tests.sim.member.front import Link, SimRpc
-from tests.sim.member.loop import SECOND, Process
 from tests.sim.member.network import SimLeaderCalls, SimTransport
 
 _LOG: Final = Path("log")

@@ -6,12 +6,12 @@ Each fault has its own random number stream, so leaving out some faults does not
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, final
 
+from raft.testing.loop import MILLISECOND, SECOND, Process
 from raft.testing.sim.network import Link
 from raft.testing.sim.rng import SimRng
 from raft.types import NO_NODE
 from tests.sim.member.clocks import wrong_offset
 from tests.sim.member.directed import SCRIPTS
-from tests.sim.member.loop import MILLISECOND, SECOND, Process
 from tests.sim.member.member import Member
 from tests.sim.member.options import Options
 from tests.sim.member.world import World

@@ -15,11 +15,11 @@ from kvstore.server.server import KvServer
 from raft.errors import PeerRefused
 from raft.messages import Message
 from raft.snapshot import SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver, pieces
+from raft.testing.loop import MILLISECOND, SECOND, Process, SimLoop
 from raft.testing.sim.network import Hold, Link, SimNetwork
 from raft.transport.base import Receive, Transport
 from raft.transport.grpc import PeerIdentity
 from raft.types import NodeId
-from tests.sim.member.loop import MILLISECOND, SECOND, Process, SimLoop
 from tests.sim.member.options import Options
 
 MICROSECOND: Final = MILLISECOND // 1000

@@ -7,9 +7,9 @@ microseconds. Rates are per second and for the whole cluster, probabilities per 
 from dataclasses import dataclass, replace
 from typing import Final
 
+from raft.testing.loop import MILLISECOND, SECOND
 from raft.testing.sim.options import MESSAGE_FAULTS
 from raft.testing.sim.rng import SimRng
-from tests.sim.member.loop import MILLISECOND, SECOND
 
 # The scheduled faults, each with its lowest and highest rate per second.
 FAULT_RATES: Final = {

@@ -15,6 +15,7 @@ from typing import Any, Final, final
 from unittest.mock import patch
 
 import structlog
+from structlog.testing import capture_logs
 from structlog.typing import EventDict
 
 from kvstore.backup.etcd.ttls import has_ttls
@@ -24,6 +25,7 @@ from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import Event
+from raft.testing.loop import SECOND, Stuck
 from tests.kvstore.state.support import live_bytes, state_hash
 from tests.sim.member import checks
 from tests.sim.member.admins import Administrator, check_users
@@ -33,7 +35,6 @@ from tests.sim.member.clocks import check_times
 from tests.sim.member.engine import MemoryEngine, MemoryFile
 from tests.sim.member.joins import PeerPorts
 from tests.sim.member.leases import Holder, check_leases
-from tests.sim.member.loop import SECOND, Stuck
 from tests.sim.member.member import Member
 from tests.sim.member.nemesis import Fault, Nemesis
 from tests.sim.member.records import Asked
@@ -80,7 +81,8 @@ class Phases:
             raise Violation(str(error)) from error
         finally:
             asyncio.set_event_loop(None)
-            world.loop.bury()
+            with capture_logs():  # hides Python 3.11's errors about async generators that are still running
+                world.loop.bury()
             raft_log.removeHandler(handler)
             raft_log.propagate, raft_log.level = True, level
             structlog.reset_defaults()

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from tests.sim.member.loop import SECOND
+from raft.testing.loop import SECOND
 from tests.sim.member.nemesis import Fault, draw_faults
 from tests.sim.member.options import Options, draw, with_all_features
 from tests.sim.member.phases import Phases, Violation

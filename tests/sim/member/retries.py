@@ -13,8 +13,8 @@ from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, KEY_REU
 from kvstore.errors import Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import FeaturesResponse
+from raft.testing.loop import SECOND
 from tests.sim.member.clients import BACKOFF_SECONDS, Client
-from tests.sim.member.loop import SECOND
 from tests.sim.member.records import Asked
 from tests.sim.member.world import World
 from tests.support.consistency.history import KeyState, Outcome

@@ -28,10 +28,10 @@ from kvstore.state.tasks.options import KEEP_MS
 from kvstore.state.tasks.reads import read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import NO_SCHEDULE, read_schedule
+from raft.testing.loop import MILLISECOND, SECOND
 from tests.sim.member.clients import BACKOFF_SECONDS, Client
 from tests.sim.member.clocks import WALL
 from tests.sim.member.leases import keep_alive
-from tests.sim.member.loop import MILLISECOND, SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World

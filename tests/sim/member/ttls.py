@@ -12,8 +12,8 @@ from kvstore.errors import KvError
 from kvstore.mvcc.store import EXPIRY_GRACE_NS
 from kvstore.pb import keys_pb2, tasks_pb2
 from kvstore.pb import rpc_pb2 as pb
+from raft.testing.loop import SECOND
 from tests.sim.member.clients import BACKOFF_SECONDS, Client
-from tests.sim.member.loop import SECOND
 from tests.sim.member.world import World
 from tests.support.consistency.history import LOW, Outcome
 

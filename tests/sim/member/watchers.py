@@ -5,8 +5,8 @@ from typing import Final, final
 
 from kvstore.errors import NO_LEADER
 from kvstore.pb import rpc_pb2 as pb
+from raft.testing.loop import MILLISECOND, SECOND
 from tests.sim.member.front import SimStream
-from tests.sim.member.loop import MILLISECOND, SECOND
 from tests.sim.member.world import World
 from tests.support.consistency.history import HIGH, LOW
 from tests.support.consistency.watches import WatchLog

@@ -16,9 +16,9 @@ from kvstore.server.members.autopilot import Plan
 from kvstore.server.server import KvServer
 from raft.errors import PeerRefused
 from raft.node import Status
+from raft.testing.loop import SECOND
 from raft.types import Entry, NodeId, Role
 from tests.sim.member.environment import Environment
-from tests.sim.member.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.options import Options
 from tests.sim.member.records import Asked, LeaseLog

@@ -12,14 +12,16 @@ context. A process supports:
 - clock: each process has a clock with its own rate, which loop.time() and all timers follow.
 """
 
+# asyncio types the arguments of callbacks more exactly than these overrides do.
+# mypy: disable-error-code="override"
+
 import asyncio
 import contextvars
 from asyncio.base_events import BaseEventLoop
+from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any, Final, final
-
-from structlog.testing import capture_logs
 
 SECOND: Final = 1_000_000_000  # all times are nanoseconds
 MILLISECOND: Final = 1_000_000
@@ -100,15 +102,19 @@ class Process:
 @final
 class _Handle(asyncio.Handle):
     __slots__ = ("process",)
+    process: Process
 
 
 @final
 class _Timer(asyncio.TimerHandle):
     __slots__ = ("process",)
+    process: Process
 
 
 @final
 class SimLoop(BaseEventLoop):
+    _ready: deque[Any]  # BaseEventLoop creates it
+
     def __init__(self) -> None:
         super().__init__()
         self.now = 0
@@ -230,11 +236,10 @@ class SimLoop(BaseEventLoop):
 
     def bury(self) -> None:
         """Close every coroutine after the run, so that none of them prints a warning later."""
-        with capture_logs():  # hides Python 3.11's errors about async generators that are still running
-            for task in self.every_task:
-                task._log_destroy_pending = False  # type: ignore[attr-defined]
-                if not task.done():
-                    _close(task)
+        for task in self.every_task:
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            if not task.done():
+                _close(task)
         for task in self.every_task:
             if task.done() and not task.cancelled():
                 task.exception()
@@ -248,7 +253,7 @@ class SimLoop(BaseEventLoop):
 def _close(task: "asyncio.Task[Any]") -> None:
     for _ in range(8):  # a coroutine may await something while it is closed
         try:
-            task.get_coro().close()  # type: ignore[union-attr]
+            task.get_coro().close()
             break
         # The coroutine's cleanup may use a store that is already closed, or a TaskGroup may wrap the GeneratorExit.
         except (Exception, BaseExceptionGroup):
