@@ -16,6 +16,7 @@ from typing import Any, Final, final
 from unittest.mock import patch
 
 import structlog
+from structlog.testing import capture_logs
 
 from kvstore.backup.complete import bucket, timeline, verify
 from kvstore.backup.complete.codec import BackupError
