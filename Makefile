@@ -166,6 +166,9 @@ sim-long: $(DEV_READY) ## sim: whole members with all features, on all cores for
 sim-backups: N = 50
 sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)
 	$(BIN)/python -m tests.sim.backups $(SEEDS) $(ARGS)
+sim-front-door: N = 100
+sim-front-door: $(DEV_READY) ## sim: raft.Member with crashes, partitions and lost disks (FIRST, N, SEED)
+	$(BIN)/python -m tests.sim.front_door $(SEEDS) $(ARGS)
 exhaustive: $(DEV_READY) ## sim: every run of three nodes within narrow bounds: two terms, few deliveries
 	$(BIN)/python -m tests.sim exhaustive
 

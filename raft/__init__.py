@@ -1,35 +1,7 @@
 """A Raft library that replicates a log of opaque bytes across several machines.
 
-Quick start. This is one member; the others run the same with their own ids:
-
-    from pathlib import Path
-    from raft import Config, Configuration, Entry, HardState, Index, Loaded, Node, NodeConfig, StateMachine
-    from raft.storage.segmented import SegmentedStorage
-
-    class Counter(StateMachine):
-        value = 0
-        _applied = 0
-
-        @property
-        def applied_index(self) -> Index:
-            return self._applied
-
-        async def apply(self, entries: list[Entry]) -> None:
-            self.value += len([entry for entry in entries if entry.data])
-            self._applied = entries[-1].index
-
-    storage = SegmentedStorage(Path("log"))
-    loaded = storage.load()
-    if not loaded.configuration.voters:                 # first start: bootstrap the cluster
-        storage.reset(0, 0, Configuration((1, 2, 3)))
-        loaded = Loaded(HardState(0, 0, 0), Configuration((1, 2, 3)))
-    node = Node(NodeConfig(core=Config(node_id=1)), storage, Counter(), transport, loaded=loaded)
-    transport.set_peers({2: ["http://b:2380"], 3: ["http://c:2380"]})
-    await node.start()
-    node.propose(b"one more")                           # applied everywhere once a majority has stored it
-    await node.wait_applied(await node.read_index())    # from here on, a local read is linearizable
-
-`transport` carries the messages: raft.transport.grpc between machines, raft.transport.memory in a test.
+It has three levels. Member replicates a Python object with one call (raft/README.md). Node replicates bytes, with the
+storage, transport and state machine that you give it (raft/NODE.md).
 
 If you have an event loop, a disk or a network of your own, use the core alone. RawNode has no clock and does
 no IO. It tells you what to do, in this order:
@@ -56,12 +28,15 @@ from raft.errors import (
     Compacted,
     ConfigError,
     Corrupt,
+    DeadlineExceeded,
+    Diverged,
     InUse,
     LostEntries,
     NotLeader,
     PeerRefused,
     ProposalDropped,
     RaftError,
+    Removed,
     Stopped,
     StorageError,
     TooManyProposals,
@@ -87,6 +62,9 @@ if TYPE_CHECKING:
     from raft.core.ports import LogReader, Rng, Tracer
     from raft.core.progress import ProgressState
     from raft.core.status import ProgressStatus, Status
+    from raft.member import Member
+    from raft.member.state import State
+    from raft.member.sync import SyncMember
     from raft.proposals import ProposalQueue, ProposalSource
     from raft.public import Node, RawNode
     from raft.ready import Ready
@@ -103,9 +81,14 @@ if TYPE_CHECKING:
     from raft.state_machine import SmallStateMachine, StateMachine
     from raft.storage.base import Loaded, LogStorage
     from raft.transport.base import Transport
+    from raft.transport.grpc_network import Tls
 
 # These names are imported on first use, so that a tool that needs only the types does not load asyncio and protobuf.
 _LAZY = {
+    "Member": "raft.member",
+    "State": "raft.member.state",
+    "SyncMember": "raft.member.sync",
+    "Tls": "raft.transport.grpc_network",
     "LogReader": "raft.core.ports",
     "Rng": "raft.core.ports",
     "Tracer": "raft.core.ports",
@@ -140,6 +123,8 @@ __all__ = [
     "Configuration",
     "ConfigurationChange",
     "Corrupt",
+    "DeadlineExceeded",
+    "Diverged",
     "Entry",
     "EntryKind",
     "HardState",
@@ -147,6 +132,7 @@ __all__ = [
     "InUse",
     "Index",
     "Loaded",
+    "Member",
     "MemorySnapshot",
     "MemoryWriter",
     "LogReader",
@@ -168,6 +154,7 @@ __all__ = [
     "ReadState",
     "ReceivedSnapshot",
     "Ready",
+    "Removed",
     "Rng",
     "Role",
     "Runtime",
@@ -177,11 +164,14 @@ __all__ = [
     "SnapshotMeta",
     "SnapshotReader",
     "SnapshotWriter",
+    "State",
     "StateMachine",
     "Status",
     "Stopped",
     "StorageError",
+    "SyncMember",
     "Term",
+    "Tls",
     "TooManyProposals",
     "Tracer",
     "Transport",

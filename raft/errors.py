@@ -8,6 +8,9 @@
     |   +-- ChangeRefused    another membership change is in progress, or this one is invalid
     +-- Compacted            the entries asked for are no longer in the log
     +-- Stopped              the node was stopped while the caller waited
+    +-- DeadlineExceeded     a call on a Member has timed out; it is also a TimeoutError
+    +-- Diverged             the state of this Member differs from the majority's, so it refuses commands and reads
+    +-- Removed              this Member was removed from its cluster
     +-- StorageError         the disk or its content cannot be trusted: the process must stop
         +-- Corrupt          the data is corrupt in a way that no crash can explain
         +-- UnknownFormat    the data was written by a later version
@@ -49,6 +52,18 @@ class Compacted(RaftError):
 
 
 class Stopped(RaftError):
+    pass
+
+
+class DeadlineExceeded(RaftError, TimeoutError):
+    outcome_unknown = False  # if true, the command or change may have taken effect, or may still do so
+
+
+class Diverged(RaftError):
+    pass
+
+
+class Removed(RaftError):
     pass
 
 

@@ -7,9 +7,10 @@ from struct import Struct
 from typing import Final
 
 from raft.core.membership import decode_configuration, encode_configuration
-from raft.errors import ConfigError, Corrupt, MalformedMessage, StorageError, UnknownFormat
+from raft.errors import ConfigError, Corrupt, MalformedMessage, UnknownFormat
 from raft.snapshot import MemorySnapshot, MemoryWriter, ReceivedSnapshot, SnapshotReader, SnapshotWriter
 from raft.storage.file_system import FileSystem, OsFileSystem
+from raft.storage.small_files import read_file, replace_file
 from raft.types import Entry, EntryKind, Index, SnapshotMeta, Term
 
 MAGIC: Final = b"raftstat"
@@ -155,26 +156,12 @@ class SmallStateMachine(StateMachine):
         position = (0, 0) if meta is None else (meta.index, meta.term)
         head = _HEAD.pack(MAGIC, FORMAT, len(configuration), self._applied, self._term, *position)
         data = head + configuration + state
-        files, temporary = self._file_system, self._path.with_name(self._path.name + ".new")
-        try:
-            if temporary.name in files.names(self._path.parent):
-                files.unlink(temporary)
-            file = files.create(temporary)
-            file.pwritev([data, _DIGEST(data).digest()], 0)
-            file.fdatasync()
-            file.close()
-            files.rename(temporary, self._path)
-            files.sync_directory(self._path.parent)
-        except OSError as error:
-            raise StorageError(f"{self._path}: cannot be written: {error}") from error
+        replace_file(self._file_system, self._path, [data, _DIGEST(data).digest()])
 
     def _load(self) -> None:
-        files = self._file_system
-        if self._path.name not in files.names(self._path.parent):
+        data = read_file(self._file_system, self._path)
+        if data is None:
             return
-        file = files.open(self._path)
-        data = file.pread(file.size(), 0)
-        file.close()
         end = len(data) - _DIGEST().digest_size
         if end < _HEAD.size or _DIGEST(data[:end]).digest() != data[end:]:
             raise Corrupt(f"{self._path} is corrupt: restore it, or remove this member and add it again")

@@ -68,7 +68,7 @@ BANS = [
         "raft/",
         banned("grpc"),
         "gRPC is one transport among others",
-        only=("raft/transport/grpc.py", "raft/transport/grpc_snapshots.py"),
+        only=("raft/transport/grpc.py", "raft/transport/grpc_network.py", "raft/transport/grpc_snapshots.py"),
     ),
     Ban(
         "raft/",
@@ -77,6 +77,7 @@ BANS = [
         only=(
             "raft/runtime.py",
             "raft/failpoints.py",  # a `sleep` failpoint stalls the real process
+            "raft/member/sync.py",  # runs a real event loop in a thread
             "raft/storage/disk_log.py",  # needs a lock, since save() and compact() may run in threads
             "raft/testing/sim/rng.py",  # the simulator's seeded random streams
         ),

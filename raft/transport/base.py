@@ -6,7 +6,7 @@ that messages do not queue behind them (raft/snapshot.py).
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, final
 
 from raft.messages import Message
@@ -14,6 +14,7 @@ from raft.snapshot import SnapshotHeader, SnapshotReader, SnapshotReceiver
 from raft.types import NodeId
 
 Receive = Callable[[list[Message]], None]
+Respond = Callable[[bytes], Awaitable[bytes]]
 
 # The bounds on the speed of a snapshot transfer, in bytes per second. A transfer takes at most a quarter of the event
 # loop's time.
@@ -62,6 +63,21 @@ class Transport(ABC):
 
     @abstractmethod
     async def stop(self) -> None: ...
+
+
+class Network(ABC):
+    """Connects the members of raft/member, which address each other as "host:port"."""
+
+    @abstractmethod
+    def transport(self, cluster_id: int, node_id: NodeId, address: str, respond: Respond) -> Transport:
+        """Return a transport that listens at `address`, takes addresses in `set_peers`, and also serves calls."""
+
+    @abstractmethod
+    async def call(self, address: str, request: bytes) -> bytes:
+        """Return the response of the member at `address`. Raises ConnectionError, and has no timeout."""
+
+    @abstractmethod
+    async def close(self) -> None: ...
 
 
 @final

@@ -1,4 +1,4 @@
-"""Tests that the counter example in raft/README.md works unchanged, with three processes."""
+"""Tests that the examples in raft/README.md and raft/NODE.md work unchanged, the counters with three processes."""
 
 import os
 import re
@@ -16,29 +16,33 @@ import raft
 from tests.support.ports import free_ports
 
 README = Path(raft.__file__).parent / "README.md"
+NODE = README.with_name("NODE.md")
 ROOT = README.parent.parent
 
 
-def code() -> str:
-    (found,) = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
-    return str(found)
+def examples(page: Path) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
 
 
 class Counters:
     """Three processes of the counter example, controlled through their stdin and stdout."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, page: Path) -> None:
         self._path = path
+        self._page = page
         self._script = path / "counter.py"
-        self._script.write_text(code())
+        self._script.write_text(examples(page)[0])
         self._ports = [str(port) for port in free_ports(3)]
         self.processes: dict[int, subprocess.Popen[str]] = {}
         self.answers: dict[int, list[int]] = {1: [], 2: [], 3: []}
 
     def start(self, number: int) -> None:
-        command = [sys.executable, str(self._script), str(number), str(self._path / f"data{number}"), *self._ports]
+        directory, addresses = str(self._path / f"data{number}"), [f"127.0.0.1:{port}" for port in self._ports]
+        arguments = [directory, addresses[number - 1], *addresses]
+        if self._page == NODE:
+            arguments = [str(number), directory, *self._ports]
         process = subprocess.Popen(
-            command,
+            [sys.executable, str(self._script), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=(self._path / f"errors{number}").open("a"),
@@ -59,6 +63,12 @@ class Counters:
         assert stdin is not None
         stdin.write(line + "\n")
         stdin.flush()
+
+    def add(self, number: int, amount: int) -> None:
+        before = len(self.answers[number])
+        self.say(number, str(amount))
+        if self._page == README:  # this counter prints the result
+            self.until(lambda: len(self.answers[number]) > before)
 
     def sum(self, number: int) -> int:
         """Query a process for the sum. This blocks until there is a leader."""
@@ -88,9 +98,9 @@ class Counters:
             process.wait()
 
 
-@pytest.fixture
-def counters(tmp_path: Path) -> Iterator[Counters]:
-    made = Counters(tmp_path)
+@pytest.fixture(params=[README, NODE], ids=lambda page: page.name)
+def counters(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Counters]:
+    made = Counters(tmp_path, request.param)
     try:
         for number in (1, 2, 3):
             made.start(number)
@@ -99,31 +109,45 @@ def counters(tmp_path: Path) -> Iterator[Counters]:
         made.close()
 
 
-def test_example_has_fewer_than_60_lines() -> None:
-    assert len(code().splitlines()) < 60
+def test_first_example_has_at_most_20_lines() -> None:
+    assert len(examples(README)[0].splitlines()) <= 20
+
+
+def test_example_of_the_fixture_passes(raft_cluster: Callable[..., object]) -> None:
+    counter, _, test = examples(README)
+    names = {"pytest": pytest}
+    exec(counter.partition("directory, address")[0] + test, names)
+    names["test_counter_survives_a_partition"](raft_cluster)
+
+
+def test_member_needs_only_grpcio_and_protobuf() -> None:
+    script = "import sys, grpc.aio; old = {*sys.modules}; from raft import SyncMember; print(*{*sys.modules} - old)"
+    found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT).stdout
+    packages = {name.partition(".")[0] for name in found.split() if "__mypyc" not in name}
+    assert packages - sys.stdlib_module_names - {"google", "mypy_extensions"} == {"raft"}
 
 
 def test_three_processes_count_together_and_survive_a_kill(counters: Counters) -> None:
     assert counters.sum(1) == 0
     for number in range(100):
-        counters.say(number % 3 + 1, "1")
+        counters.add(number % 3 + 1, 1)
     counters.until(lambda: counters.sum(1) == 100)
     assert counters.sum(2) == counters.sum(3) == 100
 
     counters.kill(2)
     assert counters.sum(1) == 100  # waits until there is a leader again
     for _ in range(50):
-        counters.say(1, "2")
+        counters.add(1, 2)
     counters.until(lambda: counters.sum(1) == 200)
 
     counters.start(2)
     assert counters.sum(2) == 200
-    counters.say(2, "-7")
+    counters.add(2, -7)
     counters.until(lambda: [counters.sum(number) for number in (1, 2, 3)] == [193] * 3)
 
 
 def test_names_in_the_readme_are_exported() -> None:
     assert [name for name in raft.__all__ if not hasattr(raft, name)] == []
-    named = set(re.findall(r"`([A-Z][A-Za-z]+)`", README.read_text()))
-    known = {*raft.__all__, "PeerIdentity", "OSError"}
+    named = set(re.findall(r"`([A-Z][A-Za-z]+)`", README.read_text() + NODE.read_text()))
+    known = {*raft.__all__, "PeerIdentity", "OSError", "TimeoutError", "ValueError"}
     assert named <= known, named - known

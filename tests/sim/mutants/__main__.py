@@ -16,7 +16,7 @@ from tests.sim.mutants.compiled import build
 from tests.sim.mutants.mutant import FOLDERS, ROOT, Found, hunt, load_all, source_of
 
 RESULTS = ROOT / "build" / "mutants.json"
-LAST = {"raft": 200, "member": 200, "gossip": 60, "backups": 60, "apply": 60, "isolation": 60}
+LAST = {"raft": 200, "member": 200, "gossip": 60, "backups": 60, "front_door": 60, "apply": 60, "isolation": 60}
 
 
 def main(arguments: list[str]) -> int:

@@ -1,0 +1,268 @@
+"""How members find each other, bootstrap a cluster, and add and remove members by address.
+
+Every member regularly asks the others for a Report. From these it learns the cluster's ID, the address of a leader
+that its own log does not name yet, that it was removed, and whether its state agrees with theirs.
+"""
+
+import asyncio
+import json
+import logging
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final, final
+
+from raft.changes import Configurations
+from raft.errors import ChangeRefused, ConfigError, PeerRefused, ProposalDropped, Removed, Stopped
+from raft.member.directory import Directory
+from raft.member.machine import Machine
+from raft.node import Node
+from raft.transport.base import Network, Transport
+from raft.types import NO_NODE, ConfigurationChange, NodeId, Role
+
+logger = logging.getLogger("raft.member")
+
+REMOVED_MAX: Final = 100
+LAG_ENTRIES_MAX: Final = 100  # a learner that lags more is not promoted, because it could hold up commits
+CALL_SECONDS_MIN: Final = 2.0
+
+
+@dataclass
+class Roster:
+    """The node IDs by address. It is replicated as the context of each configuration."""
+
+    version: int = 0
+    members: dict[str, NodeId] = field(default_factory=dict)
+    removed: dict[str, NodeId] = field(default_factory=dict)  # only the latest ones
+
+    def encoded(self) -> bytes:
+        return json.dumps(asdict(self)).encode()
+
+
+@dataclass
+class Report:
+    address: str
+    node_id: NodeId
+    cluster_id: int
+    peers: list[str]  # the addresses with which the member would bootstrap a cluster
+    roster: Roster
+    is_settled: bool  # whether the roster is known to be committed
+    digests: list[tuple[int, str]]
+
+
+@final
+class Cluster:
+    """One member's view of its cluster."""
+
+    node: Node  # exists once the member has a cluster ID
+    transport: Transport
+
+    def __init__(
+        self,
+        directory: Directory,
+        machine: Machine,
+        network: Network,
+        peers: list[str],
+        join: str | None,
+        timeout: float,
+    ) -> None:
+        self.roster = Roster()  # the newest roster in the local log
+        self.is_running = False  # whether `node` has started
+        self.unreachable: dict[str, str] = {}  # the reason by address, as of the last `survey`
+        self._own = directory.identity
+        self._directory = directory
+        self._machine = machine
+        self._network = network
+        self._peers = peers
+        self._join = join
+        self._call_seconds = max(timeout, CALL_SECONDS_MIN)
+        self._reported = Roster()  # the newest roster that any member has reported
+        self._linked: dict[NodeId, list[str]] = {}
+        self._differing: list[str] = []
+
+    @property
+    def leader(self) -> str | None:
+        return self._addresses().get(self.node.status().leader_id) if self.is_running else None
+
+    def _addresses(self) -> dict[NodeId, str]:
+        tables = (self._reported.members, self.roster.removed, self.roster.members)
+        return {node_id: address for table in tables for address, node_id in table.items()}
+
+    def on_configuration(self, configurations: Configurations) -> None:
+        self.roster = Roster(**json.loads(configurations[-1][2] or b"{}"))
+        self.link()
+
+    def link(self) -> None:
+        """Connect to the members, and to a leader or candidate that the local configuration lacks."""
+        status = self.node.status()
+        wanted = {*status.configuration.members(), status.leader_id}
+        if status.leader_id == NO_NODE:
+            wanted.update(self._reported.members.values())
+        peers = {node_id: [address] for node_id, address in self._addresses().items() if node_id in wanted}
+        if peers != self._linked:
+            self._linked = peers
+            self.transport.set_peers(peers)
+
+    # Calls between members
+
+    async def respond(self, request: bytes) -> bytes:
+        return json.dumps(await self._handle(*json.loads(request))).encode()
+
+    async def _handle(self, method: str, address: str = "", cluster_id: int = 0) -> Any:
+        own = self._own
+        if method == "report":
+            is_settled = self.is_running and not self.node.status().pending_change
+            digests = self._machine.digests
+            return asdict(
+                Report(own.address, own.node_id, own.cluster_id, self._peers, self.roster, is_settled, digests)
+            )
+        try:
+            return self.is_running and cluster_id == own.cluster_id and await self._change(method, address)
+        except (ConfigError, OSError) as error:
+            return str(error)
+        except (ProposalDropped, Stopped):  # another change is in progress, or the leader has changed
+            return False
+
+    async def _call(self, address: str, *request: Any) -> Any:
+        """Raises ConnectionError."""
+        try:
+            async with asyncio.timeout(self._call_seconds):
+                if address == self._own.address:
+                    return await self._handle(*request)
+                return json.loads(await self._network.call(address, json.dumps(request).encode()))
+        except TimeoutError:
+            raise ConnectionError("no response") from None
+
+    async def _report_of(self, address: str) -> Report | None:
+        try:
+            fields = await self._call(address, "report")
+        except ConnectionError as error:
+            self.unreachable[address] = str(error)
+            return None
+        self.unreachable.pop(address, None)
+        known = {name: fields[name] for name in Report.__dataclass_fields__}  # a later version may report more
+        return Report(**known | {"roster": Roster(**fields["roster"])})
+
+    async def survey(self) -> dict[str, Report]:
+        """Return the report of every reachable member by address. Raises Removed, PeerRefused."""
+        own, reports, asked = self._own, {}, set[str]()
+        seeds = {own.address, *self._peers, self._join or own.address}
+        while addresses := sorted({*seeds, *self._reported.members, *self.roster.members} - asked):
+            asked.update(addresses)
+            for address, report in zip(addresses, await asyncio.gather(*map(self._report_of, addresses)), strict=True):
+                if report is not None and (not own.cluster_id or report.cluster_id in {0, own.cluster_id}):
+                    reports[address] = report
+            self._reported = max([report.roster for report in reports.values()], key=lambda roster: roster.version)
+        self.unreachable = {address: why for address, why in self.unreachable.items() if address in asked}
+        if any(one.is_settled and own.node_id in one.roster.removed.values() for one in reports.values()):
+            raise Removed(f"{own.address} was removed from its cluster; to return, it needs an empty directory")
+        if self._reported.members.get(own.address, own.node_id) != own.node_id:
+            raise PeerRefused(f"the member at {own.address} had another directory: {self._directory.advice}")
+        return reports
+
+    # Bootstrap
+
+    async def discover(self, new_cluster_id: int) -> bool:
+        """Adopt the cluster that the peers have, or bootstrap one. Return False if it is too early for both.
+
+        Only the member with the lowest address bootstraps, and only after every peer has reported that it has no
+        cluster. So members that have lost their disks never form a second cluster beside a surviving one.
+        """
+        reports = await self.survey()
+        clusters = {report.cluster_id for report in reports.values()} - {0}
+        if len(clusters) > 1:
+            raise ConfigError(f"the members at {', '.join(reports)} belong to different clusters")
+        if clusters:
+            # The first members all write the first entry, so that any majority of them can elect a leader.
+            first = self._reported if self._reported.version == 1 else Roster()
+            self._directory.begin(clusters.pop(), list(first.members.values()), first.encoded())
+        elif not self._join:
+            for address, report in reports.items():
+                if (report.address, report.peers) != (address, self._peers):
+                    mine = f"but {self._own.address} knows it as {address} and has the peers {self._peers}"
+                    raise ConfigError(f"{report.address} has the peers {report.peers}, {mine}")
+            if self._own.address == self._peers[0] and len(reports) == len(self._peers):
+                roster = Roster(1, {address: report.node_id for address, report in reports.items()})
+                self._directory.begin(new_cluster_id, list(roster.members.values()), roster.encoded())
+        return bool(self._own.cluster_id)
+
+    # Membership changes
+
+    async def advance(self, method: str, address: str) -> bool:
+        """Request the next step of "add" or "remove". Return whether the change is complete. Raises ChangeRefused."""
+        # A member that is not added yet knows no leader, so it asks them all.
+        for member in [leader] if (leader := self.leader) else list(self._reported.members):
+            try:
+                response = await self._call(member, method, address, self._own.cluster_id)
+            except ConnectionError:
+                continue
+            if isinstance(response, str):
+                raise ChangeRefused(response)
+            if response:
+                return True
+        return False
+
+    async def _change(self, method: str, address: str) -> bool:
+        """On the leader, take one step of a change. Every step can be repeated. A refusal is a ConfigError."""
+        report = await self._report_of(address) if method == "add" and self.leader == self._own.address else None
+        status, roster = self.node.status(), self.roster
+        if status.role is not Role.LEADER or status.pending_change:
+            return False
+        members, removed, voters = dict(roster.members), dict(roster.removed), status.configuration.voters
+        if method == "remove":
+            if address not in members:
+                if address not in removed:
+                    raise ConfigError(f"{address} is not a member; the members are {', '.join(members)}")
+                return True
+            removed.pop(address, None)
+            removed[address] = members.pop(address)
+            self._check_quorum([voter for voter in voters if voter != removed[address]])
+            change = ConfigurationChange(removed=[removed[address]])
+        elif report is None or not report.cluster_id:
+            return False
+        elif self._is_new(address, report):
+            members[address] = report.node_id
+            change = ConfigurationChange(learners=[report.node_id])
+        elif report.node_id in voters:
+            return True
+        elif status.progress[report.node_id].match_index < max(1, status.commit - LAG_ENTRIES_MAX):
+            return False
+        else:
+            change = ConfigurationChange(voters=[report.node_id])
+        change.context = Roster(roster.version + 1, members, dict(list(removed.items())[-REMOVED_MAX:])).encoded()
+        await self.node.change_configuration(change)
+        return not change.learners
+
+    def _is_new(self, address: str, report: Report) -> bool:
+        if (report.address, report.cluster_id) != (address, self._own.cluster_id):
+            raise ConfigError(f"the member at {address} calls itself {report.address}, or has another cluster")
+        if report.node_id in self.roster.removed.values():
+            raise ConfigError(f"{address} was removed; to return, it needs an empty directory")
+        if self.roster.members.get(address, report.node_id) != report.node_id:
+            raise ConfigError(f"the member at {address} had another directory; remove it first")
+        return address not in self.roster.members
+
+    def _check_quorum(self, voters: list[NodeId]) -> None:
+        if 2 * len({self._own.node_id, *self.transport.connected()}.intersection(voters)) <= len(voters):
+            raise ConfigError("no majority of the remaining members is reachable")
+
+    # Digests
+
+    def compare_digests(self, reports: Iterable[Report]) -> bool:
+        """Set `Machine.divergence` from the latest shared checkpoint. Return whether a majority has another digest."""
+        voters = self.node.status().configuration.voters
+        tables = {report.address: dict(report.digests) for report in reports if report.node_id in voters}
+        for index, own in reversed(self._machine.digests):
+            digests = {address: table[index] for address, table in tables.items() if index in table}
+            differing = [address for address, digest in digests.items() if digest != own]
+            is_confirmed = 2 * (len(digests) - len(differing)) > len(voters)
+            if differing and differing != self._differing:
+                logger.error(
+                    "at entry %d, the state of %s differs from that of %s", index, self._own.address, differing
+                )
+            self._differing = differing or self._differing
+            if is_confirmed or (differing and 2 * len(differing) >= len(voters)):
+                why = f"at entry {index}, the state differs from that of {differing}: a command is not deterministic"
+                self._machine.divergence = "" if is_confirmed else why
+                others = [digests[address] for address in differing]
+                return any(2 * others.count(digest) > len(voters) for digest in others)
+        return False

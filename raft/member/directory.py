@@ -1,0 +1,84 @@
+"""A member's directory: `identity.json`, the `log` folder, and the `state` file of its latest checkpoint.
+
+The node ID is random and exists only here. A member that has lost its directory is therefore a different node, and
+cannot vote a second time or deny entries that it has acknowledged.
+"""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final, final
+
+from raft.core.membership import encode_configuration
+from raft.core.ports import Loaded, Rng
+from raft.errors import ConfigError, Corrupt, LostEntries, UnknownFormat
+from raft.storage.file_system import FileSystem
+from raft.storage.segmented import SegmentedStorage
+from raft.storage.small_files import read_file, replace_file
+from raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, NodeId
+
+FORMAT: Final = 1
+
+
+@dataclass
+class Identity:
+    address: str
+    node_id: NodeId
+    cluster_id: int = 0  # 0 until the member has bootstrapped or found a cluster
+    starts: int = 0
+    has_lost_entries: bool = False
+    format: int = FORMAT
+
+
+@final
+class Directory:
+    def __init__(self, path: Path, address: str, files: FileSystem, rng: Rng, segment_bytes: int) -> None:
+        """Lock and check the directory. Raises StorageError, LostEntries, ConfigError."""
+        self.path = path
+        self.files = files
+        self.advice = f"call remove({address!r}) at another member, then `join` with an empty directory"
+        files.make_directory(path)
+        self.log = SegmentedStorage(path / "log", segment_bytes=segment_bytes, file_system=files)
+        try:
+            self.loaded = self.log.load()
+            self.identity = self._read_identity() or Identity(address, rng.below(2**63 - 1) + 1)
+            self._check(address)
+            self.identity.starts += 1
+            self.save_identity()
+        except BaseException:
+            self.log.close()
+            raise
+        # The random half distinguishes this process from one that has started from a copy of the directory.
+        self.session = self.identity.starts << 32 | rng.below(2**32)
+
+    def _read_identity(self) -> Identity | None:
+        path = self.path / "identity.json"
+        data = read_file(self.files, path)
+        if data is None and self.loaded.hard_state.term:
+            raise Corrupt(f"{path} is missing: {self.advice}")
+        try:
+            if data is not None and (found := json.loads(data)["format"]) != FORMAT:
+                raise UnknownFormat(f"{path} has format {found}; this version knows {FORMAT}")
+            return None if data is None else Identity(**json.loads(data))
+        except (ValueError, KeyError, TypeError) as error:
+            raise Corrupt(f"{path} is corrupt ({error!r}): {self.advice}") from error
+
+    def _check(self, address: str) -> None:
+        identity = self.identity
+        if identity.has_lost_entries or (identity.cluster_id and not self.loaded.hard_state.term):
+            raise LostEntries(f"{self.path} lacks entries that this member has acknowledged: {self.advice}")
+        if identity.cluster_id and identity.address != address:
+            raise ConfigError(f"{self.path} belongs to the member at {identity.address}, not to {address}")
+        identity.address = address
+
+    def save_identity(self) -> None:
+        replace_file(self.files, self.path / "identity.json", [json.dumps(asdict(self.identity)).encode()])
+
+    def begin(self, cluster_id: int, voters: list[NodeId], context: bytes) -> None:
+        """Start the log. If the cluster's first voters are given, they become the first entry."""
+        first = Entry(1, 1, encode_configuration(Configuration(voters), context), EntryKind.CONFIGURATION)
+        self.loaded = Loaded(HardState(1, NO_NODE, 0), Configuration(()), [first] if voters else [])
+        self.log.reset(0, 0, self.loaded.configuration)
+        self.log.save(self.loaded.hard_state, [first] if voters else [], True)
+        self.identity.cluster_id = cluster_id
+        self.save_identity()

@@ -1,0 +1,107 @@
+"""The commands of local callers, which are proposed in batches and again until their results are known.
+
+A log entry is a BATCH header followed by commands, or the single byte CHECKPOINT. Each command has a sequence number
+in the session of the process that sent it, by which machine.py recognizes a repetition (thesis 6.3).
+"""
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from struct import Struct
+from typing import Final, final
+
+from raft.config import MIB
+from raft.errors import TooManyProposals
+from raft.proposals import ProposalQueue
+from raft.types import NodeId
+
+CHECKPOINT: Final = b"\x00"
+COMMANDS: Final = b"\x01"
+BATCH: Final = Struct("<cQQQ")  # COMMANDS, node ID, session, the lowest sequence number that a caller still waits for
+_COMMAND: Final = Struct("<QHI")  # sequence number, and the lengths of the idempotency key and command that follow
+
+KEY_BYTES_MAX: Final = 256
+COMMAND_BYTES_MAX: Final = 8 * MIB
+WAITING_MAX: Final = 100_000
+WAITING_BYTES_MAX: Final = 64 * MIB
+
+
+def commands_of(entry: bytes) -> Iterator[tuple[int, str, bytes]]:
+    """Yield the sequence number, idempotency key and command of each item of a batch."""
+    offset = BATCH.size
+    while offset < len(entry):
+        sequence, key_size, size = _COMMAND.unpack_from(entry, offset)
+        start = offset + _COMMAND.size + key_size
+        offset = start + size
+        yield sequence, entry[start - key_size : start].decode(), entry[start:offset]
+
+
+@dataclass(slots=True)
+class Call:
+    sequence: int
+    data: bytes
+    outcome: "asyncio.Future[bytes | Exception]"  # the encoded result, or an exception to raise
+    is_sent: bool = False
+
+
+@final
+class Outbox(ProposalQueue):
+    def __init__(self, node_id: NodeId, session: int) -> None:
+        super().__init__()
+        self.node_id = node_id
+        self.session = session
+        self.waiting: OrderedDict[int, Call] = OrderedDict()  # by sequence number
+        self._waiting_bytes = 0
+        self._unsent: deque[int] = deque()
+        self._sequence = 0
+        self._sent_before = 0  # the last sequence number at the previous `resend_overdue`
+
+    def add(self, command: bytes, key: bytes) -> Call:
+        """Queue a command. The caller must `remove` it afterwards. Raises ValueError, TooManyProposals."""
+        if len(command) > COMMAND_BYTES_MAX or len(key) > KEY_BYTES_MAX:
+            raise ValueError(f"a command may have {COMMAND_BYTES_MAX} bytes, and an idempotency key {KEY_BYTES_MAX}")
+        if len(self.waiting) >= WAITING_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
+            raise TooManyProposals(f"{len(self.waiting)} commands of {self._waiting_bytes} bytes are already waiting")
+        self._sequence += 1
+        data = _COMMAND.pack(self._sequence, len(key), len(command)) + key + command
+        call = self.waiting[self._sequence] = Call(self._sequence, data, asyncio.get_running_loop().create_future())
+        self._waiting_bytes += len(data)
+        self._unsent.append(call.sequence)
+        return call
+
+    def remove(self, call: Call) -> None:
+        del self.waiting[call.sequence]
+        self._waiting_bytes -= len(call.data)
+
+    def resolve(self, sequence: int, outcome: bytes | Exception) -> None:
+        call = self.waiting.get(sequence)
+        if call is not None and not call.outcome.done():
+            call.outcome.set_result(outcome)
+
+    def resend(self) -> None:
+        self._unsent = deque(self.waiting)
+
+    def resend_overdue(self) -> None:
+        """Resend if a command has been waiting since the previous call, because it may have been lost on its way."""
+        if not self.waiting or next(iter(self.waiting)) <= self._sent_before:
+            self.resend()
+        self._sent_before = self._sequence
+
+    @property
+    def has_more(self) -> bool:
+        return bool(self._unsent) or super().has_more
+
+    def take(self, bytes_max: int, leading: bool) -> list[bytes]:
+        entries = super().take(bytes_max, leading)
+        if len(self):  # the queue is backed up, so further copies of a command would only make it longer
+            return entries
+        batch, size = [], 0
+        while self._unsent and size < bytes_max:
+            if call := self.waiting.get(self._unsent.popleft()):
+                call.is_sent = True
+                batch.append(call.data)
+                size += len(call.data)
+        if batch:
+            entries.append(BATCH.pack(COMMANDS, self.node_id, self.session, next(iter(self.waiting))) + b"".join(batch))
+        return entries

@@ -1,0 +1,101 @@
+"""SyncMember: a Member for programs without asyncio. It runs on an event loop in a background thread."""
+
+import asyncio
+import functools
+import os
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import Any, Generic, Self
+
+from raft.member import Member, S, T
+
+
+@functools.cache
+def _loop(process: int) -> asyncio.AbstractEventLoop:
+    """Return the loop of all SyncMembers of a process. They share it because grpc.aio does not support several."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="raft member", daemon=True).start()
+    return loop
+
+
+class SyncMember(Generic[S]):
+    """Takes the arguments of Member and has its methods, which block and may be called from any thread."""
+
+    def __init__(
+        self, state: S, directory: str | os.PathLike[str], address: str, peers: Iterable[str] = (), **options: Any
+    ) -> None:
+        self.address = address
+        self._member = Member(state, directory, address, peers, **options)
+        self._process = os.getpid()
+        self._loop = _loop(self._process)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        if os.getpid() != self._process or asyncio._get_running_loop() is self._loop:
+            work.close()
+            raise RuntimeError("a SyncMember cannot be called after a fork, or from within `apply` or a read")
+        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        try:
+            return future.result()
+        finally:
+            future.cancel()  # after Ctrl-C
+
+    def _get(self, name: str) -> Any:
+        async def get() -> Any:
+            return getattr(self._member, name)
+
+        return self._run(get())
+
+    def start(self) -> None:
+        self._run(self._member.start())
+
+    def stop(self) -> None:
+        self._run(self._member.stop())
+
+    def wait_stopped(self) -> None:
+        self._run(self._member.wait_stopped())
+
+    leader = property(lambda self: self._get("leader"))
+    is_leader = property(lambda self: self._get("is_leader"))
+    members = property(lambda self: self._get("members"))
+
+    def execute(self, command: Any, **options: Any) -> Any:
+        return self._run(self._member.execute(command, **options))
+
+    def read(self, function: Callable[[S], T], **options: Any) -> T:
+        return self._run(self._member.read(function, **options))
+
+    def add(self, address: str, **options: Any) -> None:
+        self._run(self._member.add(address, **options))
+
+    def remove(self, address: str, **options: Any) -> None:
+        self._run(self._member.remove(address, **options))
+
+    @contextmanager
+    def leadership(self) -> Iterator[tuple[int, threading.Event]]:
+        """Wait until this member leads. Yield its term, and an event that is set when it stops leading."""
+        term, lost = Future[int](), threading.Event()
+
+        async def lead() -> None:
+            try:
+                async with self._member.leadership() as number:
+                    term.set_result(number)
+                    await asyncio.Event().wait()
+            except Exception as error:  # the calling thread gets it from `term` or `lost`
+                if not term.done():
+                    term.set_exception(error)
+                lost.set()
+
+        leading = asyncio.run_coroutine_threadsafe(lead(), self._loop)
+        try:
+            yield term.result(), lost
+        finally:
+            leading.cancel()

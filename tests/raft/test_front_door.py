@@ -1,0 +1,302 @@
+"""raft.Member on simulated time: results, deadlines, membership, leadership and digests."""
+
+import asyncio
+import contextlib
+import itertools
+import runpy
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+import raft
+from raft import ChangeRefused, ConfigError, DeadlineExceeded, Diverged, Member, NotLeader, PeerRefused, State
+from raft.member import machine, outbox
+
+A, B, C, D = (f"node{number}:7000" for number in (1, 2, 3, 4))
+
+
+class Overdrawn(Exception):
+    def __init__(self, *, missing):
+        super().__init__("overdrawn", missing)
+
+
+class Account(State):
+    balance = 0
+
+    def apply(self, amount):
+        if amount == "set":
+            return {1}
+        if isinstance(amount, bytes):
+            return amount[::-1]
+        if self.balance + amount < 0:
+            raise Overdrawn(missing=-self.balance - amount)
+        self.balance += amount
+        return self.balance
+
+
+def balance(account):
+    return account.balance
+
+
+def follower_of(cluster):
+    leader = cluster.leader()
+    return next(address for address in cluster.members if address != leader)
+
+
+def stop_cause(cluster, address):
+    with pytest.raises(raft.RaftError) as raised:
+        cluster.run(cluster.at(address, cluster.members[address].wait_stopped()))
+    return raised.value
+
+
+def test_every_member_returns_results_and_reads_them(raft_cluster):
+    cluster = raft_cluster(Account)
+    assert [cluster.execute(address, 2) for address in (A, B, C)] == [2, 4, 6]
+    assert [cluster.read(address, balance) for address in (A, B, C)] == [6, 6, 6]
+    assert cluster.execute(B, b"\x00\xff\n") == b"\n\xff\x00"
+
+
+def test_exception_is_the_result_and_does_not_prevent_a_restart(raft_cluster):
+    cluster = raft_cluster(Account)
+    with pytest.raises(Overdrawn, match="5"):
+        cluster.execute(B, -5)
+    with pytest.raises(TypeError, match="was applied, but its result"):
+        cluster.execute(B, "set")
+    for address in (A, B, C):
+        cluster.start(address)
+    assert cluster.execute(C, 1) == 1
+
+
+@pytest.mark.parametrize("amount", [7, -7])
+def test_member_that_catches_up_by_a_snapshot_gets_the_outcome_of_its_command(raft_cluster, amount):
+    cluster = raft_cluster(Account, checkpoint_seconds=0.5)
+    cluster.execute(A, 0)
+    follower, leader = follower_of(cluster), cluster.leader()
+    cluster.read(follower, balance)
+    cluster.partition([follower], one_way=True)
+    call = cluster.loop.create_task(cluster.at(follower, cluster.members[follower].execute(amount, timeout=None)))
+    for _ in range(5):
+        cluster.sleep(1)
+        cluster.execute(leader, 0)
+    cluster.heal()
+    cluster.run(asyncio.wait([call]))
+    assert cluster.members[follower]._machine.installed is not None
+    if amount > 0:
+        assert call.result() == cluster.read(follower, balance) == 7
+    else:
+        assert (type(call.exception()), call.exception().args) == (Overdrawn, ("overdrawn", 7))
+
+
+def test_deadline_says_whether_the_outcome_is_unknown(raft_cluster):
+    cluster = raft_cluster(Account)
+    cluster.execute(leader := cluster.leader(), 1)
+    cluster.partition([leader])
+    with pytest.raises(DeadlineExceeded, match="is unknown") as sent:
+        cluster.execute(leader, 1)
+    with pytest.raises(DeadlineExceeded, match=r"not applied: there is no leader; node.:7000 is unreachable") as unsent:
+        cluster.execute(leader, 1)
+    assert (sent.value.outcome_unknown, unsent.value.outcome_unknown) == (True, False)
+    with pytest.raises(DeadlineExceeded):
+        cluster.read(leader, balance)
+    assert cluster.read(leader, balance, stale=True) == 1
+
+
+def test_idempotency_key_returns_the_first_result_until_it_is_forgotten(raft_cluster, monkeypatch):
+    monkeypatch.setattr(machine, "KEYS_MAX", 2)
+    cluster = raft_cluster(Account)
+    assert [cluster.execute(address, 1, idempotency_key="é") for address in (A, B)] == [1, 1]
+    with pytest.raises(ValueError, match="another command"):
+        cluster.execute(A, 2, idempotency_key="é")
+    assert [cluster.execute(C, 1, idempotency_key=key) for key in "xyé"] == [2, 3, 4]
+
+
+def test_sessions_keep_only_the_results_that_callers_may_still_need(raft_cluster):
+    cluster = raft_cluster(Account)
+    for address in (A, B, C) * 20:
+        cluster.execute(address, 1)
+    assert [len(session.outcomes) for session in cluster.members[C]._machine.sessions.values()] == [1, 1, 1]
+
+
+def test_commands_beyond_the_limits_are_refused(raft_cluster, monkeypatch):
+    monkeypatch.setattr(outbox, "WAITING_MAX", 2)
+    cluster = raft_cluster(Account, size=1)
+
+    async def flood():
+        return await asyncio.gather(*[cluster.members[A].execute(1) for _ in range(3)], return_exceptions=True)
+
+    assert [type(result) for result in cluster.run(flood())] == [int, int, raft.TooManyProposals]
+    with pytest.raises(ValueError, match="may have"):
+        cluster.execute(A, bytes(outbox.COMMAND_BYTES_MAX + 1))
+    with pytest.raises(TypeError):
+        cluster.execute(A, object())
+
+
+def test_members_that_have_lost_their_disks_do_not_form_a_new_cluster(raft_cluster):
+    cluster = raft_cluster(Account)
+    cluster.execute(C, 1)
+    cluster.partition([C])
+    for address in (A, B):
+        cluster.kill(address, lose_disk=True)
+    for address in (A, B):
+        cluster.start(address)
+    with pytest.raises(DeadlineExceeded, match="not bootstrapped"):
+        cluster.execute(A, 1)
+    cluster.heal()
+    assert isinstance(stop_cause(cluster, A), PeerRefused)
+    with pytest.raises(raft.Stopped, match=r"had another directory: call remove\('node1:7000'\)"):
+        cluster.execute(A, 1)
+
+
+def test_different_peer_lists_are_refused(raft_cluster):
+    cluster = raft_cluster(Account, size=0)
+    cluster.start(A, peers=[B, C])
+    with pytest.raises(ConfigError, match="has the peers"):
+        cluster.start(B, peers=[A])
+
+
+def test_cluster_of_one_grows_and_replaces_its_first_member(raft_cluster):
+    cluster = raft_cluster(Account, size=1, checkpoint_seconds=1)
+    for _ in range(5):
+        cluster.execute(A, 1)
+        cluster.sleep(2)
+    cluster.start(B, join=A)
+    assert cluster.execute(B, 1) == 6
+    cluster.start(C, peers=[A, B])
+    with pytest.raises(DeadlineExceeded, match="not been added"):
+        cluster.read(C, balance)
+    cluster.run(cluster.members[B].add(C))
+    cluster.run(cluster.members[A].remove(A))
+    assert isinstance(stop_cause(cluster, A), raft.Removed)
+    assert cluster.execute(C, 1) == 7
+    assert cluster.members[C].members == [B, C]
+
+
+def test_lagging_member_finds_a_leader_that_joined_while_it_was_down(raft_cluster):
+    cluster = raft_cluster(Account)
+    cluster.execute(C, 1)
+    cluster.kill(C)
+    cluster.start(D, join=A)
+    cluster.run(cluster.members[A].add(D))
+    while (leader := cluster.leader()) != D:
+        cluster.start(leader)
+    cluster.start(C)
+    assert cluster.execute(C, 1) == 2
+
+
+def test_member_that_was_removed_while_down_stops_after_its_restart(raft_cluster):
+    cluster = raft_cluster(Account)
+    cluster.execute(C, 1)
+    cluster.kill(C)
+    with pytest.raises(ChangeRefused, match="no majority of the remaining"):
+        cluster.run(cluster.members[A].remove(B))
+    with pytest.raises(ChangeRefused, match="not a member"):
+        cluster.run(cluster.members[A].remove(D))
+    cluster.run(cluster.members[A].remove(C))
+    cluster.start(C)
+    assert isinstance(stop_cause(cluster, C), raft.Removed)
+
+
+def test_leadership_is_cancelled_on_a_partitioned_leader_and_moves_with_a_higher_term(raft_cluster):
+    cluster, events = raft_cluster(Account), []
+
+    async def lead(member):
+        while True:
+            with contextlib.suppress(NotLeader):
+                async with member.leadership() as term:
+                    events.append((member.address, term))
+                    await asyncio.Event().wait()
+            events.append((member.address, "lost"))
+
+    for address, member in cluster.members.items():
+        cluster.processes[address].spawn(lead(member))
+    cluster.sleep(5)
+    [(first, term)] = events
+    cluster.partition([first])
+    cluster.sleep(10)
+    events.remove((first, "lost"))
+    assert (len(events), events[1][0], events[1][1] > term) == (2, cluster.leader(), True)
+
+
+def drifting(amounts):
+    """Return a factory of accounts that wrongly add the next of `amounts` to every command."""
+
+    class Drifting(Account):
+        def apply(self, amount, extra=None):
+            return super().apply(amount + self.extra())
+
+    def new():
+        amount = next(amounts)
+        return type("Drifting", (Drifting,), {"extra": lambda self: amount})()
+
+    return new
+
+
+def test_member_with_a_different_state_refuses_calls_even_after_a_restart(raft_cluster, caplog):
+    cluster = raft_cluster(drifting(iter([1, 0, 0, 1])))
+    cluster.execute(A, 1)
+    for _ in range(2):
+        cluster.sleep(15)
+        with pytest.raises(Diverged, match="not deterministic"):
+            cluster.read(A, balance)
+        assert cluster.leader() != A
+        assert cluster.read(B, balance) == 1
+        if _ == 0:
+            cluster.start(A)
+    assert f"the state of {B} differs from that of ['{A}']" in caplog.text
+
+
+def test_cluster_in_which_all_states_differ_recovers_by_shrinking_to_one_member(raft_cluster):
+    cluster = raft_cluster(drifting(itertools.count()))
+    cluster.execute(A, 1)
+    cluster.sleep(15)
+    for address in (A, B, C):
+        with pytest.raises(Diverged):
+            cluster.execute(address, 1)
+    for address in (A, C):
+        cluster.run(cluster.members[B].remove(address))
+    cluster.sleep(5)
+    assert cluster.read(B, balance) == 2
+
+
+def test_state_that_json_would_change_is_reported_and_keeps_its_log(raft_cluster, caplog):
+    class Table(State):
+        def apply(self, key):
+            self.rows = {key: True}
+
+    cluster = raft_cluster(Table, size=1, checkpoint_seconds=1)
+    for _ in range(4):
+        cluster.execute(A, 1)
+        cluster.sleep(2)
+    assert "a key into a string" in caplog.text
+    cluster.start(A)
+    assert cluster.read(A, lambda table: table.rows) == {1: True}
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{"address": "7000"}, {"address": "http://a:1"}, {"peers": ["a:70000"]}, {"join": A}, {"join": B, "peers": [C]}],
+)
+def test_unusable_addresses_are_refused(arguments):
+    with pytest.raises(ConfigError):
+        Member(Account(), "unused", **{"address": A, **arguments})
+
+
+def test_sqlite_example_has_atomic_and_deterministic_transactions(raft_cluster):
+    example = runpy.run_path(str(Path(raft.__file__).parents[1] / "examples/sqlite/replicated_sqlite.py"))
+    cluster = raft_cluster(example["Database"], checkpoint_seconds=1)
+    cluster.execute(A, [["create table t (n check (n < 3), at default current_time)", []]])
+    insert = "insert into t values (?, x'ff') returning *"
+    assert cluster.execute(B, [[insert, [1]]]) == [[[1, "ff"]]]
+    endless = "with recursive r(n) as (select 1 union all select n + 1 from r) select count(*) from r"
+    refused = ["insert into t values (3, 0)", "insert into t (n) values (1)", "select random()", "commit", endless]
+    for sql in [*refused, "create temp table u (n)", "attach ':memory:' as other"]:
+        with pytest.raises(sqlite3.DatabaseError):
+            cluster.execute(C, [[insert, [2]], [sql, []]])
+    with pytest.raises(sqlite3.OperationalError, match="readonly"):
+        cluster.read(A, lambda database: database.select("delete from t"))
+    cluster.sleep(3)
+    cluster.start(B)
+    cluster.execute(B, [[insert, [2]]])
+    cluster.sleep(5)
+    assert [cluster.read(at, lambda db: db.select("select n from t")) for at in (A, B, C)] == [[[1], [2]]] * 3

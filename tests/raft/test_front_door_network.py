@@ -1,0 +1,99 @@
+"""raft.Member with real ports and directories: TLS, the blocking twin, and directories that cannot be trusted."""
+
+import asyncio
+import shutil
+import subprocess
+import sys
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from raft import ConfigError, Corrupt, DeadlineExceeded, InUse, LostEntries, Member, Stopped, SyncMember, Tls
+from raft.member import Environment
+from raft.runtime import Runtime
+from raft.storage.file_system import OsFileSystem
+from raft.transport.grpc_network import GrpcNetwork
+from tests.raft.test_front_door import Account, balance
+from tests.support.certificates import Certificates
+from tests.support.ports import free_ports
+
+
+def addresses(count):
+    return [f"127.0.0.1:{port}" for port in free_ports(count)]
+
+
+async def test_members_with_tls_serve_each_other_and_refuse_others(tmp_path):
+    files = Certificates(tmp_path)
+    tls, foreign = Tls(files.server.cert, files.server.key, files.ca), Tls(files.other.cert, files.other.key, files.ca)
+    *peers, outsider = addresses(4)
+    async with AsyncExitStack() as stack:
+        members = [
+            await stack.enter_async_context(Member(Account(), tmp_path / at, at, peers, tls=tls)) for at in peers
+        ]
+        assert sorted(await asyncio.gather(*[member.execute(1, timeout=60) for member in members])) == [1, 2, 3]
+        for name, other in (("plain", None), ("foreign", foreign)):
+            async with Member(Account(), tmp_path / name, outsider, join=peers[0], tls=other) as member:
+                with pytest.raises(DeadlineExceeded, match=f"{peers[0]} is unreachable"):
+                    await member.execute(1, timeout=0)
+    with pytest.raises(ConfigError, match="cannot load"):
+        Member(Account(), tmp_path, outsider, tls=Tls(tls.certificate, foreign.key, tls.ca))
+
+
+@pytest.mark.parametrize(("lost", "error"), [("log", LostEntries), ("state", Corrupt), ("identity.json", Corrupt)])
+async def test_directory_that_lacks_a_part_is_refused(tmp_path, lost, error):
+    [address] = addresses(1)
+    small = Environment(GrpcNetwork(None, None), OsFileSystem(), Runtime(), segment_bytes=512)
+    async with Member(Account(), tmp_path, address, checkpoint_seconds=0.01, environment=small) as member:
+        while member._directory.log.first_index == 1:
+            await member.execute(1)
+    shutil.rmtree(tmp_path / lost) if lost == "log" else (tmp_path / lost).unlink()
+    with pytest.raises(error, match="call remove"):
+        await Member(Account(), tmp_path, address).start()
+
+
+async def test_member_that_starts_from_an_old_copy_stops_for_good(tmp_path):
+    peers = addresses(3)
+    members = [Member(Account(), tmp_path / at, at, peers) for at in peers]
+    async with members[0], members[1]:
+        async with members[2] as member:
+            await member.execute(1, timeout=60)
+        shutil.copytree(tmp_path / peers[2], tmp_path / "copy")
+        for _ in range(2):
+            async with Member(Account(), tmp_path / peers[2], peers[2]) as member:
+                await member.execute(1, timeout=60)
+        async with Member(Account(), tmp_path / "copy", peers[2]) as member:
+            with pytest.raises(LostEntries):
+                await member.wait_stopped()
+    with pytest.raises(LostEntries):
+        await Member(Account(), tmp_path / "copy", peers[2]).start()
+
+
+def test_blocking_member_keeps_its_state_and_guards_its_directory_and_port(tmp_path):
+    """This runs in its own process, which must also exit, because SyncMember's event loop would outlive the test."""
+    script = f"import sys, {__name__} as tests; tests.use_blocking_members(*sys.argv[1:])"
+    subprocess.run([sys.executable, "-c", script, tmp_path, *addresses(2)], check=True, timeout=100)
+
+
+def use_blocking_members(folder, address, other):
+    tmp_path = Path(folder)
+    with SyncMember(state := Account(), tmp_path / "a", address) as member:
+        assert member.execute(3) == 3
+        with pytest.raises(InUse):
+            SyncMember(Account(), tmp_path / "a", other).start()
+        with pytest.raises(OSError, match="cannot listen"):
+            SyncMember(Account(), tmp_path / "b", address).start()
+        with pytest.raises(RuntimeError, match="within"):
+            member.read(lambda _: member.execute(1))
+        with member.leadership() as (term, lost):
+            assert (term > 0, lost.is_set(), member.is_leader, member.members) == (True, False, True, [address])
+            member.stop()
+            assert lost.wait(60)
+    with pytest.raises(Stopped):
+        member.execute(1)
+    with pytest.raises(ConfigError, match="create a new state"):
+        SyncMember(state, tmp_path / "a", address).start()
+    with pytest.raises(ConfigError, match="belongs to the member at"):
+        SyncMember(Account(), tmp_path / "a", other).start()
+    with SyncMember(Account(), tmp_path / "a", address) as member:
+        assert member.read(balance) == 3

@@ -1,0 +1,18 @@
+"""Runs a few seeds of the simulation of raft.Member, and the mutants that it must detect."""
+
+import pytest
+
+from tests.sim.front_door.world import run
+from tests.sim.mutants.mutant import hunt, load_all
+
+
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)]])
+def test_seed_has_no_violation(seed):
+    outcome = run(seed)
+    assert (outcome.violation, outcome.commits > 100) == ("", True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", [one for one in load_all() if one.level == "front_door"], ids=lambda one: one.name)
+def test_mutant_is_detected(mutant):
+    assert hunt(mutant, 60).seed
