@@ -60,10 +60,12 @@ def test_lost_backup_files_raise_the_shipping_lag_until_a_new_base_backup(
             s3.files[last if "part" in fault else base] = b"rotten"
         wait_for(lambda: metric(member, "lag_seconds") > 0, "the loss is noticed")
         assert metric(member, "restorable_timestamp_seconds") < newest
-        monkeypatch.setattr(shipper, "STALE_SECONDS", 0)
-        code, said = kvctl(*status)
-        assert (code, "the shipped log is stale" in said) == (1, True)
-        assert "Shipped log: " in kvctl("endpoint", "status", "-w", "table", status[2])[1]
+        # Only for these commands: with this setting, the time since the last listing also counts as lag.
+        with monkeypatch.context() as patch:
+            patch.setattr(shipper, "STALE_SECONDS", 0)
+            code, said = kvctl(*status)
+            assert (code, "the shipped log is stale" in said) == (1, True)
+            assert "Shipped log: " in kvctl("endpoint", "status", "-w", "table", status[2])[1]
 
         s3.forbid()
         wait_for(lambda: metric(member, "lag_seconds") == 0, "a new base backup")
@@ -80,10 +82,10 @@ def test_hanging_destination_causes_a_staleness_warning(s3: FaultyS3, monkeypatc
 
 
 def test_lag_grows_if_the_destination_cannot_be_listed(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shipper, "STALE_SECONDS", 0.1)
     with Member(backup_url=URL) as member:
         wait_for(lambda: metric(member, "lag_seconds") == 0, "everything is restorable")
         s3.forbid("LIST")
+        monkeypatch.setattr(shipper, "STALE_SECONDS", 0.1)
         wait_for(lambda: metric(member, "lag_seconds") > 0.3, "the lag grows although nothing is written")
 
 
