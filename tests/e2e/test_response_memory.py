@@ -1,5 +1,6 @@
 """A member with a memory limit survives clients that request far more data than that and never read it."""
 
+import re
 import socket
 import sys
 from contextlib import ExitStack, closing
@@ -36,6 +37,8 @@ def stall(member: Member, method: str, request: Message, count: int, flags: int)
     return connection
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux applies RLIMIT_DATA to all allocations")
 def test_a_member_survives_requests_for_more_than_its_memory(tmp_path: Path) -> None:
     with Cluster(1, tmp_path, program=[sys.executable, "-c", LIMITED, "serve"]) as cluster, ExitStack() as stalled:
@@ -49,7 +52,10 @@ def test_a_member_survives_requests_for_more_than_its_memory(tmp_path: Path) -> 
         watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k0", watch_id=1, start_revision=2))
         stalled.enter_context(stall(member, "Watch/Watch", watch, 800, 0))
         stalled.enter_context(stall(member, "KV/Range", pb.RangeRequest(key=b"k0"), 800, raw.END_STREAM))
-        wait_for(lambda: refusals(member) >= 800 or None, "the budget to refuse responses", timeout=120)
+        ranges = 'grpc_server_handled_total{.*grpc_method="Range"'
+        wait_for(lambda: total(member, ranges) >= 800, "all reads to be handled", timeout=120, interval=0.25)
+        # The member's speed decides how many responses are refused, and how many are dropped after five seconds.
+        assert total(member, "kvstore_response_memory_(refused|dropped)_total") >= 800 - MEMORY_BYTES // 4 // len(VALUE)
         kv.Put(pb.PutRequest(key=b"small", value=b"v"), timeout=60)
         assert kv.Range(pb.RangeRequest(key=b"small"), timeout=60).count == 1
         stalled.close()
@@ -57,9 +63,10 @@ def test_a_member_survives_requests_for_more_than_its_memory(tmp_path: Path) -> 
         assert "MemoryError" not in member.log()
 
 
-def refusals(member: Member) -> float:
+def total(member: Member, pattern: str) -> float:
+    """Return the sum of the metrics that begin with the pattern."""
     connection = HTTPConnection("127.0.0.1", member.client_port, timeout=60)
     with closing(connection):
         connection.request("GET", "/metrics")
         lines = connection.getresponse().read().decode().splitlines()
-    return next(float(line.split()[1]) for line in lines if line.startswith("kvstore_response_memory_refused_total"))
+    return sum([float(line.split()[-1]) for line in lines if re.match(pattern, line)])
