@@ -1,12 +1,9 @@
 """Settings and fixtures for all tests: Hypothesis profiles, scheduling of parallel runs, and TLS certificates."""
 
-import fcntl
-import gc
 import os
 import signal
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,7 +16,7 @@ from tests.support.seed import tries_all
 if TYPE_CHECKING:
     from tests.support.certificates import Certificates
 
-pytest_plugins = ["tests.support.ci_rules", "tests.support.compiled"]
+pytest_plugins = [f"tests.support.{name}" for name in ("ci_rules", "compiled", "quick_collection", "turns")]
 
 # No deadline per example: on a busy machine a deadline causes failures that reveal no bug.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)
@@ -35,22 +32,20 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # The tests start etcdctl thousands of times, and these settings save a fifth of its CPU time.
 os.environ.update({"GOMAXPROCS": "1", "GOGC": "400"} | os.environ)
 
-# The slowest test files, slowest first. `make test` prints the slowest tests.
-LONGEST = (
-    "compat/conformance/test_transcripts.py",
-    "e2e/test_tls.py",
+# A parallel run begins with the slowest test files and ends with folders of short tests, so that no core is idle at
+# its end. `make test` prints the slowest tests.
+FIRST = (
     "docs/test_pages.py",
-    "properties/test_apply.py",
-    "jepsen/test_run.py",
     "sim/test_member.py",
-    "compat/conformance/test_grpc_proxy.py",
-    "e2e/test_crash_points.py",
-    "e2e/test_joining.py",
+    "e2e/test_old_logs.py",
+    "properties/test_apply.py",
+    "e2e/test_tls.py",
     "sim/test_sim.py",
-    "kvstore/services/test_rbac.py",
+    "jepsen/test_run.py",
+    "docs/test_operating.py",
     "compat/clients/test_go.py",
-    "compat/conformance/differential/test_differential.py",
 )
+LAST = ("kvstore/state", "kvstore/mvcc", "kvstore/backup", "kvstore/auth", "raft/paper")
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -64,46 +59,19 @@ def repeatable_examples() -> Iterator[None]:
         yield
 
 
+@pytest.hookimpl(trylast=True)  # after -m and -k, so that only the tests that run decide the order
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run slow files first, then files with many tests, so that a parallel run does not end with idle cores.
+    """Tests marked `calm` or `alone` come before all others, where they need not wait for long tests to finish."""
+    from tests.support.turns import KINDS, kind_of
 
-    Tests marked `alone` come before all others, where they need not wait for long tests to finish.
-    """
-    here = Path(__file__).parent
-    rank = {here / name: place for place, name in enumerate(LONGEST)}
-    counts = Counter([item.path for item in items])
     slow = {item.path for item in items if item.get_closest_marker("slow")}
-    alone = Counter([item.path for item in items if item.get_closest_marker("alone")])
-    items.sort(key=lambda item: (rank.get(item.path, len(rank)), item.path not in slow, -counts[item.path]))
-    items.sort(key=lambda item: -alone[item.path] / counts[item.path])
 
+    @cache
+    def rank(file: Path) -> tuple[int, bool, bool]:
+        name = os.path.relpath(file, Path(__file__).parent)
+        return FIRST.index(name) if name in FIRST else len(FIRST), file not in slow, name.startswith(LAST)
 
-def pytest_collection_finish() -> None:
-    """A full garbage collection would scan all collected tests, and stall the members that run in this process."""
-    gc.collect()
-    gc.freeze()
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)  # outside pytest-timeout's hook, so the wait is not timed
-def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    with _turn(item.config, alone=item.get_closest_marker("alone") is not None):
-        return (yield)
-
-
-@contextmanager
-def _turn(config: pytest.Config, alone: bool) -> Iterator[None]:
-    """In a parallel run (pytest -n), let a test marked `alone` run only while no other test runs."""
-    if "PYTEST_XDIST_WORKER" not in os.environ or config.cache is None:
-        yield
-        return
-    folder = config.cache.mkdir("turns")
-    with (folder / "queue").open("w") as queue, (folder / "turn").open("w") as turn:
-        # A test that waits to run alone holds the queue lock. Otherwise overlapping shared locks of the other tests
-        # would starve it.
-        fcntl.flock(queue, fcntl.LOCK_EX)
-        fcntl.flock(turn, fcntl.LOCK_EX if alone else fcntl.LOCK_SH)
-        fcntl.flock(queue, fcntl.LOCK_UN)
-        yield
+    items.sort(key=lambda item: (KINDS.index(kind_of(item)), rank(item.path)))
 
 
 @pytest.fixture(scope="session")

@@ -32,7 +32,7 @@ def all_of(call: Any, requests: Iterator[Any]) -> list[Any]:
     return answers + [one.result() for one in flying]
 
 
-@pytest.mark.alone
+@pytest.mark.calm
 @pytest.mark.load_sensitive
 def test_many_leases_survive_a_leader_change_and_then_expire_together(tmp_path: Path) -> None:
     """The leader is killed. Its successor resets every lease to its full TTL, so all leases expire at the same time."""
