@@ -127,6 +127,8 @@ trace: $(DEV_READY) ## print every event of the simulation of SEED=n (LEVEL=memb
 mutants: $(DEV_READY) ## inject known bugs, each of which the simulator must find
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
 
+spec: $(call chosen,spec,$(or $(WHAT),traces)) ## check Raft against its formal specification; WHAT=name
+
 jepsen: $(call chosen,jepsen,$(or $(WHAT),run)) ## inject faults into real members (root); variants with WHAT=name
 
 properties: $(DEV_READY) ## test apply and user isolation with new seeds, for MINUTES
@@ -171,6 +173,19 @@ sim-front-door: $(DEV_READY) ## sim: raft.Member with crashes, partitions and lo
 	$(BIN)/python -m tests.sim.front_door $(SEEDS) $(ARGS)
 exhaustive: $(DEV_READY) ## sim: every run of three nodes within narrow bounds: two terms, few deliveries
 	$(BIN)/python -m tests.sim exhaustive
+
+# -- make spec WHAT=name (docs/internals/specification.md; Spin, gcc and tcc)
+
+spec-traces: $(DEV_READY) ## spec: (default) validate the simulator's traces of seeds FIRST..FIRST+N-1, or SEED=n
+	$(BIN)/python -m tests.spec traces $(SEEDS)
+spec-trace: $(DEV_READY) ## spec: print the trace of SEED=n
+	@$(BIN)/python -m tests.spec trace $(or $(SEED),$(FIRST))
+spec-models: $(DEV_READY) ## spec: search each bounded model exhaustively (ARGS="terms reads")
+	$(BIN)/python -m tests.spec models $(ARGS)
+spec-bugs: $(DEV_READY) ## spec: find a counterexample for each bug that is planted in the specification
+	$(BIN)/python -m tests.spec bugs $(ARGS)
+spec-mutants: $(DEV_READY) ## spec: count the mutants of raft/core that trace validation rejects (ARGS=S-12)
+	$(BIN)/python -m tests.spec mutants $(ARGS)
 
 # -- make jepsen WHAT=name (docs/internals/fault-injection.md)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-FAMILIES = ("bench", "suite", "sim", "jepsen")
+FAMILIES = ("bench", "suite", "sim", "spec", "jepsen")
 
 
 def make(*words: str) -> subprocess.CompletedProcess[str]:

@@ -19,6 +19,7 @@ CHECKER_PATHS = (
     "tests/jepsen/",
     "tests/properties/",
     "tests/sim/",
+    "tests/spec/",
     *(f"tests/e2e/test_{name}.py" for name in ("history", "joining", "real_input", "snapshots", "upgrade")),
 )
 CHECKER_NAMES = re.compile(r"chaos|crash|differential|durab|failpoint|fuzz|kill|lineariz|model|random")

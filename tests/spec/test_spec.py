@@ -1,0 +1,120 @@
+"""The specification keeps its invariants, its checks can fail, and the simulator's traces conform to it."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.spec import spin
+from tests.spec.models import BUGS, MODELS, Model, search
+from tests.spec.mutants import SURVIVORS, core_mutants, first_rejection
+from tests.spec.recorder import record
+from tests.spec.traces import validate, validate_seeds
+
+pytestmark = pytest.mark.skipif(bool(spin.MISSING), reason=f"not installed: {', '.join(spin.MISSING)}")
+
+# Smaller models than those of `make spec`, in which the planted bugs still show
+CHEAP_MODELS = {
+    "vote-is-not-durable": replace(MODELS["votes"], slow_disks=1),
+    "read-before-first-commit": replace(MODELS["reads"], nodes=2, voters=2),
+}
+
+
+def test_small_model_is_searched_exhaustively(tmp_path: Path) -> None:
+    found = search(tmp_path, MODELS["small"], compiler=spin.QUICK)
+    assert (found.violation, found.exhaustive) == ("", True), found.counterexample
+    assert found.actions["Commit"]
+    assert found.actions["Truncate"]
+
+
+def test_model_with_every_feature_compiles(tmp_path: Path) -> None:
+    everything = Model(max_term=1, max_log=1, delayed=1, slow_disks=1, max_reads=1, changes=1)
+    everything = replace(everything, commands=True, pre_vote=True, check_quorum=True, transfers=True, snapshots=True)
+    assert spin.build(tmp_path, "explore.pml", everything.definitions()).exists()
+
+
+@pytest.mark.parametrize("name", CHEAP_MODELS)
+def test_planted_bug_yields_a_counterexample(name: str, tmp_path: Path) -> None:
+    found = search(tmp_path, CHEAP_MODELS[name], BUGS[name], spin.QUICK)
+    assert (found.violation, found.exhaustive) == (BUGS[name].violates, False)
+    assert "BecomeLeader" in found.counterexample
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", BUGS)
+def test_planted_bug_yields_a_counterexample_in_its_full_model(name: str, tmp_path: Path) -> None:
+    assert search(tmp_path, MODELS[BUGS[name].model], BUGS[name]).violation == BUGS[name].violates
+
+
+def test_planted_bugs_and_known_survivors_are_up_to_date() -> None:
+    assert all(bug.planted() != spin.SPECIFICATION and bug.model in MODELS for bug in BUGS.values())
+    assert set(SURVIVORS) <= {mutant.name for mutant in core_mutants()}
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return spin.build(tmp_path_factory.mktemp("replay"), "replay.pml")
+
+
+@pytest.fixture(scope="module")
+def lines(program: Path) -> list[str]:
+    """A short trace, which is accepted as it is."""
+    lines = record(1, seconds=2).lines
+    verdict = validate(program, lines)
+    assert (verdict.rejection, verdict.line) == ("", len(lines))
+    return lines
+
+
+@pytest.mark.parametrize("seeds", [range(2, 6), pytest.param(range(6, 101), marks=pytest.mark.long)], ids=str)
+def test_traces_of_the_simulator_are_accepted(program: Path, seeds: range) -> None:
+    assert validate_seeds(program, seeds)
+
+
+def raised(position: int) -> Callable[[list[str]], list[str]]:
+    """Return a change that adds 1 to one number of a line."""
+
+    def change(words: list[str]) -> list[str]:
+        words[position] = str(int(words[position]) + 1)
+        return [" ".join(words)]
+
+    return change
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "rejection"),
+    [
+        pytest.param("state", raised(2), "the term is", id="another term"),
+        pytest.param("state", raised(10), "the commit index is", id="another commit index"),
+        pytest.param("created", raised(6), "the code creates another message", id="another message"),
+        pytest.param("created", lambda _: [], "the code omits a message", id="a missing message"),
+        pytest.param("created", lambda words: [" ".join(words)] * 2, "does not create", id="an extra message"),
+        pytest.param("Receive", raised(6), "has not transmitted", id="a message that nobody sent"),
+        pytest.param("Apply", raised(-1), "an entry's data is", id="another applied entry"),
+        pytest.param("Propose", raised(2), "another message|an entry's data", id="another command"),
+        pytest.param("BeginSave", lambda words: [f"BeginSave {words[1]} 0"], "not enabled", id="no fsync"),
+        pytest.param("EndSave", lambda _: [], "the saved term is", id="a missing save"),
+        pytest.param("Timeout", lambda words: [f"Propose {words[1]} -1"], "not enabled", id="a follower proposes"),
+        pytest.param("Timeout", lambda words: [f"Usurp {words[1]}"], "no such action", id="an unknown action"),
+        pytest.param("state", lambda words: [" ".join(words[:-1])], "too few numbers", id="a short line"),
+        pytest.param("state", lambda words: [" ".join([*words, "0"])], "too many numbers", id="a long line"),
+    ],
+)
+def test_tampered_trace_is_rejected(
+    program: Path, lines: list[str], name: str, change: Callable[[list[str]], list[str]], rejection: str
+) -> None:
+    at = next(number for number, line in enumerate(lines) if line.startswith(f"{name} "))
+    verdict = validate(program, [*lines[:at], *change(lines[at].split()), *lines[at + 1 :]])
+    assert any(text in verdict.rejection for text in rejection.split("|")), verdict.rejection
+    assert verdict.line > at
+
+
+def test_invariants_are_checked_during_a_replay(lines: list[str], tmp_path: Path) -> None:
+    broken = spin.SPECIFICATION.replace("elected[me.term] == NONE", "false")
+    verdict = validate(spin.build(tmp_path, "replay.pml", specification=broken), lines)
+    assert verdict.rejection == "it violates ElectionSafety"
+
+
+def test_mutant_that_acknowledges_before_its_fsync_is_rejected(program: Path) -> None:
+    [mutant] = [mutant for mutant in core_mutants() if mutant.name.startswith("S-18")]
+    assert "(leaves): the specification has not transmitted" in first_rejection(program, mutant, last_seed=1)
