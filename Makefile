@@ -250,6 +250,8 @@ bench-python: $(DEV_READY) ## bench: Client and SyncClient beside the etcd clien
 	$(BIN)/python -m bench.python_clients $(or $(ARGS),others)
 bench-fairness: $(DEV_READY) ## bench: a quiet user's p99 and lease beside a flooding user (ARGS="--calls 4000 --seconds 5")
 	$(BIN)/python -m bench.fairness $(ARGS)
+bench-library: $(DEV_READY) ## bench: raft.Member beside PySyncObj: commands per second, failover, and lost commands
+	$(BIN)/python -m bench.library $(ARGS)
 bench-relays: $(DEV_READY) ## bench: the CPU time that --relays takes off the leader
 	$(BIN)/python -m bench.relays
 bench-soak: MINUTES = 60
