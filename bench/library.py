@@ -50,7 +50,7 @@ async def run_ours(folder: Path, address: str, peers: list[str], gauges: Gauges)
 
     async def call() -> None:
         while True:
-            gauges.completed(await member.execute(1, timeout=None))
+            gauges.completed(await member.execute(1))
 
     async with Member(Counter(), folder, address, peers) as member, asyncio.TaskGroup() as callers:
         while request := await asyncio.to_thread(sys.stdin.readline):

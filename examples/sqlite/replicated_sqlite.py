@@ -29,6 +29,7 @@ class Database(State):
         # SyncMember uses the connection from its own thread. Cached statements would keep their step counts.
         self.db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False, cached_statements=0)
         self.db.executescript("PRAGMA foreign_keys = ON; PRAGMA user_version = 1")  # an empty file has no dump
+        self.db.text_factory = lambda text: text.decode(errors="replace")
         for name in UNREPEATABLE:
             self.db.create_function(name, -1, None)  # calling it fails, also in a default value or a trigger
 

@@ -13,7 +13,7 @@ import inspect
 import logging
 import re
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from os import PathLike
 from pathlib import Path
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
@@ -26,7 +26,7 @@ from raft.member.cluster import Cluster
 from raft.member.directory import Directory
 from raft.member.machine import Machine
 from raft.member.outbox import CHECKPOINT, Outbox
-from raft.member.state import State, decode, decode_error, encode, encode_dump
+from raft.member.state import State, decode, decode_error, encode
 from raft.node import Node
 from raft.runtime import Runtime
 from raft.storage.directory import SEGMENT_BYTES
@@ -42,6 +42,9 @@ T = TypeVar("T")
 
 ELECTION_TICKS: Final = 10
 TIMEOUT: Final = 10.0
+BOOTSTRAP_TICKS: Final = (
+    25  # a bootstrap waits this long, so that a cluster that has this address can make itself known
+)
 CHECKPOINT_BYTES_PER_SECOND: Final = MIB  # a larger state is saved less often, to bound the share of time that it takes
 _ADDRESS: Final = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\]):([1-9][0-9]{0,4})", re.ASCII)
 
@@ -112,7 +115,7 @@ class Member(Generic[S]):
         """Open the directory and the port. This does not wait for other members to start, or for a leader."""
         if id(self._state) in _used:
             raise ConfigError("a member has already applied commands to this state; create a new state and member")
-        encode_dump(self._state)  # report an unusable state now, not at the first checkpoint
+        encode(self._state.dump())  # report an unusable state now, not at the first checkpoint
         async with AsyncExitStack() as self._cleanup:
             self._cleanup.push_async_callback(self._network.close)
             self._cleanup.callback(self._runtime.close)
@@ -127,12 +130,14 @@ class Member(Generic[S]):
             self._cluster = Cluster(
                 directory, self._machine, self._network, self._peers, self._join, self._election_seconds
             )
+            self._cleanup.push_async_callback(lambda: self._cluster.transport.stop())  # noqa: PLW0108
             if not directory.identity.cluster_id:
                 # Until there is a cluster ID, the port only serves the reports that bootstrapping needs.
-                self._lobby = self._network.transport(0, self._outbox.node_id, self.address, self._cluster.respond)
-                self._cleanup.push_async_callback(self._lobby.stop)
-                await self._lobby.start(lambda messages: None)
-                await self._discover()
+                self._cluster.transport = self._network.transport(
+                    0, self._outbox.node_id, self.address, self._cluster.respond
+                )
+                await self._cluster.transport.start(lambda messages: None)
+                await self._discover(may_bootstrap=False)
             else:
                 await self._start_node()
             _used[id(self._state)] = self._state
@@ -140,12 +145,12 @@ class Member(Generic[S]):
 
     async def stop(self) -> None:
         """Hand over the leadership, and close the port and the directory. The member stays a part of its cluster."""
+        try:
+            if self.is_leader and self._cluster.transport.connected():
+                await self._cluster.node.transfer_leadership()
+        finally:
+            self._stopping.set()
         if self._runner is not None:
-            try:
-                if self.is_leader and self._cluster.transport.connected():
-                    await self._cluster.node.transfer_leadership()
-            finally:
-                self._stopping.set()
             await asyncio.shield(self._runner)
 
     async def wait_stopped(self) -> None:
@@ -155,9 +160,9 @@ class Member(Generic[S]):
         if self._error is not None:
             raise self._error
 
-    async def _discover(self) -> None:
-        if await self._cluster.discover(self._runtime.rng.below(2**63 - 1) + 1):
-            await self._lobby.stop()
+    async def _discover(self, may_bootstrap: bool) -> None:
+        if await self._cluster.discover(self._runtime.rng.below(2**63 - 1) + 1, may_bootstrap):
+            await self._cluster.transport.stop()
             await self._start_node()
 
     async def _start_node(self) -> None:
@@ -210,9 +215,10 @@ class Member(Generic[S]):
     async def _maintain(self) -> None:
         """Wait for a cluster. Then resend lost commands, propose checkpoints, and compact the log."""
         cluster, machine, now = self._cluster, self._machine, asyncio.get_running_loop().time
+        bootstrap_at = now() + BOOTSTRAP_TICKS * self._tick_seconds
         while not cluster.is_running:
             await asyncio.sleep(self._tick_seconds)
-            await self._discover()
+            await self._discover(now() >= bootstrap_at)
         checkpoint_at, saved = now(), 0
         while True:
             try:
@@ -236,7 +242,8 @@ class Member(Generic[S]):
             cluster.node.wake()
             if machine.saved_index > saved:  # keep the entries since the previous checkpoint for members that lag
                 previous, saved = saved, machine.saved_index
-                await cluster.node.compact(previous)
+                with suppress(Stopped):  # `wait_failed` returns the cause
+                    await cluster.node.compact(previous)
 
     async def _survey(self) -> None:
         cluster, own = await self._ready(), self._outbox.node_id
@@ -247,7 +254,7 @@ class Member(Generic[S]):
                 await cluster.node.transfer_leadership()  # the leader's state is the source of snapshots
             is_joining = self._join is not None and own not in cluster.node.status().configuration.voters
             if is_joining and own not in cluster.roster.removed.values():
-                await cluster.advance("add", self.address)
+                await cluster.request("add", self.address)
             await asyncio.sleep(self._election_seconds if self.leader and not is_joining else 2 * self._tick_seconds)
 
     # Public API
@@ -270,16 +277,20 @@ class Member(Generic[S]):
         """Apply `command` once on every member. Return the result of State.apply, or raise its exception."""
         self._check()
         call = self._outbox.add(encode(command), idempotency_key.encode())
+        timer = None
         try:
+            if timeout is not None:
+                timer = call.outcome.get_loop().call_later(timeout, self._outbox.resolve, call.sequence, None)
             if self._cluster.is_running:
                 self._cluster.node.wake()
-            async with asyncio.timeout(timeout):
-                outcome = await call.outcome
-        except TimeoutError:
-            what = "the outcome of the command is unknown" if call.is_sent else "the command was not applied"
-            raise self._deadline(what, call.is_sent) from None
+            outcome = await call.outcome
         finally:
             self._outbox.remove(call)
+            if timer is not None:
+                timer.cancel()
+        if outcome is None:
+            what = "the outcome of the command is unknown" if call.is_sent else "the command was not applied"
+            raise self._deadline(what, call.is_sent)
         if isinstance(outcome, Exception):
             raise outcome
         if outcome.startswith(b"e"):
@@ -291,7 +302,7 @@ class Member(Generic[S]):
 
         With `stale`, the local state is read at once, even without a quorum.
         """
-        self._check()
+        self._check(needs_state=not stale)
         if not stale:
             try:
                 async with asyncio.timeout(timeout):
@@ -345,8 +356,11 @@ class Member(Generic[S]):
     async def _change(self, method: str, address: str, timeout: float | None) -> None:
         try:
             async with asyncio.timeout(timeout):
-                while not await (await self._ready()).advance(method, address):  # noqa: ASYNC110
-                    await asyncio.sleep(self._tick_seconds)
+                node_id = 0
+                for step in ("find", "remove") if method == "remove" else ("add",):
+                    while not (found := await (await self._ready()).request(step, address, node_id)):  # noqa: ASYNC110
+                        await asyncio.sleep(self._tick_seconds)
+                    node_id = found
         except TimeoutError:
             raise self._deadline(f"{method}({address!r}) has not completed, and can be repeated", True) from None
 

@@ -9,7 +9,7 @@ import json
 import logging
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final, final
+from typing import Any, Final, TypeVar, final
 
 from raft.changes import Configurations
 from raft.errors import ChangeRefused, ConfigError, PeerRefused, ProposalDropped, Removed, Stopped
@@ -20,6 +20,8 @@ from raft.transport.base import Network, Transport
 from raft.types import NO_NODE, ConfigurationChange, NodeId, Role
 
 logger = logging.getLogger("raft.member")
+
+T = TypeVar("T")
 
 REMOVED_MAX: Final = 100
 LAG_ENTRIES_MAX: Final = 100  # a learner that lags more is not promoted, because it could hold up commits
@@ -45,8 +47,13 @@ class Report:
     cluster_id: int
     peers: list[str]  # the addresses with which the member would bootstrap a cluster
     roster: Roster
-    is_settled: bool  # whether the roster is known to be committed
+    removed: list[NodeId]  # unlike those in the roster, these removals are known to be committed
     digests: list[tuple[int, str]]
+
+
+def _parse(kind: type[T], fields: dict[str, Any]) -> T:
+    """Ignore the fields that a later version has added."""
+    return kind(**{name: value for name, value in fields.items() if name in kind.__annotations__})
 
 
 @final
@@ -78,6 +85,8 @@ class Cluster:
         self._reported = Roster()  # the newest roster that any member has reported
         self._linked: dict[NodeId, list[str]] = {}
         self._differing: list[str] = []
+        self._diverged_at = 0
+        self._seeds = {self._own.address, *peers, join or self._own.address}
 
     @property
     def leader(self) -> str | None:
@@ -88,7 +97,7 @@ class Cluster:
         return {node_id: address for table in tables for address, node_id in table.items()}
 
     def on_configuration(self, configurations: Configurations) -> None:
-        self.roster = Roster(**json.loads(configurations[-1][2] or b"{}"))
+        self.roster = _parse(Roster, json.loads(configurations[-1][2] or b"{}"))
         self.link()
 
     def link(self) -> None:
@@ -107,16 +116,16 @@ class Cluster:
     async def respond(self, request: bytes) -> bytes:
         return json.dumps(await self._handle(*json.loads(request))).encode()
 
-    async def _handle(self, method: str, address: str = "", cluster_id: int = 0) -> Any:
+    async def _handle(self, method: str, cluster_id: int, address: str, node_id: NodeId = NO_NODE) -> Any:
         own = self._own
         if method == "report":
-            is_settled = self.is_running and not self.node.status().pending_change
+            if cluster_id and not own.cluster_id:
+                self._seeds.add(address)  # a cluster counts this address as a member, so do not bootstrap another
+            removed = [*json.loads(self._machine.context).get("removed", {}).values()]
             digests = self._machine.digests
-            return asdict(
-                Report(own.address, own.node_id, own.cluster_id, self._peers, self.roster, is_settled, digests)
-            )
+            return asdict(Report(own.address, own.node_id, own.cluster_id, self._peers, self.roster, removed, digests))
         try:
-            return self.is_running and cluster_id == own.cluster_id and await self._change(method, address)
+            return self.is_running and cluster_id == own.cluster_id and await self._change(method, address, node_id)
         except (ConfigError, OSError) as error:
             return str(error)
         except (ProposalDropped, Stopped):  # another change is in progress, or the leader has changed
@@ -133,27 +142,28 @@ class Cluster:
             raise ConnectionError("no response") from None
 
     async def _report_of(self, address: str) -> Report | None:
+        own = self._own
         try:
-            fields = await self._call(address, "report")
+            fields = await self._call(
+                address, "report", own.cluster_id if address in self.roster.members else 0, own.address
+            )
         except ConnectionError as error:
             self.unreachable[address] = str(error)
             return None
         self.unreachable.pop(address, None)
-        known = {name: fields[name] for name in Report.__dataclass_fields__}  # a later version may report more
-        return Report(**known | {"roster": Roster(**fields["roster"])})
+        return _parse(Report, fields | {"roster": _parse(Roster, fields["roster"])})
 
     async def survey(self) -> dict[str, Report]:
         """Return the report of every reachable member by address. Raises Removed, PeerRefused."""
         own, reports, asked = self._own, {}, set[str]()
-        seeds = {own.address, *self._peers, self._join or own.address}
-        while addresses := sorted({*seeds, *self._reported.members, *self.roster.members} - asked):
+        while addresses := sorted({*self._seeds, *self._reported.members, *self.roster.members} - asked):
             asked.update(addresses)
             for address, report in zip(addresses, await asyncio.gather(*map(self._report_of, addresses)), strict=True):
                 if report is not None and (not own.cluster_id or report.cluster_id in {0, own.cluster_id}):
                     reports[address] = report
             self._reported = max([report.roster for report in reports.values()], key=lambda roster: roster.version)
         self.unreachable = {address: why for address, why in self.unreachable.items() if address in asked}
-        if any(one.is_settled and own.node_id in one.roster.removed.values() for one in reports.values()):
+        if any(own.node_id in report.removed for report in reports.values()):
             raise Removed(f"{own.address} was removed from its cluster; to return, it needs an empty directory")
         if self._reported.members.get(own.address, own.node_id) != own.node_id:
             raise PeerRefused(f"the member at {own.address} had another directory: {self._directory.advice}")
@@ -161,11 +171,11 @@ class Cluster:
 
     # Bootstrap
 
-    async def discover(self, new_cluster_id: int) -> bool:
+    async def discover(self, new_cluster_id: int, may_bootstrap: bool) -> bool:
         """Adopt the cluster that the peers have, or bootstrap one. Return False if it is too early for both.
 
         Only the member with the lowest address bootstraps, and only after every peer has reported that it has no
-        cluster. So members that have lost their disks never form a second cluster beside a surviving one.
+        cluster. So members that have lost their disks form no second cluster while one of their peers survives.
         """
         reports = await self.survey()
         clusters = {report.cluster_id for report in reports.values()} - {0}
@@ -180,38 +190,43 @@ class Cluster:
                 if (report.address, report.peers) != (address, self._peers):
                     mine = f"but {self._own.address} knows it as {address} and has the peers {self._peers}"
                     raise ConfigError(f"{report.address} has the peers {report.peers}, {mine}")
-            if self._own.address == self._peers[0] and len(reports) == len(self._peers):
+            if may_bootstrap and self._own.address == self._peers[0] and reports.keys() == self._seeds:
                 roster = Roster(1, {address: report.node_id for address, report in reports.items()})
                 self._directory.begin(new_cluster_id, list(roster.members.values()), roster.encoded())
         return bool(self._own.cluster_id)
 
     # Membership changes
 
-    async def advance(self, method: str, address: str) -> bool:
-        """Request the next step of "add" or "remove". Return whether the change is complete. Raises ChangeRefused."""
+    async def request(self, method: str, address: str, node_id: NodeId = NO_NODE) -> int:
+        """Send a request for `_change` to the leader. Return 0 if it must be repeated. Raises ChangeRefused."""
         # A member that is not added yet knows no leader, so it asks them all.
         for member in [leader] if (leader := self.leader) else list(self._reported.members):
             try:
-                response = await self._call(member, method, address, self._own.cluster_id)
+                response: int | str = await self._call(member, method, self._own.cluster_id, address, node_id)
             except ConnectionError:
                 continue
             if isinstance(response, str):
                 raise ChangeRefused(response)
             if response:
-                return True
-        return False
+                return response
+        return 0
 
-    async def _change(self, method: str, address: str) -> bool:
-        """On the leader, take one step of a change. Every step can be repeated. A refusal is a ConfigError."""
+    async def _change(self, method: str, address: str, node_id: NodeId) -> int:  # noqa: PLR0911
+        """On the leader, "find" the node ID at an address, or take one step of "add" or "remove" and say if it is done.
+
+        A removal names the node ID, so that a repetition cannot remove a successor. A refusal is a ConfigError.
+        """
         report = await self._report_of(address) if method == "add" and self.leader == self._own.address else None
         status, roster = self.node.status(), self.roster
         if status.role is not Role.LEADER or status.pending_change:
             return False
         members, removed, voters = dict(roster.members), dict(roster.removed), status.configuration.voters
+        if method == "find":
+            if address not in members and address not in removed:
+                raise ConfigError(f"{address} is not a member; the members are {', '.join(members)}")
+            return members.get(address) or removed[address]
         if method == "remove":
-            if address not in members:
-                if address not in removed:
-                    raise ConfigError(f"{address} is not a member; the members are {', '.join(members)}")
+            if members.get(address) != node_id:
                 return True
             removed.pop(address, None)
             removed[address] = members.pop(address)
@@ -254,15 +269,19 @@ class Cluster:
         for index, own in reversed(self._machine.digests):
             digests = {address: table[index] for address, table in tables.items() if index in table}
             differing = [address for address, digest in digests.items() if digest != own]
-            is_confirmed = 2 * (len(digests) - len(differing)) > len(voters)
             if differing and differing != self._differing:
+                self._differing = differing
                 logger.error(
                     "at entry %d, the state of %s differs from that of %s", index, self._own.address, differing
                 )
-            self._differing = differing or self._differing
-            if is_confirmed or (differing and 2 * len(differing) >= len(voters)):
-                why = f"at entry {index}, the state differs from that of {differing}: a command is not deterministic"
-                self._machine.divergence = "" if is_confirmed else why
+            if 2 * (len(digests) - len(differing)) > len(voters) and index >= self._diverged_at:
+                self._machine.divergence = ""
+                return False
+            if differing and 2 * len(differing) >= len(voters):
+                self._diverged_at = max(index, self._diverged_at)
+                self._machine.divergence = (
+                    f"at entry {index}, the state differs from that of {differing}: `apply` is not deterministic"
+                )
                 others = [digests[address] for address in differing]
                 return any(2 * others.count(digest) > len(voters) for digest in others)
         return False

@@ -17,8 +17,8 @@ from typing import Final, final
 from raft.config import MIB
 from raft.core.membership import decode_configuration
 from raft.errors import Diverged, UnknownFormat
-from raft.member.outbox import BATCH, CHECKPOINT, COMMANDS, Outbox, commands_of
-from raft.member.state import State, decode, encode, encode_dump, encode_error
+from raft.member.outbox import BATCH, CHECKPOINT, COMMANDS, Outbox, record, records
+from raft.member.state import State, decode, encode, encode_error
 from raft.runtime import Runtime
 from raft.snapshot import SnapshotReader
 from raft.state_machine import SmallStateMachine
@@ -28,7 +28,7 @@ from raft.types import Entry, EntryKind, NodeId
 logger = logging.getLogger("raft.member")
 
 STATE_BYTES_MAX: Final = 1024 * MIB
-KEYS_MAX: Final = 100_000  # this many idempotency keys are remembered, unless their results are larger than KEYED_BYTES
+KEYS_MAX: Final = 100_000  # this many idempotency keys are remembered, within the following size
 KEYED_BYTES_MAX: Final = 32 * MIB
 DIGESTS_MAX: Final = 8
 SLICE_NS: Final = 10_000_000  # applying yields to the event loop this often, so that heartbeats are not delayed
@@ -48,9 +48,10 @@ class Machine(SmallStateMachine):
     def __init__(self, state: State, outbox: Outbox, path: Path, files: FileSystem, runtime: Runtime) -> None:
         self.sessions: dict[NodeId, Session] = {}  # one for each member, so the table needs no expiry
         self.digests: list[tuple[int, str]] = []  # the index and digest of the latest checkpoints
+        self.context = "{}"  # the context of the latest configuration that is applied and not joint
         self.divergence = ""  # why this member's state cannot be trusted
         self.dump_bytes = 0
-        self._keyed: OrderedDict[str, tuple[int, bytes]] = OrderedDict()  # the command's CRC and outcome, by key
+        self._keyed: OrderedDict[bytes, bytes] = OrderedDict()  # records of the command's CRC, its key and its outcome
         self._keyed_bytes = 0
         self._state = state
         self._outbox = outbox
@@ -63,11 +64,12 @@ class Machine(SmallStateMachine):
         yield_at = clock() + SLICE_NS
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION:
-                members = decode_configuration(entry.data)[0].members()
-                self.sessions = {member: self.sessions.get(member, Session()) for member in members}
+                configuration, context = decode_configuration(entry.data)
+                self.sessions = {member: self.sessions.get(member, Session()) for member in configuration.members()}
+                self.context = self.context if configuration.voters_outgoing else context.decode()
             elif entry.kind is EntryKind.COMMAND and entry.data != CHECKPOINT and (session := self._session(entry)):
-                is_own = session.number == self._outbox.session and session is self.sessions.get(self._outbox.node_id)
-                for sequence, key, command in commands_of(entry.data):
+                is_own = session is self.sessions.get(self._outbox.node_id) and session.number == self._outbox.session
+                for sequence, key, command in records(entry.data, BATCH.size):
                     if sequence >= session.floor and sequence not in session.outcomes:
                         session.outcomes[sequence], error = self._run_keyed(key, command) if key else self._run(command)
                         if is_own:
@@ -91,11 +93,8 @@ class Machine(SmallStateMachine):
         if number > session.number:
             session = self.sessions[node_id] = Session(number, floor)
         if floor > session.floor:
-            passed = range(session.floor, floor)
-            for sequence in passed if len(passed) < len(session.outcomes) else list(session.outcomes):
-                if sequence < floor:
-                    session.outcomes.pop(sequence, None)
             session.floor = floor
+            session.outcomes = {sequence: one for sequence, one in session.outcomes.items() if sequence >= floor}
         return session
 
     def command(self, data: bytes) -> None:
@@ -111,18 +110,20 @@ class Machine(SmallStateMachine):
                 raise TypeError(f"the command was applied, but its result is not bytes or JSON: {error}") from None
         except Exception as error:  # every member raises it, so stopping would stop the whole cluster for good
             return encode_error(error), error
+        except (SystemExit, asyncio.CancelledError) as error:
+            return encode_error(RuntimeError(f"the command raised {error!r}")), None
 
-    def _run_keyed(self, key: str, command: bytes) -> tuple[bytes, Exception | None]:
+    def _run_keyed(self, key: bytes, command: bytes) -> tuple[bytes, Exception | None]:
         if key in self._keyed:
-            crc, outcome = self._keyed[key]
+            [(crc, _, outcome)] = records(self._keyed[key])
             if crc != zlib.crc32(command):
-                outcome = encode_error(ValueError(f"the idempotency key {key!r} was used for another command"))
+                outcome = encode_error(ValueError(f"the idempotency key {key.decode()!r} was used for another command"))
             return outcome, None
         outcome, error = self._run(command)
-        self._keyed[key] = zlib.crc32(command), outcome
-        self._keyed_bytes += len(outcome)
+        self._keyed[key] = record(zlib.crc32(command), key, outcome)
+        self._keyed_bytes += len(self._keyed[key])
         while len(self._keyed) > KEYS_MAX or (self._keyed_bytes > KEYED_BYTES_MAX and len(self._keyed) > 1):
-            self._keyed_bytes -= len(self._keyed.popitem(last=False)[1][1])
+            self._keyed_bytes -= len(self._keyed.popitem(last=False)[1])
         return outcome, error
 
     # Checkpoints and snapshots
@@ -131,7 +132,7 @@ class Machine(SmallStateMachine):
         """Hash and save the state. Every member does so at the same index, so the digests must be equal."""
         self.checkpoint_index = self._applied
         try:
-            dump, digest = encode_dump(self._state), self._state.digest()
+            dump, digest = encode(self._state.dump()), self._state.digest()
             hashed = dump if digest is None else encode(digest)
         except Exception:  # nothing is lost, since the log is kept
             logger.exception("the state cannot be saved, so the log grows and no member can catch up by a snapshot")
@@ -147,25 +148,28 @@ class Machine(SmallStateMachine):
         return await super().take_snapshot()
 
     def dump(self) -> bytes:
-        return self._with_sessions(encode_dump(self._state))
+        return self._with_sessions(encode(self._state.dump()))
 
     def _with_sessions(self, dump: bytes) -> bytes:
-        sessions = [(node, one.number, one.floor, list(one.outcomes.items())) for node, one in self.sessions.items()]
-        head = json.dumps([sessions, self._keyed, self.digests], default=lambda data: data.decode("latin-1"))
-        self.dump_bytes = len(head) + len(dump)
-        return head.encode() + b"\n" + dump
+        """Return records of the tables in JSON, of the state, of the idempotency keys, and of each session."""
+        parts = [record(0, b"", json.dumps([self.context, self.digests]).encode()), record(0, b"", dump)]
+        parts.append(record(0, b"", b"".join(self._keyed.values())))
+        for node_id, session in self.sessions.items():
+            outcomes = b"".join([record(sequence, b"", outcome) for sequence, outcome in session.outcomes.items()])
+            parts.append(record(node_id, b"%d %d" % (session.number, session.floor), outcomes))
+        self.dump_bytes = sum(map(len, parts))
+        return b"".join(parts)
 
     def restore(self, state: bytes) -> None:
-        head, _, dump = state.partition(b"\n")
-        sessions, keyed, self.digests = json.loads(head)
-        self.sessions = {
-            node: Session(number, floor, {sequence: text.encode("latin-1") for sequence, text in outcomes})
-            for node, number, floor, outcomes in sessions
-        }
-        self._keyed = OrderedDict({key: (crc, text.encode("latin-1")) for key, (crc, text) in keyed.items()})
-        self._keyed_bytes = sum([len(outcome) for _, outcome in self._keyed.values()])
+        (_, _, tables), (_, _, dump), (_, _, keyed), *sessions = records(state)
+        self.context, self.digests = json.loads(tables)
+        self._keyed = OrderedDict({key: record(crc, key, outcome) for crc, key, outcome in records(keyed)})
+        self._keyed_bytes = len(keyed)
         self._state.restore(decode(dump))
-        own = self.sessions.get(self._outbox.node_id)
-        if own is not None and own.number == self._outbox.session:
-            for sequence, outcome in own.outcomes.items():
-                self._outbox.resolve(sequence, outcome)
+        self.sessions = {}
+        for node_id, numbers, outcomes in sessions:
+            number, floor = map(int, numbers.split())
+            self.sessions[node_id] = Session(number, floor, {sequence: one for sequence, _, one in records(outcomes)})
+            if (node_id, number) == (self._outbox.node_id, self._outbox.session):
+                for sequence, outcome in self.sessions[node_id].outcomes.items():
+                    self._outbox.resolve(sequence, outcome)

@@ -1,7 +1,7 @@
 """The commands of local callers, which are proposed in batches and again until their results are known.
 
-A log entry is a BATCH header followed by commands, or the single byte CHECKPOINT. Each command has a sequence number
-in the session of the process that sent it, by which machine.py recognizes a repetition (thesis 6.3).
+A log entry is the single byte CHECKPOINT, or a BATCH header followed by records of sequence number, idempotency key and
+command. By the sequence number in its sender's session, machine.py recognizes a repeated command (thesis 6.3).
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from raft.types import NodeId
 CHECKPOINT: Final = b"\x00"
 COMMANDS: Final = b"\x01"
 BATCH: Final = Struct("<cQQQ")  # COMMANDS, node ID, session, the lowest sequence number that a caller still waits for
-_COMMAND: Final = Struct("<QHI")  # sequence number, and the lengths of the idempotency key and command that follow
+_RECORD: Final = Struct("<QHI")  # a number, and the lengths of the key and of the data that follow
 
 KEY_BYTES_MAX: Final = 256
 COMMAND_BYTES_MAX: Final = 8 * MIB
@@ -27,21 +27,23 @@ WAITING_MAX: Final = 100_000
 WAITING_BYTES_MAX: Final = 64 * MIB
 
 
-def commands_of(entry: bytes) -> Iterator[tuple[int, str, bytes]]:
-    """Yield the sequence number, idempotency key and command of each item of a batch."""
-    offset = BATCH.size
-    while offset < len(entry):
-        sequence, key_size, size = _COMMAND.unpack_from(entry, offset)
-        start = offset + _COMMAND.size + key_size
+def record(number: int, key: bytes, data: bytes) -> bytes:
+    return _RECORD.pack(number, len(key), len(data)) + key + data
+
+
+def records(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
+    while offset < len(data):
+        number, key_size, size = _RECORD.unpack_from(data, offset)
+        start = offset + _RECORD.size + key_size
         offset = start + size
-        yield sequence, entry[start - key_size : start].decode(), entry[start:offset]
+        yield number, data[start - key_size : start], data[start:offset]
 
 
 @dataclass(slots=True)
 class Call:
     sequence: int
     data: bytes
-    outcome: "asyncio.Future[bytes | Exception]"  # the encoded result, or an exception to raise
+    outcome: "asyncio.Future[bytes | Exception | None]"  # the encoded outcome, an exception, or None at the deadline
     is_sent: bool = False
 
 
@@ -64,7 +66,7 @@ class Outbox(ProposalQueue):
         if len(self.waiting) >= WAITING_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
             raise TooManyProposals(f"{len(self.waiting)} commands of {self._waiting_bytes} bytes are already waiting")
         self._sequence += 1
-        data = _COMMAND.pack(self._sequence, len(key), len(command)) + key + command
+        data = record(self._sequence, key, command)
         call = self.waiting[self._sequence] = Call(self._sequence, data, asyncio.get_running_loop().create_future())
         self._waiting_bytes += len(data)
         self._unsent.append(call.sequence)
@@ -74,7 +76,7 @@ class Outbox(ProposalQueue):
         del self.waiting[call.sequence]
         self._waiting_bytes -= len(call.data)
 
-    def resolve(self, sequence: int, outcome: bytes | Exception) -> None:
+    def resolve(self, sequence: int, outcome: bytes | Exception | None) -> None:
         call = self.waiting.get(sequence)
         if call is not None and not call.outcome.done():
             call.outcome.set_result(outcome)

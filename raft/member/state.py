@@ -3,11 +3,14 @@
 import json
 import sys
 from abc import ABC, abstractmethod
+from collections.abc import MutableMapping, MutableSequence, MutableSet
 from typing import Any, Final
 
 from raft.errors import RaftError
 
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
+_from_json: Final = json.JSONDecoder().raw_decode
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 
 class State(ABC):
@@ -19,6 +22,12 @@ class State(ABC):
 
     def dump(self) -> Any:
         """Return the whole state as bytes or as a JSON value. By default, that is the instance's attributes."""
+        for kind in type(self).__mro__:
+            for name, value in vars(kind).items():
+                is_mutable = isinstance(value, MutableMapping | MutableSequence | MutableSet) and not name.isupper()
+                if (is_mutable and not name.startswith("__")) or (name == "__slots__" and value):
+                    raise TypeError(f"{kind.__name__}.{name} would not be saved; create attributes in __init__")
+        _check_exact(vars(self), set())
         return vars(self)
 
     def restore(self, dump: Any) -> None:
@@ -30,30 +39,38 @@ class State(ABC):
         return None
 
 
+def _check_exact(value: Any, seen: set[int]) -> None:
+    """Raise TypeError unless JSON restores exactly this value."""
+    if type(value) not in {dict, list} or id(value) in seen:
+        what = "a container that is referenced twice" if id(value) in seen else f"a {type(value).__name__}"
+        raise TypeError(f"JSON cannot restore {what}; override dump and restore")
+    seen.add(id(value))
+    if type(value) is dict and not {str}.issuperset(map(type, value)):
+        raise TypeError("JSON would change a key into a string; override dump and restore")
+    for item in value.values() if type(value) is dict else value:
+        if type(item) not in _SCALARS:
+            _check_exact(item, seen)
+
+
 def encode(value: Any) -> bytes:
     """Encode bytes or a JSON value. Raises TypeError or ValueError for anything else."""
+    if value is None or type(value) is int:  # the most common results, for which the encoder is ten times slower
+        return b"jnull" if value is None else b"j%d" % value
     return b"b" + value if isinstance(value, bytes | bytearray | memoryview) else b"j" + _to_json(value).encode()
 
 
 def decode(data: bytes) -> Any:
-    return data[1:] if data.startswith(b"b") else json.loads(data[1:].decode())
-
-
-def encode_dump(state: State) -> bytes:
-    """Encode the state. Raises TypeError if a member that restores it would get a different state."""
-    dump = state.dump()
-    try:
-        data = encode(dump)
-        if data.startswith(b"j") and decode(data) != dump:
-            raise TypeError("JSON would change a tuple into a list, or a key into a string")
-    except (TypeError, ValueError) as error:
-        raise TypeError(f"{type(state).__name__}.dump() must return bytes or a JSON value: {error}") from error
-    return data
+    return data[1:] if data.startswith(b"b") else _from_json(data.decode(), 1)[0]
 
 
 def encode_error(error: Exception) -> bytes:
-    args = [arg if isinstance(arg, str | int | None) else repr(arg) for arg in error.args]
-    return b"e" + _to_json([type(error).__module__, type(error).__qualname__, args]).encode()
+    name = [type(error).__module__, type(error).__qualname__]
+    try:
+        return (
+            b"e" + _to_json([*name, [a if isinstance(a, str | int | None) else repr(a) for a in error.args]]).encode()
+        )
+    except Exception:  # applying must not fail, whatever the arguments are
+        return b"e" + _to_json([*name, []]).encode()
 
 
 def decode_error(data: bytes) -> Exception:

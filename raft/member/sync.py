@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Generic, Self
 
 from raft.member import Member, S, T
@@ -16,7 +16,13 @@ from raft.member import Member, S, T
 def _loop(process: int) -> asyncio.AbstractEventLoop:
     """Return the loop of all SyncMembers of a process. They share it because grpc.aio does not support several."""
     loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="raft member", daemon=True).start()
+
+    def run() -> None:
+        while True:
+            with suppress(SystemExit):  # a read function has raised it, and its caller gets it too
+                loop.run_forever()
+
+    threading.Thread(target=run, name="raft member", daemon=True).start()
     return loop
 
 

@@ -45,11 +45,10 @@ class SimulatedCluster(Generic[S]):
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine, which may use `members`, and return its result."""
 
-        async def limited() -> T:
-            async with asyncio.timeout(RUN_SECONDS_MAX):
-                return await work
-
-        return self.loop.run_until_complete(limited())
+        task = self.loop.create_task(work)
+        self.loop.run_until_complete(asyncio.wait([task], timeout=RUN_SECONDS_MAX))
+        assert task.done(), f"still waiting after {RUN_SECONDS_MAX} simulated seconds"
+        return task.result()
 
     def execute(self, address: str, command: Any, **options: Any) -> Any:
         return self.run(self.at(address, self.members[address].execute(command, **options)))

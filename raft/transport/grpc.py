@@ -193,8 +193,8 @@ class GrpcTransport(Transport):
                 raise OSError(errno.EADDRINUSE, f"cannot listen on {address}")
             bound = f"{url.partition('://')[0]}://{address.rpartition(':')[0]}:{port}"
             self.listening.append(url if url.startswith(UNIX) else bound)
+        self._server = server  # before it starts, so that `stop` closes the port even if this call is cancelled
         await server.start()
-        self._server = server
         self._connect()
 
     def send(self, messages: list[Message]) -> None:

@@ -1,6 +1,7 @@
 """raft.Member on simulated time: results, deadlines, membership, leadership and digests."""
 
 import asyncio
+import collections
 import contextlib
 import itertools
 import runpy
@@ -148,6 +149,84 @@ def test_members_that_have_lost_their_disks_do_not_form_a_new_cluster(raft_clust
         cluster.execute(A, 1)
 
 
+def test_first_members_that_have_lost_their_disks_are_found_by_later_members(raft_cluster):
+    cluster = raft_cluster(Account, size=1)
+    for address in (B, C):
+        cluster.start(address, join=A)
+        cluster.run(cluster.members[A].add(address))
+    cluster.kill(A, lose_disk=True)
+    cluster.start(A)
+    assert isinstance(stop_cause(cluster, A), PeerRefused)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_removal_that_a_new_leader_overwrites_does_not_stop_the_member(raft_cluster, seed):
+    cluster = raft_cluster(Account, seed=seed)
+    cluster.execute(A, 1)
+    cluster.sleep(2)
+    old, member = cluster.leader(), follower_of(cluster)
+    cluster.loss = 1
+    with pytest.raises(DeadlineExceeded):
+        cluster.run(cluster.at(old, cluster.members[old].remove(member, timeout=0.3)))
+    assert member not in cluster.members[old].members
+    cluster.partition([old])
+    cluster.loss = 0
+    cluster.execute(member, 1)
+    cluster.processes[old].thread_delay = lambda: 1_500_000_000  # the old leader truncates its log slowly
+    cluster.heal()
+    cluster.sleep(6)
+    assert cluster.execute(member, 1) == 3
+
+
+def test_repeated_removal_spares_a_successor_at_the_same_address(raft_cluster):
+    cluster = raft_cluster(Account, size=4)
+    cluster.execute(A, 1)
+    leader = cluster.leader()
+    lost, caller, _ = (address for address in cluster.addresses if address != leader)
+    cluster.kill(lost, lose_disk=True)
+    call = cluster.loop.create_task(cluster.at(caller, cluster.members[caller].remove(lost)))
+    while lost in cluster.members[leader].members:
+        cluster.sleep(0.0005)
+    cluster.pause(caller)  # the response is late, so the request is repeated
+    cluster.sleep(1)
+    cluster.start(lost, join=leader)
+    cluster.sleep(3)
+    cluster.heal()
+    cluster.sleep(5)
+    assert (call.result(), cluster.execute(lost, 1)) == (None, 2)
+
+
+@pytest.mark.parametrize(
+    ("error", "raised"), [(OverflowError(10**5000), OverflowError), (SystemExit(), RuntimeError)], ids=["huge", "exit"]
+)
+def test_unusual_exception_does_not_stop_the_cluster(raft_cluster, error, raised):
+    class Raising(State):
+        def apply(self, command):
+            raise error
+
+    cluster = raft_cluster(Raising)
+    for address in (A, B):
+        with pytest.raises(raised):
+            cluster.execute(address, None)
+
+
+@pytest.mark.parametrize(
+    ("shared", "own"),
+    [
+        ({"rows": {}}, {}),
+        ({"__slots__": ("count",)}, {}),
+        ({}, {"rows": collections.defaultdict(int)}),
+        ({}, dict.fromkeys("ab", [])),  # noqa: RUF024
+        ({}, {"pairs": [(1, 2)]}),
+    ],
+)
+def test_default_dump_refuses_a_state_that_it_would_not_restore(shared, own):
+    state = type("Unusual", (Account,), shared)()
+    vars(state).update(own)
+    with pytest.raises(TypeError):
+        state.dump()
+
+
 def test_different_peer_lists_are_refused(raft_cluster):
     cluster = raft_cluster(Account, size=0)
     cluster.start(A, peers=[B, C])
@@ -218,37 +297,39 @@ def test_leadership_is_cancelled_on_a_partitioned_leader_and_moves_with_a_higher
     assert (len(events), events[1][0], events[1][1] > term) == (2, cluster.leader(), True)
 
 
-def drifting(amounts):
-    """Return a factory of accounts that wrongly add the next of `amounts` to every command."""
-
-    class Drifting(Account):
-        def apply(self, amount, extra=None):
-            return super().apply(amount + self.extra())
+def drifting(errors):
+    """Return a factory of accounts, each of which wrongly adds the next of `errors` to a deposit of 7."""
 
     def new():
-        amount = next(amounts)
-        return type("Drifting", (Drifting,), {"extra": lambda self: amount})()
+        error = next(errors)
+
+        class Drifting(Account):
+            def apply(self, amount):
+                return super().apply(amount + error * (amount == 7))
+
+        return Drifting()
 
     return new
 
 
-def test_member_with_a_different_state_refuses_calls_even_after_a_restart(raft_cluster, caplog):
+def test_member_with_a_different_state_keeps_refusing_calls(raft_cluster, caplog):
     cluster = raft_cluster(drifting(iter([1, 0, 0, 1])))
-    cluster.execute(A, 1)
-    for _ in range(2):
+    for amount in (1, 7):
+        cluster.execute(B, amount)
+        cluster.sleep(15)
+    assert cluster.leader() != A
+    assert f"the state of {B} differs from that of ['{A}']" in caplog.text
+    for fault in (lambda: None, lambda: cluster.start(A), lambda: cluster.kill(C)):
+        fault()
         cluster.sleep(15)
         with pytest.raises(Diverged, match="not deterministic"):
             cluster.read(A, balance)
-        assert cluster.leader() != A
-        assert cluster.read(B, balance) == 1
-        if _ == 0:
-            cluster.start(A)
-    assert f"the state of {B} differs from that of ['{A}']" in caplog.text
+        assert (cluster.read(A, balance, stale=True), cluster.read(B, balance)) == (9, 8)
 
 
 def test_cluster_in_which_all_states_differ_recovers_by_shrinking_to_one_member(raft_cluster):
     cluster = raft_cluster(drifting(itertools.count()))
-    cluster.execute(A, 1)
+    cluster.execute(A, 7)
     cluster.sleep(15)
     for address in (A, B, C):
         with pytest.raises(Diverged):
@@ -256,7 +337,7 @@ def test_cluster_in_which_all_states_differ_recovers_by_shrinking_to_one_member(
     for address in (A, C):
         cluster.run(cluster.members[B].remove(address))
     cluster.sleep(5)
-    assert cluster.read(B, balance) == 2
+    assert cluster.read(B, balance) == 8
 
 
 def test_state_that_json_would_change_is_reported_and_keeps_its_log(raft_cluster, caplog):

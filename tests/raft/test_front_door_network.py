@@ -44,9 +44,11 @@ async def test_members_with_tls_serve_each_other_and_refuse_others(tmp_path):
 async def test_directory_that_lacks_a_part_is_refused(tmp_path, lost, error):
     [address] = addresses(1)
     small = Environment(GrpcNetwork(None, None), OsFileSystem(), Runtime(), segment_bytes=512)
-    async with Member(Account(), tmp_path, address, checkpoint_seconds=0.01, environment=small) as member:
+    async with Member(
+        Account(), tmp_path, address, election_seconds=0.1, checkpoint_seconds=0.01, environment=small
+    ) as member:
         while member._directory.log.first_index == 1:
-            await member.execute(1)
+            await member.execute(1, timeout=60)
     shutil.rmtree(tmp_path / lost) if lost == "log" else (tmp_path / lost).unlink()
     with pytest.raises(error, match="call remove"):
         await Member(Account(), tmp_path, address).start()
@@ -78,13 +80,15 @@ def test_blocking_member_keeps_its_state_and_guards_its_directory_and_port(tmp_p
 def use_blocking_members(folder, address, other):
     tmp_path = Path(folder)
     with SyncMember(state := Account(), tmp_path / "a", address) as member:
-        assert member.execute(3) == 3
+        assert member.execute(3, timeout=60) == 3
         with pytest.raises(InUse):
             SyncMember(Account(), tmp_path / "a", other).start()
         with pytest.raises(OSError, match="cannot listen"):
             SyncMember(Account(), tmp_path / "b", address).start()
         with pytest.raises(RuntimeError, match="within"):
-            member.read(lambda _: member.execute(1))
+            member.read(lambda _: member.execute(1), timeout=60)
+        with pytest.raises(SystemExit):
+            member.read(lambda _: sys.exit(), timeout=60)
         with member.leadership() as (term, lost):
             assert (term > 0, lost.is_set(), member.is_leader, member.members) == (True, False, True, [address])
             member.stop()
@@ -96,4 +100,4 @@ def use_blocking_members(folder, address, other):
     with pytest.raises(ConfigError, match="belongs to the member at"):
         SyncMember(Account(), tmp_path / "a", other).start()
     with SyncMember(Account(), tmp_path / "a", address) as member:
-        assert member.read(balance) == 3
+        assert member.read(balance, timeout=60) == 3

@@ -1,5 +1,6 @@
 """Tests that the examples in raft/README.md and raft/NODE.md work unchanged, the counters with three processes."""
 
+import json
 import os
 import re
 import signal
@@ -104,6 +105,10 @@ def counters(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Counter
     try:
         for number in (1, 2, 3):
             made.start(number)
+        if request.param == README:  # this counter exits if a call times out, so wait for the bootstrap first
+            made.until(
+                lambda: sum(json.loads(one.read_text())["cluster_id"] > 0 for one in tmp_path.glob("*/*.json")) == 3
+            )
         yield made
     finally:
         made.close()
