@@ -164,7 +164,7 @@ class SmallStateMachine(StateMachine):
             return
         end = len(data) - _DIGEST().digest_size
         if end < _HEAD.size or _DIGEST(data[:end]).digest() != data[end:]:
-            raise Corrupt(f"{self._path} is corrupt: restore it, or remove this member and add it again")
+            raise Corrupt(f"{self._path} is corrupt: remove this member, and add it again with an empty directory")
         magic, number, length, self._applied, self._term, index, term = _HEAD.unpack_from(data)
         if magic != MAGIC or number != FORMAT:
             raise UnknownFormat(f"{self._path} has format {number}; this version knows {FORMAT}")

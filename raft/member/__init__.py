@@ -79,6 +79,8 @@ class Member(Generic[S]):
     ) -> None:
         if not isinstance(state, State) or inspect.iscoroutinefunction(state.apply):
             raise TypeError("`state` must be an instance of a subclass of raft.State, whose `apply` is not async")
+        if type(state).dump is not State.dump and type(state).restore is State.restore:
+            raise TypeError(f"{type(state).__name__} overrides `dump`, so it must also override `restore`")
         if isinstance(peers, str):
             raise TypeError("`peers` must be a list of addresses")
         self._peers = sorted(map(_checked, {address, *peers}))
@@ -183,6 +185,7 @@ class Member(Generic[S]):
         cluster.node.on_change.append(self._on_change)
         await cluster.node.start()
         cluster.is_running = True
+        logger.info("%s is node %x of cluster %x", self.address, own.node_id, own.cluster_id)
 
     async def _run(self, cleanup: AsyncExitStack) -> None:
         """Run the background tasks until `stop` is called or one of them fails, and then release everything."""
@@ -273,10 +276,12 @@ class Member(Generic[S]):
         """The addresses of the members as far as this member knows, including those that are still being added."""
         return sorted(self._cluster.roster.members) if self._runner else []
 
-    async def execute(self, command: Any, *, timeout: float | None = TIMEOUT, idempotency_key: str = "") -> Any:
+    async def execute(
+        self, command: Any, *, timeout: float | None = TIMEOUT, idempotency_key: str | None = None
+    ) -> Any:
         """Apply `command` once on every member. Return the result of State.apply, or raise its exception."""
         self._check()
-        call = self._outbox.add(encode(command), idempotency_key.encode())
+        call = self._outbox.add(encode(command), b"" if idempotency_key is None else str(idempotency_key).encode())
         timer = None
         try:
             if timeout is not None:
@@ -391,9 +396,13 @@ class Member(Generic[S]):
     def _deadline(self, what: str, outcome_unknown: bool) -> DeadlineExceeded:
         cluster = self._cluster
         if not cluster.is_running:
-            situation = "the cluster is not bootstrapped yet, which needs all peers"
+            situation = (
+                f"no cluster was found at {self._join}"
+                if self._join
+                else "the cluster is not bootstrapped yet, which needs all peers"
+            )
         elif self.address not in cluster.roster.members:
-            situation = "this member has not been added yet"
+            situation = "this member has not been added yet, which needs `join` or `add`, and a leader that reaches it"
         else:
             situation = f"the leader is {self.leader}" if self.leader else "there is no leader"
         details = "".join([f"; {address} is unreachable: {why}" for address, why in cluster.unreachable.items()])

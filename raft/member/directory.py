@@ -55,7 +55,7 @@ class Directory:
         path = self.path / "identity.json"
         data = read_file(self.files, path)
         if data is None and self.loaded.hard_state.term:
-            raise Corrupt(f"{path} is missing: {self.advice}")
+            raise Corrupt(f"{path} is missing, so this directory is another program's, or it is corrupt: {self.advice}")
         try:
             if data is not None and (found := json.loads(data)["format"]) != FORMAT:
                 raise UnknownFormat(f"{path} has format {found}; this version knows {FORMAT}")

@@ -61,7 +61,7 @@ class Outbox(ProposalQueue):
 
     def add(self, command: bytes, key: bytes) -> Call:
         """Queue a command. The caller must `remove` it afterwards. Raises ValueError, TooManyProposals."""
-        if len(command) > COMMAND_BYTES_MAX or len(key) > KEY_BYTES_MAX:
+        if len(command) - 1 > COMMAND_BYTES_MAX or len(key) > KEY_BYTES_MAX:  # one byte gives the command's type
             raise ValueError(f"a command may have {COMMAND_BYTES_MAX} bytes, and an idempotency key {KEY_BYTES_MAX}")
         if len(self.waiting) >= WAITING_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
             raise TooManyProposals(f"{len(self.waiting)} commands of {self._waiting_bytes} bytes are already waiting")

@@ -27,7 +27,7 @@ class State(ABC):
                 is_mutable = isinstance(value, MutableMapping | MutableSequence | MutableSet) and not name.isupper()
                 if (is_mutable and not name.startswith("__")) or (name == "__slots__" and value):
                     raise TypeError(f"{kind.__name__}.{name} would not be saved; create attributes in __init__")
-        _check_exact(vars(self), set())
+        _check_exact(vars(self), type(self).__name__, set())
         return vars(self)
 
     def restore(self, dump: Any) -> None:
@@ -39,17 +39,18 @@ class State(ABC):
         return None
 
 
-def _check_exact(value: Any, seen: set[int]) -> None:
-    """Raise TypeError unless JSON restores exactly this value."""
+def _check_exact(value: Any, where: str, seen: set[int]) -> None:
+    """Raise TypeError unless JSON restores exactly this value. `where` names the attribute that contains it."""
     if type(value) not in {dict, list} or id(value) in seen:
         what = "a container that is referenced twice" if id(value) in seen else f"a {type(value).__name__}"
-        raise TypeError(f"JSON cannot restore {what}; override dump and restore")
-    seen.add(id(value))
+        raise TypeError(f"JSON cannot restore {what} in {where}; override dump and restore")
     if type(value) is dict and not {str}.issuperset(map(type, value)):
-        raise TypeError("JSON would change a key into a string; override dump and restore")
-    for item in value.values() if type(value) is dict else value:
+        raise TypeError(f"JSON would change a key into a string in {where}; override dump and restore")
+    is_root = not seen
+    seen.add(id(value))
+    for name, item in value.items() if type(value) is dict else enumerate(value):
         if type(item) not in _SCALARS:
-            _check_exact(item, seen)
+            _check_exact(item, f"{where}.{name}" if is_root else where, seen)
 
 
 def encode(value: Any) -> bytes:

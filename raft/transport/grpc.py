@@ -126,6 +126,8 @@ def _check_schemes(listen_urls: list[str], server_factory: ServerFactory) -> Non
 
 
 class GrpcTransport(Transport):
+    quiet_seconds = 0.0  # a new link's failures are not reported for this long, since its peer may still be starting
+
     def __init__(
         self,
         identity: PeerIdentity,
@@ -379,7 +381,7 @@ class _Link:
 
     async def _run(self) -> None:
         runtime = self._transport.runtime
-        failures = 0
+        failures, quiet_until = 0, runtime.clock() + self._transport.quiet_seconds * 1e9
         while True:
             url = self.url = self.urls[failures % len(self.urls)]
             began = runtime.clock()
@@ -396,7 +398,8 @@ class _Link:
                 trouble = str(error)
             if self._closed:
                 return  # gRPC may turn the cancellation into an error of the call
-            self._report(url, trouble, refused)
+            if runtime.clock() >= quiet_until:
+                self._report(url, trouble, refused)
             await self._probe_process(url)
             if runtime.clock() - began > BACKOFF_SECONDS_MAX * 1e9:
                 failures = 0  # the stream was up for a while

@@ -33,6 +33,8 @@ class GrpcNetwork(Network):
         self._listen = listen
         self._channels: dict[str, Any] = {}
         self._pem: list[bytes] = []
+        if not isinstance(tls, Tls | None):
+            raise TypeError("`tls` must be a raft.Tls")
         if tls is not None:
             try:  # gRPC would report unusable files only as a port that cannot be bound
                 context = SSLContext(PROTOCOL_TLS_SERVER)
@@ -84,5 +86,17 @@ class GrpcNetwork(Network):
 
 
 class _Transport(GrpcTransport):
+    quiet_seconds = 3.0
+
+    async def _identify(self, context: Any) -> PeerIdentity:
+        if not self.identity.cluster_id:  # this is normal during a bootstrap, so it is not logged as a refusal
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "the member has not found its cluster yet")
+        return await super()._identify(context)
+
     def set_peers(self, peers: dict[NodeId, list[str]]) -> None:
         super().set_peers({peer: [f"http://{address}" for address in peers[peer]] for peer in peers})
+
+    async def stop(self) -> None:
+        if not self.identity.cluster_id and self._server is not None:
+            await self._server.stop(0.1)  # the port reopens at once, and gRPC would log an abrupt stop at every caller
+        await super().stop()

@@ -363,6 +363,11 @@ def test_unusable_addresses_are_refused(arguments):
         Member(Account(), "unused", **{"address": A, **arguments})
 
 
+def test_state_that_overrides_dump_without_restore_is_refused():
+    with pytest.raises(TypeError, match="must also override"):
+        Member(type("Half", (Account,), {"dump": lambda self: []})(), "unused", A)
+
+
 def test_sqlite_example_has_atomic_and_deterministic_transactions(raft_cluster):
     example = runpy.run_path(str(Path(raft.__file__).parents[1] / "examples/sqlite/replicated_sqlite.py"))
     cluster = raft_cluster(example["Database"], checkpoint_seconds=1)
