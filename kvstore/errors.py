@@ -135,12 +135,10 @@ STOPPED: Final = _error(Code.UNAVAILABLE, "server stopped")
 TIMEOUT: Final = _error(Code.UNAVAILABLE, "request timed out")
 TIMEOUT_LEADER_FAIL: Final = _error(Code.UNAVAILABLE, "request timed out, possibly due to previous leader failure")
 TIMEOUT_CONNECTION_LOST: Final = _error(Code.UNAVAILABLE, "request timed out, possibly due to connection lost")
-TIMEOUT_APPLY: Final = _error(Code.UNAVAILABLE, "request timed out, waiting for the applied index took too long")
 UNHEALTHY: Final = _error(Code.UNAVAILABLE, "unhealthy cluster")
 
 UNKNOWN_METHOD: Final = _error(Code.UNKNOWN, "unknown method")
 
-WATCH_CANCELED: Final = _error(Code.CANCELLED, "watch canceled")
 REQUEST_CANCELED: Final = _error(Code.CANCELLED, "request canceled")
 
 # Errors that have no gRPC code in etcd. The texts are those of etcd's Go packages.

@@ -303,19 +303,11 @@ class KvServer:
             self.node.wake()
 
     async def propose_one(
-        self,
-        op: Op,
-        raw: bytes,
-        user: str = "",
-        auth_revision: int = 0,
-        request_id: str = "",
-        timeout: float | None = None,
-        *,
-        tag: bytes = b"",
+        self, op: Op, raw: bytes, user: str = "", auth_revision: int = 0, request_id: str = "", *, tag: bytes = b""
     ) -> AppliedResult:
         """Propose one request, and return its result once this member has applied it. Raises KvError."""
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self.propose([Proposal(op, raw, Answer(answer), user, auth_revision, request_id, timeout, tag)])
+        self.propose([Proposal(op, raw, Answer(answer), user, auth_revision, request_id, tag=tag)])
         result = await answer
         if isinstance(result, KvError):
             raise result.fresh()
