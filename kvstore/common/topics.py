@@ -9,7 +9,6 @@ The value is the message as it is. One with headers begins with them: NUL, a JSO
 import json
 import re
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Final
 
 from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
@@ -23,7 +22,6 @@ _WITH_HEADERS: Final = b"\0{"
 _NUMBERED: Final = re.compile(rb"(.*/)\d{16}", re.DOTALL)
 
 
-@lru_cache(maxsize=1024)  # programs publish to the same few topics
 def check_name(topic: str) -> None:
     """Raise ValueError if the topic's name is invalid."""
     if not _NAME.fullmatch(topic) or len(topic.encode()) > NAME_BYTES_MAX:

@@ -63,19 +63,8 @@ def _behind(place: Place, first: bytes, end: bytes, *, backwards: bool) -> tuple
 
 def change_of(records: Records, stored: StoredEvent) -> Change:
     revision, sub = schema.split_event(stored[0])
-    change, ttl = about(records, revision, sub), record_of(records.reader, revision, stored[1])
-    change.event.ParseFromString(stored[1] + event_fields(ttl))
-    if ttl is not None:
-        change.ttl_changes.extend(dated_changes(records.reader, ttl))
-        if ttl.expired:  # attribute an expiry to the user who set the TTL, not to the request that removed the key
-            change.user, change.request_id = ttl.user, ""
-    return change
-
-
-def about(records: Records, revision: int, sub: int) -> Change:
-    """Return a Change without its event: only who made it, and when."""
     record, origin = records.of(revision)
-    return Change(
+    change = Change(
         time=record.time,
         index=record.index,
         term=record.term,
@@ -84,3 +73,10 @@ def about(records: Records, revision: int, sub: int) -> Change:
         request_id=origin.request_id,
         sub=sub,
     )
+    ttl = record_of(records.reader, revision, stored[1])
+    change.event.ParseFromString(stored[1] + event_fields(ttl))
+    if ttl is not None:
+        change.ttl_changes.extend(dated_changes(records.reader, ttl))
+        if ttl.expired:  # attribute an expiry to the user who set the TTL, not to the request that removed the key
+            change.user, change.request_id = ttl.user, ""
+    return change

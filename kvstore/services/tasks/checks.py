@@ -29,7 +29,6 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state.checks import check_all_ops, check_txn
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.lifecycle import has_options
 from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.permissions import refuse_guarded
 from kvstore.state.tasks.reads import queue_of
@@ -146,8 +145,7 @@ def _fill_in_task(task: Task) -> None:
         raise bad_request(f"ids that begin with {QUALIFIED_ID} are reserved for the cluster")
     check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
     task.DiscardUnknownFields()
-    if has_options(task):
-        _check_options(task)
+    _check_options(task)
 
 
 def _check_options(task: Task) -> None:

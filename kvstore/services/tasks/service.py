@@ -11,7 +11,6 @@ from kvstore.auth.table import NOBODY, Identity
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import AUTH_OLD_REVISION, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import field
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysTxnRequest
@@ -56,7 +55,6 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import list_schedules, read_schedule
 from kvstore.state.tasks.submission import NO_TASK
 from kvstore.state.tasks.timer_rows import MILLISECOND
-from raft.varint import varint
 
 WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
 LISTED_MAX: Final = 1000  # the most tasks in one List response
@@ -65,9 +63,6 @@ LOOKED_MAX: Final = 20_000  # the most tasks that one List request examines
 WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again
 TICK_SECONDS: Final = 0.5
 
-# The protobuf tag of each field of TaskCommand, by name. The message is encoded by hand, because building it with
-# protobuf would copy the request twice.
-_TAGS: Final = {one.name: varint(one.number << 3 | 2) for one in pb.TaskCommand.DESCRIPTOR.fields}
 _ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
 
@@ -165,21 +160,19 @@ class TaskService:
         done = partial(self._writes.respond, call)
         if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
+        commands = _commands(name, request)
         if server.store.feature_level < schema.LEVEL_TRANSACTIONS:
-            for command in _commands(name, request):
+            for command in commands:
                 check_early(server.store, server.tasks.ledger, command, who)
         if name != "complete_many":
-            raw = field(_TAGS[name], request.SerializeToString())
-            tag = idempotency_tag_of(call, name.encode(), call.request)
+            raw, tag = commands[0].SerializeToString(), idempotency_tag_of(call, name.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, tag)]
         # Each attempt is a separate command, and they cannot share one idempotency tag. They need none, because their
         # fencing tokens make them safe to repeat.
-        arm, answer = _TAGS["complete"], Completions(len(request.attempts), done).answer
+        answer = Completions(len(commands), done).answer
         return [
-            Proposal(
-                Op.TASK, field(arm, one.SerializeToString()), partial(answer, at), who.user, who.revision, request_id
-            )
-            for at, one in enumerate(request.attempts)
+            Proposal(Op.TASK, command.SerializeToString(), partial(answer, at), who.user, who.revision, request_id)
+            for at, command in enumerate(commands)
         ]
 
     def identify(self, call: Call) -> Identity:

@@ -134,9 +134,7 @@ class Lifecycle:
         definition = task.SerializeToString()
         self.rows.put_large(TASKS + id_.encode(), definition)
         self.ledger.totals.bytes += len(definition) + TASK_BYTES
-        if not has_options(task):
-            self.ledger.offer(Delivery(queue=task.queue, item=id_), now)
-        elif task.waits_for:
+        if task.waits_for:
             self.groups.open(task, f"\0{self.ledger.next_number()}" if self.has_transactions else "")
         elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
             self._begin(task, now)
@@ -302,12 +300,6 @@ class Lifecycle:
             self.groups.unbind(task.id)
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
-
-
-def has_options(task: Task) -> bool:
-    """Whether the task has more than an id, a queue, a name and a payload. This is cheaper than reading each option."""
-    fields = task.ListFields()  # sorted by field number
-    return bool(fields) and fields[-1][0].number > Task.PAYLOAD_FIELD_NUMBER
 
 
 def new_delivery(task: Task) -> Delivery:

@@ -8,7 +8,6 @@ from kvstore.mvcc.store import EngineReader
 
 # Larger values are split, because RocksDB would move them to blob files, which this store never garbage-collects.
 PIECE_BYTES: Final = schema.LARGE_BYTES - 96
-RECENT_BYTES: Final = 1 << 20  # at this size, the write cache `_recent` replaces `_older` and starts afresh
 _PIECE: Final = b"p"
 _INDEX: Final = Struct(">H")
 
@@ -21,34 +20,19 @@ class TaskRows:
         self.size_bytes = 0  # the approximate size of `changes`
         self.large_bytes = 0  # the total size of the split values that were read or written
         self.committed_rows: set[bytes] | None = None  # changed rows, collected while the leader measures backlogs
-        # Two generations of cached writes. Most rows are read soon after being written, when a task is assigned or
-        # ends.
-        self._recent: dict[bytes, bytes | None] = {}
-        self._older: dict[bytes, bytes | None] = {}
-        self._recent_bytes = 0
 
     def committed(self) -> None:
         """Begin the next write group. The changes must be in the store."""
         if self.committed_rows is not None:
             self.committed_rows.update(self.changes)
-        self._recent.update(self.changes)
-        self._recent_bytes += self.size_bytes
-        if self._recent_bytes > RECENT_BYTES:
-            self._older = self._recent if self._recent_bytes <= 2 * RECENT_BYTES else {}
-            self._recent, self._recent_bytes = {}, 0
         self.changes, self.size_bytes = {}, 0
 
     def reload(self) -> None:
-        """Drop the cached rows, because a snapshot has replaced the state."""
-        self._recent, self._older, self._recent_bytes = {}, {}, 0
+        """Stop collecting changed rows, because a snapshot has replaced the state."""
         self.committed_rows = None
 
     def get(self, row: bytes) -> bytes | None:
-        if row in self.changes:
-            return self.changes[row]
-        if row in self._recent:
-            return self._recent[row]
-        return self._older[row] if row in self._older else self._store.get(schema.TASK + row)
+        return self.changes[row] if row in self.changes else self._store.get(schema.TASK + row)
 
     def put(self, row: bytes, value: bytes | None) -> None:
         """Write a row, or delete it if `value` is None."""

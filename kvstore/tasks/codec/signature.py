@@ -5,14 +5,12 @@ import json
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from inspect import Parameter
 from typing import Any, Final, final
 
 from kvstore.client.durations import InvalidOption
 from kvstore.tasks import codec
 
-SHAPES_MAX: Final = 64  # how many checked calls are cached, by their number of positional arguments and their keywords
 USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
@@ -26,8 +24,6 @@ class Signature:
         self._name = name
         # A decorator may supply arguments itself, so only the outermost function says which calls are possible.
         self._called = _signature(function, follow_wrapped=False)
-        # Cached, because binding is slower than encoding a small call.
-        self._check_call = lru_cache(SHAPES_MAX)(self._bind)
         self._declared = _signature(function, follow_wrapped=True)
         inner = inspect.unwrap(function)
         namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` unwraps a `functools.partial`
@@ -45,7 +41,7 @@ class Signature:
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Return the payload of a call. Raises `InvalidOption` if a worker could not make that call."""
         try:
-            self._check_call(len(args), *kwargs)
+            self._called.bind(*args, **kwargs)
         except TypeError as error:
             problem = f"the arguments do not fit the task {self._name}: {error}"
             if self._called.parameters:
@@ -74,9 +70,6 @@ class Signature:
             if isinstance(before, str | int | float) and not isinstance(before, type(after)):
                 change = f"of type {type(before).__name__} will arrive as {type(after).__name__}"
                 warnings.warn(f"an argument of the task {self._name} {change}; {USE_KEYWORDS}", stacklevel=4)
-
-    def _bind(self, positional: int, *keywords: str) -> None:
-        self._called.bind(*range(positional), **dict.fromkeys(keywords))
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         call = json.loads(payload or b"[[], {}]")

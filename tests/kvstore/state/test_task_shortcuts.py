@@ -1,4 +1,4 @@
-"""The task fast path and the row cache only save time: apply computes the same state with or without them."""
+"""The task fast path only saves time: apply computes the same state with or without it."""
 
 from pathlib import Path
 from random import Random
@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSetQueueRequest, TaskSubmitRequest
 from kvstore.state.applier import AppliedResult
-from kvstore.state.tasks import fast_path, lifecycle, rows
+from kvstore.state.tasks import fast_path, rows
 from tests.kvstore.state.support import state_hash
 from tests.kvstore.state.test_tasks import Cluster
 
@@ -39,13 +39,8 @@ async def run(path: Path) -> list[object]:
     return seen
 
 
-async def test_fast_path_and_row_cache_do_not_change_results_or_state(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(rows, "RECENT_BYTES", 2000)
+async def test_fast_path_does_not_change_results_or_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     short = await run(tmp_path / "short")
-    monkeypatch.setattr(rows, "RECENT_BYTES", 0)
-    monkeypatch.setattr(lifecycle, "has_options", lambda _: True)
     for name in ("_try_submit", "_try_complete"):
         monkeypatch.setattr(fast_path, name, lambda *_: None)
     assert await run(tmp_path / "long") == short
