@@ -8,7 +8,7 @@ except for the key of an event, which is read often.
 from typing import Final
 
 from kvstore.pb.kv_pb2 import KeyValue
-from raft.varint import SHORT_VARINTS, varint, varint_at
+from raft.varint import varint, varint_at
 
 _UNSIGNED: Final = (1 << 64) - 1  # masks a negative int64 to the unsigned number that protobuf encodes
 _LEASE_TAG: Final = 0x30
@@ -29,10 +29,7 @@ def field(tag: bytes, content: bytes) -> bytes:
 def key_value(key: bytes, create: bytes, mod: bytes, version: int, value: bytes, lease: int) -> bytes:
     """Encode a KeyValue. `create` and `mod` are revisions as varints, so that a request encodes its revision once."""
     if value:
-        try:  # the lookup table nearly always suffices, and is twice as fast as calling varint
-            key_size, count, size = SHORT_VARINTS[len(key)], SHORT_VARINTS[version], SHORT_VARINTS[len(value)]
-        except IndexError:
-            key_size, count, size = varint(len(key)), varint(version), varint(len(value))
+        key_size, count, size = varint(len(key)), varint(version), varint(len(value))
         kv = b"\x0a%b%b\x10%b\x18%b\x20%b\x2a%b%b" % (key_size, key, create, mod, count, size, value)
     else:
         kv = b"\x0a%b%b\x10%b\x18%b\x20%b" % (varint(len(key)), key, create, mod, varint(version))

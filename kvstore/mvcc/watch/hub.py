@@ -154,10 +154,6 @@ class WatchHub:
         if not batch or not self.streams:
             self.reload()
             return
-        if not self._unsynced and not self._concerns_anybody(batch):
-            self.revision = batch[-1].revision
-            self._recent.clear(self.revision)
-            return
         live: list[RevisionEvents] = []
         self._deliveries = 0
         for item in batch:
@@ -172,10 +168,6 @@ class WatchHub:
             self._recent.add(item)
         self._recent.trim()
         self._fan_out(live)
-
-    def _concerns_anybody(self, batch: list[RevisionEvents]) -> bool:
-        find = self._index.find
-        return any(find(event.key) for item in batch for event in item.events) or any(item.stored for item in batch)
 
     def _fan_out(self, batch: list[RevisionEvents]) -> None:
         found: dict[Group[Watcher], list[RevisionEvents]] = {}

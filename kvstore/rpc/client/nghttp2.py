@@ -5,7 +5,6 @@ may be reset and the connection closing, so any send may come too late. That is 
 False, and the owner of the stream is notified by an event.
 """
 
-from functools import partial
 from typing import Any, Final
 
 from ngh2 import (
@@ -64,7 +63,6 @@ _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingErro
 # This header's value differs in every call, so it is kept out of HPACK's table. There it would displace the other
 # headers and change their encoding.
 _UNIQUE_HEADER: Final = IDEMPOTENCY_KEY.encode()
-_never_indexed: Final[Any] = partial(tuple.__new__, NeverIndexedHeader)  # a named tuple's own constructor is slow
 
 # The header size at which libnghttp2 closes the whole connection, without an error message. It is set far above the
 # per-call limit to avoid that.
@@ -98,7 +96,7 @@ def open_stream(connection: Connection, head: Headers) -> int:
     fields: Any = head  # typed as Any, so that compiled code preserves subclasses of tuple
     if fields[-1][0] == _UNIQUE_HEADER:
         fields = list(fields)
-        fields[-1] = _never_indexed(fields[-1])
+        fields[-1] = NeverIndexedHeader(*fields[-1])
     try:
         return connection.send_request(fields)
     except (*_GONE, NoAvailableStreamIDError):
