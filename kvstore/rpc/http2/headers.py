@@ -86,6 +86,7 @@ class Heads:
         self._bytes = 0
         self._last = Fields([])
         self._key_literal = b""  # the entry of _KEY_LITERALS that this client uses
+        self._timeout_at = 0  # the position of the timeout in the previous header list
 
     def read(self, block: bytes) -> Head:
         """Decode a header block. Raises Violation."""
@@ -124,7 +125,9 @@ class Heads:
                 return
 
     def _head_of(self, headers: list[Header]) -> Head:
-        timeout, at = None, [*[name for name, _ in headers], _TIMEOUT].index(_TIMEOUT)
+        timeout, at = None, self._timeout_at
+        if at >= len(headers) or headers[at][0] != _TIMEOUT:
+            at = self._timeout_at = [*[name for name, _ in headers], _TIMEOUT].index(_TIMEOUT)
         if at < len(headers):
             timeout = headers[at][1]
             # A longer timeout is invalid; it stays in the list, so that it counts towards the size limit

@@ -103,6 +103,10 @@ class Decoder:
                     at += 1
                 elif len(headers) > HEADERS_MAX:
                     break
+                elif 0x40 < first < 0x7F and 0x80 < block[at + 1] < 0x90:  # a short new value, such as a timeout
+                    start = at + 2
+                    at = start + block[at + 1] - 0x80
+                    self._insert((table[first - 0x40][0], decode_huffman(block[start:at])), headers)
                 else:
                     self._at = at
                     self._instruction(block, first, headers)
