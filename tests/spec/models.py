@@ -84,6 +84,12 @@ BUGS = {
         "CONFIGURATION(voters, 0, learners)",
     ),
     "read-before-first-commit": Bug("reads", "NoStaleRead", "== 0 && COMMITTED_IN_TERM);", "== 0);"),
+    # With these, each invariant is violated by some bug.
+    "append-carries-other-entries": Bug("logs", "LogMatching", "me.log.data[previous + pos]", "me.log.data[pos]"),
+    "commit-of-unverified-entries": Bug(
+        "small", "StateMachineSafety", "MIN(msg.commit, verified)", "MIN(msg.commit, me.last)"
+    ),
+    "heartbeat-ignores-match-index": Bug("small", "NoLostAcknowledgement", "MIN(me.commit, me.match[p])", "me.commit"),
 }
 
 

@@ -14,10 +14,13 @@ from tests.spec.traces import validate, validate_seeds
 
 pytestmark = pytest.mark.skipif(bool(spin.MISSING), reason=f"not installed: {', '.join(spin.MISSING)}")
 
-# Smaller models than those of `make spec`, in which the planted bugs still show
+# Models in which a planted bug shows within a second or two
 CHEAP_MODELS = {
     "vote-is-not-durable": replace(MODELS["votes"], slow_disks=1),
     "read-before-first-commit": replace(MODELS["reads"], nodes=2, voters=2),
+    "append-carries-other-entries": MODELS["logs"],
+    "commit-of-unverified-entries": MODELS["small"],
+    "heartbeat-ignores-match-index": MODELS["small"],
 }
 
 
