@@ -11,7 +11,7 @@ INTRODUCTIONS = {
     "Settings": (
         "These are the flags and feature gates. Each flag is also an environment variable (`ETCD_*`) and a key of "
         "the YAML file. A member refuses to start if a value is out of range, even where etcd would continue, or "
-        "if a certificate flag is given without an https:// URL."
+        "if a CA file, certificate authentication or automatic TLS is set without an https:// URL."
     ),
     "HTTP endpoints": "Each endpoint is probed with GET.",
     "Metrics": "Metrics have etcd's labels and buckets.",
