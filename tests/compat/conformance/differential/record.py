@@ -39,8 +39,8 @@ follower of three kvstore members, and `--theme` restricts them to one kind.
 **Failure scenarios.** Three members on each side crash, hang, shut down or fall behind, to provoke the errors that a
 healthy cluster never returns.
 
-A case that differs is shrunk and printed as Python, and the exit code is 1. `make test` runs fixed seeds on every
-commit. `--record` adds the result of a longer run to this page.
+If a case differs, the exit code is 1, and a random case is shrunk and printed as Python. `make test` runs fixed seeds
+of the random cases. `--record` adds the result of a longer run to this page.
 
 ## Results
 
@@ -122,7 +122,7 @@ def _rpcs(whole: dict[str, Coverage]) -> Iterator[str]:
 
 
 def _errors(whole: dict[str, Coverage], kinds: dict[str, Coverage]) -> Iterator[str]:
-    yield "\n## Error texts\n\nHow often etcd returned each error, with kvstore matching it or differing as listed.\n"
+    yield "\n## Error texts\n\nHow often etcd returned each error. A random case counts only if kvstore matched it.\n"
     yield f"| text | {' | '.join(BOTH)} | seen in | why not reached |\n|---|{'--:|' * len(BOTH)}---|---|"
     for text, reason in ERRORS.items():
         counts = {reference: coverage.errors[text] for reference, coverage in whole.items()}
