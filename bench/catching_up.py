@@ -53,8 +53,8 @@ class Growing(Members):
         others = [one for one in super().command(number) if not one.startswith(("--initial-cluster", "--log-level"))]
         common = [*others, "--log-level=info", "--log-format=json", *self.flags]
         if number >= self._founders:
-            return [*common, f"--join={self._peer_urls[0].partition('://')[2]}", f"--vote-after={int(number < FOUR)}s"]
-        peers = ",".join(f"m{one + 1}={self._peer_urls[one]}" for one in range(self._founders))
+            return [*common, f"--join={self.peer_urls[0].partition('://')[2]}", f"--vote-after={int(number < FOUR)}s"]
+        peers = ",".join(f"m{one + 1}={self.peer_urls[one]}" for one in range(self._founders))
         return [*common, f"--initial-cluster={peers}"]
 
     async def grow(self) -> int:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.channel import CallFailedError, Channel, dial
+from bench.delays import proxy
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import tls as rpc_tls
 from tests.support.certificates import Certificates, tls_flags
@@ -34,6 +35,7 @@ QUOTA_BYTES: Final = 8 << 30  # large values at full speed would exceed etcd's d
 START_SECONDS: Final = 120.0
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 STATUS_PATH: Final = "/etcdserverpb.Maintenance/Status"
+MOVE_LEADER_PATH: Final = "/etcdserverpb.Maintenance/MoveLeader"
 
 
 class NotServedError(Exception):
@@ -84,8 +86,9 @@ class Members:
         tls: bool = False,
         admin: bool = False,
         flags: Sequence[str] = (),
+        proxied: bool = False,
     ) -> None:
-        """With `admin`, each kvstore member gets an admin socket."""
+        """With `admin`, each kvstore member gets an admin socket. With `proxied`, peers call a port of a proxy."""
         self.system = system
         self.size = size
         self._admin = admin
@@ -97,8 +100,8 @@ class Members:
             self.context = client_context(certificates)
             self._flags += tls_flags(certificates, certificates.server)
         scheme = "https" if tls else "http"
-        urls = [f"{scheme}://127.0.0.1:{port}" for port in free_ports(2 * size)]
-        self.urls, self._peer_urls = urls[:size], urls[size:]
+        urls = [f"{scheme}://127.0.0.1:{port}" for port in free_ports((3 if proxied else 2) * size)]
+        self.urls, self.listen_peer_urls, self.peer_urls = urls[:size], urls[size : 2 * size], urls[-size:]
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._channels: dict[int, Channel] = {}
 
@@ -113,12 +116,12 @@ class Members:
         return self._folder / f"m{number + 1}.sock"
 
     def command(self, number: int) -> list[str]:
-        peers = ",".join(f"m{other + 1}={url}" for other, url in enumerate(self._peer_urls))
+        peers = ",".join(f"m{other + 1}={url}" for other, url in enumerate(self.peer_urls))
         return [
             *(*COMMANDS[self.system], f"--name=m{number + 1}", f"--data-dir={self.data_dir(number)}"),
             *(f"--listen-client-urls={self.urls[number]}", f"--advertise-client-urls={self.urls[number]}"),
-            *(f"--listen-peer-urls={self._peer_urls[number]}", f"--initial-cluster={peers}"),
-            *(f"--initial-advertise-peer-urls={self._peer_urls[number]}", "--initial-cluster-state=new"),
+            *(f"--listen-peer-urls={self.listen_peer_urls[number]}", f"--initial-cluster={peers}"),
+            *(f"--initial-advertise-peer-urls={self.peer_urls[number]}", "--initial-cluster-state=new"),
             *(f"--heartbeat-interval={HEARTBEAT_MS}", f"--election-timeout={ELECTION_MS}"),
             f"--log-level={LOG_LEVEL[self.system]}",
             f"--quota-backend-bytes={QUOTA_BYTES}",
@@ -171,6 +174,13 @@ class Members:
                     return ids.index(leader)
             await asyncio.sleep(0.05)
         raise TimeoutError(f"{self.system}: the members did not settle within {seconds:.0f} s\n{self.log_tail()}")
+
+    async def elect(self, number: int) -> int:
+        """Make this member the leader, and return the leader's number."""
+        leader = await self.settled()
+        if leader != number and (state := await self.state(number)) is not None:
+            await self.ask(leader, MOVE_LEADER_PATH, pb.MoveLeaderRequest(targetID=state.member_id).SerializeToString())
+        return await self.settled()
 
     def check_running(self) -> None:
         for number, process in self._processes.items():
@@ -249,12 +259,24 @@ def cpu_seconds(pids: list[int]) -> float:
 
 @contextlib.asynccontextmanager
 async def cluster(
-    system: str, *, size: int = 3, tls: bool = False, admin: bool = False, flags: Sequence[str] = ()
+    system: str,
+    *,
+    size: int = 3,
+    tls: bool = False,
+    admin: bool = False,
+    flags: Sequence[str] = (),
+    delays_ms: Sequence[float] = (),
 ) -> AsyncIterator[tuple[Members, int]]:
-    """Yield a new, settled cluster and its leader's number. Afterwards, remove its processes and files."""
-    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        members = Members(system, Path(folder), size=size, tls=tls, admin=admin, flags=flags)
+    """Yield a new, settled cluster and its leader's number. Afterwards, remove its processes and files.
+
+    With `delays_ms`, each member is behind a proxy with its delay (delays.py), and the first member is the leader.
+    """
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder, contextlib.ExitStack() as proxies:
+        members = Members(system, Path(folder), size=size, tls=tls, admin=admin, flags=flags, proxied=bool(delays_ms))
+        if delays_ms:
+            proxies.enter_context(proxy(members.peer_urls, members.listen_peer_urls, delays_ms))
         try:
-            yield members, await members.start()
+            leader = await members.start()
+            yield members, await members.elect(0) if delays_ms else leader
         finally:
             await members.close()

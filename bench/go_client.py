@@ -2,31 +2,33 @@
 
 import asyncio
 import json
-from pathlib import Path
 from typing import Final
 
 from bench import measure
+from bench.delays import go_program
 from bench.external import NotInstalledError, run
 from bench.measure import Numbers, RefusedError, Scene
 from kvstore.client import Client
-from tests.compat.clients.programs import Missing, built
+from tests.compat.clients.programs import Missing
 
-SOURCES: Final = Path(__file__).with_name("go")
 SECONDS_MAX: Final = 3600.0
 CALLERS: Final = 100  # of the workloads that imitate Kubernetes
 SETTLE_SECONDS: Final = 20.0  # for the work that follows the last compaction, before the disk is measured
 
 
-async def load(scene: Scene, workload: str, clients: int, share: float = 0.0, **task: int) -> Numbers:
+async def load(
+    scene: Scene, workload: str, clients: int, share: float = 0.0, *, follower: bool = False, **task: int
+) -> Numbers:
     """Run a workload of the Go program. `share` is the fraction of `effort.keys` that the workload creates first."""
     try:
-        program = await asyncio.to_thread(built, "go", SOURCES) / "checker"
+        program = await asyncio.to_thread(go_program)
     except Missing as error:
         raise NotInstalledError(str(error)) from None
     urls, effort = scene.members.urls, scene.effort
+    first = urls.index(scene.follower_url if follower else scene.leader_url)
     described = {
         "Workload": workload,
-        "Members": urls[scene.leader :] + urls[: scene.leader],
+        "Members": urls[first:] + urls[:first],
         "Pids": scene.members.pids,
         "Clients": clients,
         "Keys": round(share * effort.keys),

@@ -5,7 +5,7 @@ one measurement, such as puts/s and CPU for a put.
 """
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -19,6 +19,7 @@ from bench.topics.load import FANS
 
 MIB: Final = 1 << 20
 OPEN_LOOP_RATE: Final = 2000.0  # puts/s, well below what etcd can do on two cores
+PACED_RATE: Final = 300  # calls/s in the rows with a delay: several are in flight, and the CPU is mostly idle
 Run = Callable[[Scene], Awaitable[Numbers]]
 
 
@@ -30,13 +31,38 @@ class Stage:
     tls: bool = False
     seeded: bool = False  # the cluster starts with some keys
     first: str = ""  # the measurement that must come first, since the others need its keys
+    delays_ms: tuple[float, ...] = ()  # by member; the round trip between two members is the sum of theirs
 
+
+@dataclass(frozen=True)
+class Network:
+    """The delays between the members, and the targets of the rows with these delays."""
+
+    what: str
+    delays_ms: tuple[float, ...]
+    paced_put: float | None = None  # like `paced_get`, the least ratio of etcd's median to ours
+    paced_get: float | None = None
+    put_50: tuple[float | None, float | None] = (None, None)  # must and aim
+    kubernetes: tuple[float | None, float | None] = (None, None)
+
+
+NETWORKS: Final = {
+    "rtt0": Network("no delay", ()),
+    "rtt2": Network("2 ms", (1, 1, 1), 0.97, 0.97, (1.6, 2.5), (1.4, 2.0)),
+    "rtt30": Network("30 ms", (15, 15, 15), 0.97, 1.25, (1.05, 1.3), (1.3, 1.7)),
+    "far": Network("2 ms, one member at 30 ms", (1, 1, 29), 0.97, 0.97),
+}
+DELAYED: Final = {name: network for name, network in NETWORKS.items() if network.delays_ms}
+PACED: Final = [(call, where) for call in ("put", "get") for where in ("leader", "follower")]
 
 STAGES: Final = {  # in this order
     "go": Stage(seeded=True),
     "go-kubernetes": Stage(),
     "go-reads": Stage(),
     "go-delete": Stage(),
+    **{name: Stage(seeded=True, delays_ms=network.delays_ms) for name, network in NETWORKS.items()},
+    **{f"{name}-kubernetes": Stage(delays_ms=network.delays_ms) for name, network in DELAYED.items()},
+    **{f"{name}-values": Stage(delays_ms=network.delays_ms) for name, network in DELAYED.items()},
     "objects": Stage(size=1),
     "idle": Stage(),
     "small": Stage(seeded=True),
@@ -106,8 +132,22 @@ def closed(
     return partial(measure.closed, pick=pick, connections=connections, each=each, follower=follower, large=large)
 
 
-def go(workload: str, clients: int, share: float = 0.0) -> Run:
-    return partial(go_client.load, workload=workload, clients=clients, share=share)
+def go(workload: str, clients: int, share: float = 0.0, *, follower: bool = False, **task: int) -> Run:
+    return partial(go_client.load, workload=workload, clients=clients, share=share, follower=follower, **task)
+
+
+def _network_measures(name: str) -> list[Measure]:
+    found = [
+        Measure(f"{name}-{where}-{call}", name, go(call, 50, 0.001, follower=where == "follower", Rate=PACED_RATE))
+        for call, where in PACED
+    ]
+    if name in DELAYED:  # without a delay, these are the rows go-put-50, go-kubernetes and value-1m
+        found += [
+            Measure(f"{name}-put-50", name, go("put", 50)),
+            Measure(f"{name}-kubernetes", f"{name}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
+            Measure(f"{name}-value-1m", f"{name}-values", go("put", 10, Bytes=MIB)),
+        ]
+    return found
 
 
 _MEASURES: Final = [
@@ -117,6 +157,7 @@ _MEASURES: Final = [
     Measure("go-kubernetes", "go-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
     Measure("go-big-reads", "go-reads", go("big-reads", 1, 0.02)),
     Measure("go-big-delete", "go-delete", go("big-delete", 1, 0.3)),
+    *[one for name in NETWORKS for one in _network_measures(name)],
     Measure("objects", "objects", go_client.large_store, once=True),
     Measure("rss-idle", "idle", measure.idle),
     Measure("fsync", "idle", fsyncs.count, once=True),
@@ -198,6 +239,24 @@ def _topics(name: str, other: str, must: float | None, mode: str = "") -> list[R
     ]
 
 
+def _network_rows(name: str, network: Network) -> list[Row]:
+    def row(suffix: str, what: str, must: float | None = None, aim: float | None = None) -> Row:
+        return Row(f"{name}-{suffix}", f"{network.what}: {what}", f"{name}-{suffix}", must, aim)
+
+    found = []
+    for call, where in PACED:
+        least = network.paced_put if call == "put" else network.paced_get
+        paced = row(f"{where}-{call}", f"p50 of a {call} at the {where}, {PACED_RATE}/s", least and 1 / least)
+        found.append(replace(paced, metric="p50_ms", unit="ms", lower=True, p99=1.1 if call == "put" else None))
+    if name in DELAYED:
+        found += [
+            row("put-50", "put, 50 connections", *network.put_50),
+            row("kubernetes", "updates as Kubernetes makes them", *network.kubernetes),
+            row("value-1m", "put of 1 MiB, 10 connections"),
+        ]
+    return found
+
+
 ROWS: Final = [
     Row("go-put-1", "Go client: put, 1 client", "go-put-1", 1.1, 1.4),
     Row("go-put-50", "Go client: put, 50 connections", "go-put-50", 2.2, 2.7),
@@ -207,6 +266,7 @@ ROWS: Final = [
     Row(
         "go-big-delete", "Go client: longest put in a big delete", "go-big-delete", 0.5, 0.05, "slowest_ms", "ms", True
     ),
+    *[row for name, network in NETWORKS.items() for row in _network_rows(name, network)],
     Row("objects-update", "150,000 pods on one member: updates", "objects", 1.5),
     Row("objects-list", "150,000 pods: a full list", "objects", 1.0, None, "list_s", "s", lower=True),
     Row("objects-memory", "150,000 pods: RSS", "objects", 1 / 3, None, "rss_mb", "MB", lower=True),

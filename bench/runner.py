@@ -19,6 +19,7 @@ from bench.progress import Progress
 from bench.rows import IN_FLIGHT, MEASURES, STAGES, Measure, Row
 from bench.tasks import race
 from bench.topics.race import nats
+from tests.compat.clients.programs import Missing
 
 SYSTEMS: Final = ("nats", "etcd", "kvstore", "pysyncobj", "celery", "rq")  # NATS first: it sets the load of topics
 
@@ -76,7 +77,7 @@ class Runner:
             async with AsyncExitStack() as running:
                 async with self._turn:
                     self._progress.begin(system, f"starting ({name})")
-                    members = cluster(system, size=stage.size, tls=stage.tls)
+                    members = cluster(system, size=stage.size, tls=stage.tls, delays_ms=stage.delays_ms)
                     scene = Scene(*await running.enter_async_context(members), self._effort)
                     if stage.seeded:
                         await seed(scene, self._effort.seed)
@@ -86,8 +87,8 @@ class Runner:
                         await self._one(system, one, scene)
                 async with self._turn:
                     await running.aclose()
-        except (NotServedError, RefusedError, CallFailedError, OSError, RuntimeError, TimeoutError) as error:
-            kind = "not_served" if isinstance(error, NotServedError) else "refused"
+        except (NotServedError, Missing, RefusedError, CallFailedError, OSError, RuntimeError, TimeoutError) as error:
+            kind = {NotServedError: "not_served", Missing: "not_installed"}.get(type(error), "refused")
             for one in todo:
                 if not self._has(system, one):
                     self._add(system, one.name, {kind: str(error) or type(error).__name__})

@@ -1,7 +1,8 @@
-// Workloads of plain puts, gets and deletes. All clients connect to the leader.
+// Workloads of plain puts, gets and deletes. All clients connect to the same member.
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -57,7 +58,7 @@ func measurePuts(task Task, window func(), otherRevisions int64) Figures {
 	var next atomic.Int64
 	figures, total := measure(task, task.Clients, func(caller int) {
 		number := int(next.Add(1))
-		put(clients[caller], keyOf(prefix, number), incompressible(number, smallBytes))
+		put(clients[caller], keyOf(prefix, number), incompressible(number, cmp.Or(task.Bytes, smallBytes)))
 	}, window)
 	moved := revision(clients[0]) - before - otherRevisions
 	require(moved == total, "the revision moved by %d where %d puts were answered", moved, total)

@@ -19,13 +19,16 @@ const callTimeout = 60 * time.Second
 
 type Task struct {
 	Workload string
-	Members  []string // client URLs, the leader's first
+	Members  []string // client URLs; most workloads use only the first
 	Pids     []int    // of the members, whose CPU time is reported
 	Clients  int
 	Keys     int // how many keys the workload creates before it measures
 	Updates  int // of each object
 	Seconds  float64
 	WarmUp   float64
+	Rate     float64 // calls per second; 0: each client calls again as soon as it has a response
+	Bytes    int     // of each value that the workload "put" writes; 0: smallBytes
+	Routes   []Route // of the workload "delay"
 }
 
 type Figures map[string]float64
@@ -37,6 +40,7 @@ var workloads = map[string]func(Task) Figures{
 	"big-delete": putsBesideBigDelete,
 	"kubernetes": kubernetes,
 	"objects":    largeStore,
+	"delay":      delay,
 }
 
 func main() {
@@ -68,12 +72,12 @@ func call[T any](method func(context.Context) (T, error)) T {
 // connect opens one connection for each client.
 func connect(url string, count int) []*etcd.Client {
 	clients := make([]*etcd.Client, count)
-	for i := range clients {
+	forEach(count, count, func(i int) {
 		client, err := etcd.New(etcd.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
 		check(err)
 		get(client, "connected")
 		clients[i] = client
-	}
+	})
 	return clients
 }
 

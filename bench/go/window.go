@@ -13,17 +13,25 @@ import (
 
 const ticksPerSecond = 100 // of the CPU times in /proc, on every Linux
 
-// measure runs `callers` closed loops of `operation`, and reports on the calls that end while `window` runs, or that are
-// still waiting then. The second result counts all calls, those of the warm-up included.
+// measure runs `callers` loops of `operation`, and reports on the calls that end while `window` runs, or that are still
+// waiting then. The second result counts all calls, those of the warm-up included. With a rate, the callers take turns
+// at even intervals, and a call is timed from when it was due, so that a stall shows in full.
 func measure(task Task, callers int, operation func(caller int), window func()) (Figures, int64) {
 	var measuring, stopping atomic.Bool
 	var total atomic.Int64
 	var group sync.WaitGroup
 	times := make([][]time.Duration, callers)
+	start := time.Now()
 	for caller := range callers {
 		group.Go(func() {
-			for !stopping.Load() {
+			timer := newPreciseTimer()
+			defer timer.Close()
+			for turn := caller; !stopping.Load(); turn += callers {
 				began := time.Now()
+				if task.Rate > 0 {
+					began = start.Add(duration(float64(turn) / task.Rate))
+					timer.waitUntil(began)
+				}
 				operation(caller)
 				total.Add(1)
 				if measuring.Load() {
@@ -97,7 +105,11 @@ func (task Task) wait() {
 }
 
 func sleep(seconds float64) {
-	time.Sleep(time.Duration(seconds * float64(time.Second)))
+	time.Sleep(duration(seconds))
+}
+
+func duration(seconds float64) time.Duration {
+	return time.Duration(seconds * float64(time.Second))
 }
 
 func cpuSeconds(pids []int) float64 {
