@@ -78,6 +78,8 @@ class ServerOptions:
         message = dict(arguments).get(_GRPC_NAMES["receive_bytes_max"], _GRPC_RECEIVE_BYTES_MAX)
         found = {
             "max_request_bytes": message - REQUEST_OVERHEAD_BYTES,
+            # One stream carries all entries, and a smaller window would limit a link with a long round trip.
+            "stream_window_bytes": cls().connection_window_bytes,
             "stream_unread_bytes_max": max(cls().stream_unread_bytes_max, 2 * message),
             "ping_interval_min_ms": _GRPC_PING_INTERVAL_MS,
         }
