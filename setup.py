@@ -25,7 +25,7 @@ STAGE: Final = Path("build/mypyc")
 # and those of raft/public.py. A compiled class takes no new attributes, and a weak reference to one is not safe.
 MODULES: Final = {
     "raft": "apply changes codec commit_notifier compaction failpoints messages node proposal_routing ready "
-    "thrifty_replication ticker types varint waiters",
+    "round_trip thrifty_replication ticker types varint waiters",
     "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
     "step transfer",
     "raft/storage": "cache directory disk_log file_system record recovery segment",
@@ -42,7 +42,7 @@ MODULES: Final = {
     "kvstore/state/topics": "dispatch",
     "kvstore/server": "leases lessor",
     "kvstore/server/members": "traffic",
-    "kvstore/server/requests": "batcher entry_clock headers idempotency_tags linger proposal reads",
+    "kvstore/server/requests": "batcher entry_clock headers idempotency_tags linger pacing proposal reads",
     "kvstore/services": "calls kv lease writes",
     "kvstore/services/tasks": "attempt_encoder checks completions service workers",
     "kvstore/rpc/http2": "connection frames headers hpack outbox",

@@ -40,6 +40,7 @@ from raft.proposal_routing import ProposalRouter
 from raft.proposals import ProposalQueue, ProposalSource
 from raft.ready import Ready
 from raft.receiving import SnapshotInstaller
+from raft.round_trip import RoundTrip
 from raft.runtime import Runtime
 from raft.sending import Deputy, SnapshotSender
 from raft.snapshot import SnapshotReceiver, repair_log
@@ -98,6 +99,7 @@ class Node(Copyable):
         self._inbox: list[Message] = []
         self._inbox_bytes = 0
         self._reads = ReadWaiters()
+        self._round_trip = RoundTrip(self._runtime.clock)
         self._transfers: list[NodeId] = []
         self._commit_notifier = CommitNotifier(self.wake)
         self._thrifty = ThriftyReplication(config.thrift_seconds, self.wake)
@@ -311,6 +313,11 @@ class Node(Copyable):
         """The number of heartbeats that this node sent as leader after more than two heartbeat intervals."""
         return self._ticker.late_heartbeats
 
+    @property
+    def round_trip(self) -> float:
+        """The seconds that the network adds to a read round, or 0 if unknown. On a leader, a commit waits as long."""
+        return self._round_trip.seconds
+
     def status(self) -> Status:
         """Return a copy of the core's current state. Raises Stopped before `start()`."""
         if self._raw is None:
@@ -386,10 +393,13 @@ class Node(Copyable):
         self._transfers.clear()
         self._changes.propose(raw)
         self._router.route(raw, ticker.count)
-        if self._reads.wants_round(ticker.count, self._read_retry_ticks):
+        round_trip = self._round_trip
+        wants_probe = raw.raft.heartbeat_due and not round_trip.is_measuring
+        if wants_probe or self._reads.wants_round(ticker.count, self._read_retry_ticks, round_trip.allows_another):
             context = raw.read_index()
             if context is not None:
                 self._reads.began(context, ticker.count)
+                round_trip.began(context)
 
     def _feed_messages(self, raw: RawNode) -> None:
         """Pass the received messages to the core. Raises LostEntries before any response to them can be sent."""
@@ -424,7 +434,10 @@ class Node(Copyable):
                 await fail_async("raftBeforeLeaderSend")
             self._transport.send(messages)
         if ready.reads:
-            await fail_async("raftBeforeReads")
+            for read in ready.reads:
+                self._round_trip.confirmed(read.context)
+            if self._reads:
+                await fail_async("raftBeforeReads")
             self._reads.resolve(ready.reads)
         if ready.snapshot is not None:
             await self._receiving.install(ready.snapshot, self._storage)
@@ -470,6 +483,7 @@ class Node(Copyable):
                 # this log can tell which entries were never committed.
                 self._storage.save(HardState(raw.term, self._config.core.node_id, status.commit), [], False)
             self._seen = seen
+            self._round_trip.reset()
             for listener in list(self.on_change):
                 listener(status)
         self._changes.notify(raw, self._applier.index)

@@ -16,9 +16,10 @@ IndexFuture = asyncio.Future[Index]
 class ReadWaiters:
     """Callers of Node.read_index, grouped into rounds (thesis 6.4).
 
-    One round is in flight at a time. Callers that arrive meanwhile share the next one, because a round proves
-    leadership only for reads that arrived before it began. A round without a response, due to lost messages or a leader
-    change, is retried under a new context. Contexts increase, and a response also confirms older ones.
+    Callers that arrive during a round share the next one, because a round proves leadership only for reads that arrived
+    before it began. That next round waits for the one in flight, unless the round trip is long. A round without a
+    response, due to lost messages or a leader change, is retried under a new context. Contexts increase, and a response
+    also confirms older ones.
     """
 
     def __init__(self) -> None:
@@ -38,11 +39,11 @@ class ReadWaiters:
             self._arrived.pop(future, None)
             self._asked.pop(future, None)
 
-    def wants_round(self, tick: int, retry_ticks: int) -> bool:
-        """Whether a round should begin now."""
-        if self._asked:
-            return tick - self._asked_tick >= retry_ticks
-        return bool(self._arrived)
+    def wants_round(self, tick: int, retry_ticks: int, may_overlap: bool = False) -> bool:
+        """Whether a round should begin now. `may_overlap`: new callers need not wait for the rounds in flight."""
+        if self._arrived and (may_overlap or not self._asked):
+            return True
+        return bool(self._asked) and tick - self._asked_tick >= retry_ticks
 
     def began(self, context: int, tick: int) -> None:
         """Add all callers that have arrived to the round `context`."""

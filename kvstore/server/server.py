@@ -71,11 +71,13 @@ from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.linger import BatchLinger
+from kvstore.server.requests.pacing import Pacer
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
 from kvstore.server.tasks import schedule_check
 from kvstore.server.tasks.timers import TaskClock
+from kvstore.server.timeout_advice import TimeoutAdvice
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
@@ -205,12 +207,13 @@ class KvServer:
             loaded=member.loaded,
         )
         self._listen()
-        self.reads = ReadBarrier(self.node, config.request_timeout, self._timeout_error)
+        self.reads = ReadBarrier(self.node, config.request_timeout, self._timeout_error, self.now, self._spawn)
         self.raft_term = member.loaded.hard_state.term
         self._background = Background()
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     def _make_batcher(self, bootstraps_with_features: bool) -> Batcher:
+        later = asyncio.get_running_loop().call_later
         batcher = Batcher(
             self.member_id,
             self.identity.boot,
@@ -221,7 +224,8 @@ class KvServer:
             stamp=self.clocks.stamp,
             knows_time=self.clocks.is_ready,
             timeout_error=self._timeout_error,
-            linger=BatchLinger(asyncio.get_running_loop().call_later, lambda: self.node.wake()),  # noqa: PLW0108 -- made later
+            linger=BatchLinger(later, self._wake_node),
+            pacer=Pacer(lambda: self.node.round_trip, self.now, later, self._wake_node),
         )
         if bootstraps_with_features and not self.store.seen:
             batcher.first_request = self.features.first_request
@@ -229,6 +233,9 @@ class KvServer:
         if self.identity.boot > 1:
             batcher.may_begin = self._rollback.may_propose
         return batcher
+
+    def _wake_node(self) -> None:
+        self.node.wake()
 
     def _make_machine(self) -> Machine:
         reported = (self.leases.changed, self.auth.changed)
@@ -390,6 +397,7 @@ class KvServer:
         compacts = auto_compaction.policy(self.config, self.now())
         if compacts is not None:
             self._spawn(auto_compaction.run(self, compacts))
+        self._timeout_advice = TimeoutAdvice(self.config.election_timeout)
         self._on_timer()
         await self.node.wait_applied(self._hard_commit)
         self.auth.forget()  # a restart invalidates all tokens, including those that the replay has brought back
@@ -450,6 +458,8 @@ class KvServer:
         self._batcher.expire(now)
         self.reads.expire(now)
         self.peers.tick(now)
+        if self.leads:
+            self._timeout_advice.check(self.node.round_trip, now - self._leader_since)
         self._rollback.check(self._batcher.sequence)
         self._timer = asyncio.get_running_loop().call_later(SLOT_SECONDS, self._on_timer)
 
@@ -497,7 +507,7 @@ class KvServer:
         self.on_results()
 
     def applied(self, index: int, term: int) -> None:
-        self._batcher.applied(term)
+        self._batcher.applied(index, term)
         self.leases.applied_term = term
         self.housekeeper.visible()
         self.quota.applied()
@@ -508,7 +518,7 @@ class KvServer:
         """Catch up with a snapshot that has replaced the state. The skipped entries may have held requests of ours."""
         self.members()
         self._batcher.jumped(self.store.seen.get(self.member_id, (0, 0)))
-        self._batcher.applied(self.store.applied_term)
+        self._batcher.applied(self.store.applied_index, self.store.applied_term)
 
     # Called by the node
 

@@ -263,6 +263,48 @@ async def test_read_that_arrives_during_a_round_waits_for_the_next_round() -> No
         assert len([m for m in sent if isinstance(m, ReadIndex)]) == 2
 
 
+async def test_read_does_not_wait_for_the_round_in_flight_if_the_round_trip_is_long() -> None:
+    async with Cluster(3, clock=True) as cluster:
+        leader = await cluster.leader()
+        follower = cluster.followers()[0]
+        link = leader.node.status().node_id, follower.node.status().node_id
+        cluster.network.hold(*link)
+        measured = asyncio.create_task(follower.node.read_index())
+        await turns()
+        cluster.clocks[link[1]].now += 2_000_000
+        cluster.network.heal()
+        await measured
+        assert follower.node.round_trip == 0.002
+        sent = cluster.sent(link[1])
+        del sent[:]
+        cluster.network.hold(*link)
+        first = asyncio.create_task(follower.node.read_index())
+        await turns()
+        leader.node.propose(b"between")
+        await until(lambda: b"between" in leader.machine.commands)
+        second = asyncio.create_task(follower.node.read_index())
+        await turns()
+        assert len([m for m in sent if isinstance(m, ReadIndex)]) == 2
+        cluster.network.heal()
+        assert await first < await second
+
+
+async def test_leader_measures_the_round_trip_to_the_nearest_majority_without_any_reads() -> None:
+    async with Cluster(3, clock=True, election_ticks=50) as cluster:
+        leader = await cluster.leader()
+        leader.node._round_trip.reset()  # forget the rounds before the delay
+        own = leader.node.status().node_id
+        near, far = (one.node.status().node_id for one in cluster.followers())
+        cluster.network.hold(far, own)
+        cluster.network.hold(near, own)
+        await cluster.tick(count=3)
+        cluster.network.release(near, own)
+        await turns()
+        assert leader.node.round_trip in {0.02, 0.04}, "the first heartbeat was sent in the first or the second tick"
+        await leader.node.transfer_leadership(near)
+        assert leader.node.round_trip == 0
+
+
 async def test_lost_read_index_request_is_retried_with_a_new_context() -> None:
     async with Cluster(3, clock=True, election_ticks=50) as cluster:
         await cluster.leader()

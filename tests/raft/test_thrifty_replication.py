@@ -59,6 +59,19 @@ def test_leader_switches_to_another_follower_if_the_preferred_one_does_not_respo
     assert node.sent(b"y") == {2: 1}
 
 
+def test_leader_prefers_the_near_follower_while_several_entries_are_in_flight(node: Leader) -> None:
+    near, far = 2, 3
+    assert [node.sent(b"x") for _ in range(3)] == [{far: 1}] * 3
+    node.world.pass_time()
+    assert node.sent() == {near: 3}
+    for index in range(4, 9):
+        node.bench.step(ack(near, 1, index), ack(far, 1, max(index - 4, 1)))
+        assert node.sent(b"y")[near] == 1
+        assert node.bench.raw.raft.deferred == [far]
+        node.world.pass_time()
+        node.sent()
+
+
 def test_read_rounds_switch_to_another_follower_if_the_preferred_one_does_not_respond(node: Leader) -> None:
     context = node.bench.raw.read_index()
     assert node.sent() == {3: 0}

@@ -53,6 +53,16 @@ def test_big_deletes_through_table_files_cause_no_violation(seed: int) -> None:
     assert outcome.marks["big_delete"]
 
 
+@pytest.mark.parametrize(("one_way_us", "is_pipelined"), [(200, False), (15_000, True)])
+def test_entries_and_read_rounds_are_pipelined_only_on_a_slow_network(one_way_us: int, is_pipelined: bool) -> None:
+    plan = Plan.of(5, seconds=2).only(set())
+    network = {"members": 3, "network_delay": one_way_us, "fifo": True, "message_faults": {}}
+    timing = {"heartbeat_ms": 50, "election_ms": 500, "sync_delay": 100_000, "sync": "inline"}
+    outcome = run(replace(plan, options=replace(plan.options, **network, **timing)))  # type: ignore[arg-type]
+    assert outcome.ok, outcome.violation
+    assert [outcome.marks[mark] > 0 for mark in ("entries_pipelined", "reads_pipelined")] == [is_pipelined] * 2
+
+
 @pytest.mark.slow
 def test_all_features_mode_exercises_each_feature() -> None:
     outcome = run(Plan.of(3, seconds=3, all_features=True).only(set()))

@@ -31,7 +31,7 @@ class PeerTraffic:
         self.disconnects: Counter[int] = Counter()
         self.round_trips: defaultdict[int, Histogram] = defaultdict(lambda: Histogram(0.0001, 16))
         self.snapshots: defaultdict[tuple[str, int], Transfers] = defaultdict(Transfers)  # by direction and peer
-        self._asked: dict[int, float] = {}  # by peer: when the heartbeat that awaits a response was sent
+        self._asked: dict[int, tuple[int, int, float]] = {}  # by peer: the timed heartbeat's term, round and time
         transport.on_sent = self._sent
         transport.on_received = self._received
         transport.on_snapshot = self.transfer
@@ -40,15 +40,20 @@ class PeerTraffic:
         self.sent_bytes[peer] += size
         last = messages[-1]
         if isinstance(last, Heartbeat) and not last.quiet:  # a quiet heartbeat gets no response
-            self._asked.setdefault(peer, Histogram.now())
+            self._asked.setdefault(peer, (last.term, last.read_round, Histogram.now()))
 
     def _received(self, peer: int, messages: list[Message], size: int) -> None:
         self.received_bytes[peer] += size
-        if not messages or not isinstance(messages[0], HeartbeatResponse):
+        asked = self._asked.get(peer)
+        if asked is None:
             return
-        asked = self._asked.pop(peer, None)
-        if asked is not None:
-            self.round_trips[peer].observe(Histogram.now() - asked)
+        for message in messages:
+            # Several heartbeats may be in flight, and a response to an earlier one has an earlier round.
+            if isinstance(message, HeartbeatResponse) and (message.term, message.read_round) >= asked[:2]:
+                del self._asked[peer]
+                if (message.term, message.read_round) == asked[:2]:  # otherwise the timed heartbeat was lost
+                    self.round_trips[peer].observe(Histogram.now() - asked[2])
+                return
 
     @contextmanager
     def transfer(self, way: str, peer: int) -> Iterator[None]:

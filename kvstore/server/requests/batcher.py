@@ -1,8 +1,8 @@
 """The batcher puts requests into log entries and returns the results of applied entries to the callers.
 
-Requests queue here while the previous entry is in flight. When that entry has been applied, the node takes all queued
-requests as one entry: those of our own clients and those that followers have forwarded. So batches grow with the load,
-and neither a single request nor a full entry waits.
+Requests queue here while the previous entry is in flight. When that entry has been applied, or earlier if the round
+trip is long (pacing.py), the node takes all queued requests as one entry: those of our own clients and those that
+followers have forwarded. So batches grow with the load, and neither a single request nor a full entry waits.
 
                  add()                    take(leading)                            results()
     client  ---------------> [ queue ] -----------------> one entry --- raft ---> apply ---> Proposal.done
@@ -30,26 +30,24 @@ from kvstore.common.failpoints import fail
 from kvstore.common.histogram import REQUESTS, Histogram
 from kvstore.errors import LEADER_CHANGED, REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.server.requests.linger import BatchLinger
+from kvstore.server.requests.pacing import Pacer
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
 from kvstore.state.command import CommandError, Op, decode_batch, encode_batch, encode_head, encode_tail, is_readable
 from raft.errors import RaftError
 from raft.proposals import ProposalSource
-from raft.types import NodeId, Term
+from raft.types import Index, NodeId, Term
 
 log = structlog.get_logger(__name__)
 
 ENTRY_BYTES_MAX: Final = 512 * 1024  # limits an entry, which is the unit that members append and apply
-# Once this many bytes are queued, they become an entry without waiting for the previous entry to be applied. Later
-# requests queue for the next entry.
+# Once this many bytes are queued, they become a second entry in flight without waiting. Further entries skip the wait
+# only if they have ENTRY_BYTES_MAX or ENTRY_REQUESTS_MAX.
 FULL_BYTES: Final = 128 * 1024
 ENTRY_REQUESTS_MAX: Final = 1_000  # limits an entry's requests; their changes are written in one step of 3 ms
 WAITING_REQUESTS_MAX: Final = 10_000  # limits the requests of our own clients that have no response yet
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # limits our queued requests, and separately the forwarded ones
 FORWARDED_REQUESTS_MAX: Final = 20_000  # limits the forwarded requests that the node has not taken yet
-# While the log has this many unapplied entries, new requests wait in the queue. In measurements, waiting doubled the
-# put rate and halved the CPU use.
-ENTRIES_UNAPPLIED_MAX: Final = 1
 # A request may exceed the size limit by this much, so that its idempotency tag never makes it too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
 NOT_HANDED_OUT: Final = -1
@@ -124,11 +122,13 @@ class Batcher(ProposalSource):
         knows_time: Callable[[], bool],
         timeout_error: Callable[[float], KvError],
         linger: BatchLinger,
+        pacer: Pacer,
     ) -> None:
         """unapplied: how many entries of the log have not been applied yet. stamp: the time of the next entry.
 
         knows_time: whether `stamp` can be called yet; until then a leader makes no entry. timeout_error(since): the
         error for a caller that has waited since then. linger: decides whether an entry waits for more requests.
+        pacer: decides whether it waits for the entries in flight.
         """
         self._member_id = member_id
         self._boot = boot
@@ -141,6 +141,7 @@ class Batcher(ProposalSource):
         self._knows_time = knows_time
         self._timeout_error = timeout_error
         self._linger = linger
+        self._pacer = pacer
         self._sequence = 0
         self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence
         self._queue: deque[_Waiting] = deque()  # requests that the node has not taken yet; some may have timed out
@@ -152,6 +153,7 @@ class Batcher(ProposalSource):
         self._taken_forwarded: list[bytes] = []
         self._gathers = False  # whether the last `take` held the requests back to wait for more
         self._deadlines = Deadlines()
+        self._applied_index = 0
         self._applied_term = 0
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
@@ -220,10 +222,10 @@ class Batcher(ProposalSource):
     def _should_wait(self, leading: bool) -> bool:
         """Whether the next entry should wait for more requests.
 
-        It waits while the leader's last entry is unapplied, or while clients that have just received a response are
-        about to send their next request.
+        It waits for the leader's unapplied entries, or while clients that have just received a response are about to
+        send their next request.
         """
-        if leading and self._unapplied() >= ENTRIES_UNAPPLIED_MAX:
+        if leading and self._pacer.should_wait(self._unapplied()):
             return True
         return self._linger.should_wait(self._queued)
 
@@ -249,6 +251,8 @@ class Batcher(ProposalSource):
             self._fail([one for one in self._taken if not is_readable(encode_batch(0, [one.data]))], TOO_DEEP)
             self._put_back()
             taken = self._take(bytes_max, leading)
+        if taken and leading:
+            self._pacer.started(self._applied_index + self._unapplied() + 1)
         return taken
 
     def _take(self, bytes_max: int, leading: bool) -> list[bytes]:
@@ -264,7 +268,7 @@ class Batcher(ProposalSource):
         if level is None:
             return []
         limit = min(bytes_max, ENTRY_BYTES_MAX)
-        is_ahead = leading and self._unapplied() > ENTRIES_UNAPPLIED_MAX
+        is_ahead = leading and self._unapplied() > 1
         if not self._is_full(limit if is_ahead else min(limit, FULL_BYTES)) and self._should_wait(leading):
             self._gathers = True
             return []
@@ -373,11 +377,13 @@ class Batcher(ProposalSource):
         if results:
             self._linger.answered(len(results), self._queued)
 
-    def applied(self, term: Term) -> None:
-        """Fail the requests that were taken in an earlier term, since an entry of `term` has been applied.
+    def applied(self, index: Index, term: Term) -> None:
+        """Record that this entry has been applied, and fail the requests that were taken in an earlier term.
 
         The results of all earlier entries must have been reported.
         """
+        self._applied_index = index
+        self._pacer.finished(index)
         if term <= self._applied_term:
             return
         self._applied_term = term

@@ -2,9 +2,9 @@
 
 A read waits for one round: the leader reports its commit index, a quorum confirms its leadership by responding to
 messages sent after the query, and this member applies up to that index. A round is valid only for reads that arrived
-before it began. One round is in flight at a time, and all reads that arrive meanwhile share the next one, so the number
-of rounds depends on the network and not on the number of clients. A round also lingers for clients that are about to
-read again (linger.py).
+before it began. All reads that arrive meanwhile share the next round, so the number of rounds does not depend on the
+number of clients. The next round begins when the last is complete, or earlier if the round trip is long (pacing.py). It
+also lingers for clients that are about to read again (linger.py).
 
 Without a quorum a round stays in flight. Its callers get an error at their deadline; later callers queue behind it and
 are served as soon as there is a quorum again.
@@ -16,12 +16,13 @@ regardless of the network and of other members' clocks.
 
 from asyncio import Future, get_running_loop
 from collections import deque
-from collections.abc import Callable
-from typing import Final, Protocol, final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Protocol, final
 
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, KvError
 from kvstore.server.requests.linger import BatchLinger
+from kvstore.server.requests.pacing import Pacer
 from raft.errors import Stopped
 from raft.types import Index
 
@@ -29,27 +30,41 @@ SLOW_SECONDS: Final = 0.5  # a round that takes longer is counted as slow; etcd 
 WAITING_MAX: Final = 20_000  # limits the waiting callers; a list of reads counts as one
 
 Done = Callable[[KvError | None], None]
+Callers = deque[tuple[float, Done]]  # each with the time of its arrival, oldest first
 
 
 class IndexReader(Protocol):
     """The part of a raft.Node that the barrier uses."""
 
+    @property
+    def round_trip(self) -> float: ...
     async def read_index(self) -> Index: ...
     async def wait_applied(self, index: Index) -> None: ...
 
 
 @final
 class ReadBarrier:
-    def __init__(self, node: IndexReader, timeout: float, timeout_error: Callable[[float], KvError]) -> None:
-        """Create it on the event loop."""
+    def __init__(
+        self,
+        node: IndexReader,
+        timeout: float,
+        timeout_error: Callable[[float], KvError],
+        now: Callable[[], float],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        """Create it on the event loop. now: monotonic seconds. spawn: runs a round as a background task."""
         self._node = node
+        self._spawn = spawn
         self._timeout = timeout  # in seconds; the same for all callers, so the oldest times out first
         self._timeout_error = timeout_error
-        self._asked: deque[tuple[float, Done]] = deque()  # the callers that wait for the round in flight
-        self._waiting: deque[tuple[float, Done]] = deque()  # the callers that wait for the next round
+        self._rounds: dict[int, Callers] = {}  # the callers of each round in flight, by its number
+        self._begun = 0  # the number of the newest round
+        self._waiting: Callers = deque()  # the callers that wait for the next round
+        self._callers = 0  # how many callers wait, for any round
         self._complete = float("-inf")  # the local state has everything that was acknowledged before this time
         self._reads = 0  # how many reads wait for the next round
         self._linger = BatchLinger(get_running_loop().call_later, self._wake)
+        self._pacer = Pacer(lambda: node.round_trip, now, get_running_loop().call_later, self._wake)
         self._wakeup: Future[None] | None = None
         self._stopped = False
         self.failed = 0  # callers that timed out
@@ -59,10 +74,11 @@ class ReadBarrier:
         """Call `done` exactly once: with None when these reads may be served, or with an error."""
         if self._stopped:
             done(STOPPED)
-        elif len(self._asked) + len(self._waiting) >= WAITING_MAX:
+        elif self._callers >= WAITING_MAX:
             done(TOO_MANY_REQUESTS)
         else:
             self._waiting.append((now, done))
+            self._callers += 1
             self._reads += reads
             if not self._linger.should_wait(self._reads):
                 self._wake()
@@ -76,39 +92,55 @@ class ReadBarrier:
             self._wakeup.set_result(None)
 
     async def run(self) -> None:
-        """Make one round after another until the node stops."""
+        """Begin one round after another until the barrier or the node stops."""
+        while not self._stopped:
+            if not self._waiting or self._pacer.should_wait(len(self._rounds)) or self._linger.should_wait(self._reads):
+                self._wakeup = get_running_loop().create_future()
+                await self._wakeup
+                continue
+            self._begun += 1
+            self._rounds[self._begun], self._waiting = self._waiting, deque()
+            reads, self._reads = self._reads, 0
+            self._pacer.started(self._begun)
+            round_ = self._round(self._begun, reads, self._rounds[self._begun][-1][0])
+            if self._pacer.is_pipelining:
+                self._spawn(round_)
+            else:
+                await round_  # a task would delay the reads by one iteration of the event loop
+
+    async def _round(self, number: int, reads: int, last_arrival: float) -> None:
+        began = get_running_loop().time()
         try:
-            while True:
-                while not self._waiting or self._linger.should_wait(self._reads):
-                    self._wakeup = get_running_loop().create_future()
-                    await self._wakeup
-                self._asked, self._waiting = self._waiting, deque()
-                asked, self._reads = self._reads, 0
-                last = self._asked[-1][0]
-                began = get_running_loop().time()
-                await fail_async("readBeforeRound")
-                index = await self._node.read_index()
-                await self._node.wait_applied(index)
-                await fail_async("readAfterRound")
-                self._complete = last
-                self.slow += get_running_loop().time() - began >= SLOW_SECONDS
-                confirmed, self._asked = self._asked, deque()
-                for _, done in confirmed:
-                    done(None)
-                self._linger.answered(asked, self._reads)
+            await fail_async("readBeforeRound")
+            index = await self._node.read_index()
+            await self._node.wait_applied(index)
+            await fail_async("readAfterRound")
         except Stopped:
             self.stop()
+            return
+        self._complete = max(self._complete, last_arrival)  # rounds may complete out of order
+        self.slow += get_running_loop().time() - began >= SLOW_SECONDS
+        confirmed = self._rounds.pop(number)
+        self._callers -= len(confirmed)
+        self._pacer.finished(number)
+        for _, done in confirmed:
+            done(None)
+        self._linger.answered(reads, self._reads)
+        if self._waiting:
+            self._wake()
 
     def expire(self, now: float) -> None:
         """Fail the callers that have waited for the whole timeout."""
-        for waiting in (self._asked, self._waiting):
+        for waiting in (*self._rounds.values(), self._waiting):
             while waiting and now - waiting[0][0] >= self._timeout:
                 since, done = waiting.popleft()
+                self._callers -= 1
                 self.failed += 1
                 done(self._timeout_error(since))
 
     def stop(self) -> None:
         self._stopped = True
-        for waiting in (self._asked, self._waiting):
+        self._wake()
+        for waiting in (*self._rounds.values(), self._waiting):
             while waiting:
                 waiting.popleft()[1](STOPPED)

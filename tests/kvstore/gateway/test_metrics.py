@@ -11,6 +11,7 @@ from typing import Any
 from kvstore.errors import FUTURE_REVISION, LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members.traffic import PeerTraffic
+from raft.messages import Heartbeat, HeartbeatResponse
 from raft.snapshot import SnapshotFailed
 from tests.kvstore.gateway.test_gateway import app_of, ask, metrics_of
 from tests.kvstore.server.live import Live, LiveMember, refused
@@ -157,3 +158,25 @@ def test_failed_snapshot_transfer_is_counted() -> None:
         assert transfers.under_way == 1
         raise SnapshotFailed("the disk is full")
     assert (transfers.under_way, transfers.failures, sum(transfers.seconds.counts)) == (0, 1, 0)
+
+
+def test_peer_round_trip_is_measured_only_by_the_response_to_the_timed_heartbeat() -> None:
+    transport: Any = SimpleNamespace()
+    traffic = PeerTraffic(transport)
+
+    def send(*rounds: int) -> None:
+        for number in rounds:
+            transport.on_sent(7, [Heartbeat(7, 1, 3, 0, number)], 1)
+
+    def respond(number: int) -> int:
+        transport.on_received(7, [HeartbeatResponse(1, 7, 3, number)], 1)
+        return sum(traffic.round_trips[7].counts)
+
+    send(1, 2)
+    assert respond(1) == 1
+    send(3)
+    assert [respond(2), respond(3)] == [1, 2]
+    send(4, 5)
+    assert respond(5) == 2, "the timed heartbeat was lost"
+    send(6)
+    assert respond(6) == 3

@@ -6,9 +6,11 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
+from kvstore.server.background import Background
 from kvstore.server.requests import linger, reads
 from kvstore.server.requests.reads import ReadBarrier
 from raft.errors import Stopped
+from raft.round_trip import IN_FLIGHT_MAX
 
 
 class FakeNode:
@@ -16,6 +18,7 @@ class FakeNode:
 
     def __init__(self) -> None:
         self.rounds: list[asyncio.Future[int]] = []
+        self.round_trip = 0.0
         self.applied = 0
         self.waiting: list[tuple[int, asyncio.Future[None]]] = []
 
@@ -30,9 +33,11 @@ class FakeNode:
 
 
 class World:
-    def __init__(self) -> None:
+    def __init__(self, round_trip: float = 0.0) -> None:
         self.node = FakeNode()
-        self.barrier = ReadBarrier(self.node, 7.0, lambda since: errors.TIMEOUT)
+        self.node.round_trip = round_trip
+        self.background = Background()
+        self.barrier = ReadBarrier(self.node, 7.0, lambda since: errors.TIMEOUT, lambda: 0.0, self.background.start)
         self.answers: dict[str, KvError | None] = {}
         self.task = asyncio.create_task(self.barrier.run())
 
@@ -54,6 +59,7 @@ class World:
                 await asyncio.sleep(0)
 
     async def close(self) -> None:
+        await self.background.stop()
         self.task.cancel()
         await asyncio.gather(self.task, return_exceptions=True)
 
@@ -106,6 +112,52 @@ async def test_read_that_arrives_during_a_round_waits_for_the_next_round() -> No
     world.node.rounds[1].set_result(0)
     await world.settle()
     assert world.answers == {"a": None, "late": None}
+    await world.close()
+
+
+async def pipelined(*names: str) -> World:
+    """Return a world with a long round trip, in which each of these reads has a round of its own in flight."""
+    world = World(round_trip=0.030)
+    for number, name in enumerate(names, 1):
+        world.ask(name, now=number)
+        await world.round(number)
+    return world
+
+
+async def test_each_round_in_flight_serves_only_its_own_reads() -> None:
+    world = await pipelined("a", "b", "c")
+    world.node.rounds[1].set_result(0)
+    await world.settle()
+    assert world.answers == {"b": None}
+    world.node.rounds[0].set_result(0)
+    await world.settle()
+    assert world.answers == {"a": None, "b": None}
+    assert world.barrier.staleness(5.0) == 3.0, "the older round does not undo what the newer one has shown"
+    await world.close()
+
+
+async def test_reads_of_all_rounds_in_flight_time_out_or_fail_at_a_stop() -> None:
+    world = await pipelined("a", "b", "c", "d")
+    world.barrier.expire(9.0)
+    assert world.answers == dict.fromkeys("ab", errors.TIMEOUT)
+    world.node.rounds[2].set_exception(Stopped("stopped"))
+    await world.settle()
+    assert world.answers == dict.fromkeys("ab", errors.TIMEOUT) | dict.fromkeys("cd", errors.STOPPED)
+    assert world.task.done()
+    await world.close()
+
+
+async def test_rounds_in_flight_are_limited_and_later_reads_share_the_next() -> None:
+    world = await pipelined(*map(str, range(IN_FLIGHT_MAX)))
+    for name in "ab":
+        world.ask(name)
+        await world.settle()
+    assert len(world.node.rounds) == IN_FLIGHT_MAX
+    world.node.rounds[0].set_result(0)
+    await world.round(IN_FLIGHT_MAX + 1)
+    world.node.rounds[-1].set_result(0)
+    await world.settle()
+    assert world.answers == dict.fromkeys("0ab")
     await world.close()
 
 

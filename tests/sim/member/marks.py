@@ -20,6 +20,8 @@ MARKS: Final = {
     "timed_out": "... or: timed out",
     "refused_in_apply": "a request that passed validation was refused by apply",
     "batched": "an entry held several requests",
+    "entries_pipelined": "a leader had several entries in flight",
+    "reads_pipelined": "a member had several read rounds in flight",
     "forwarded": "a member that did not lead answered a change",
     "read_by_follower": "a member that did not lead answered a linearizable read",
     "read_old": "a read that may be a little old got an answer that was not the newest",

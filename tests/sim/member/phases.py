@@ -439,7 +439,7 @@ class _LogHandler(logging.Handler):
 def _waiting(member: Member) -> int:
     server = member.server
     assert server is not None
-    return server._batcher.waiting + len(server.reads._asked) + len(server.reads._waiting)
+    return server._batcher.waiting + server.reads._callers
 
 
 def _where(error: BaseException | None) -> str:

@@ -99,6 +99,7 @@ class World(Environment):
                 self.complain(f"{member.name} is at {now} after {index}, another at {self._after[index]}")
             if len(server.peers.voters()) < 3:
                 self.outvoted_until = min(self.outvoted_until, index)
+            self._mark_pipelining(server)
             applied(index, term)
 
         def observed_leases(changes: list[LeaseChange]) -> None:
@@ -132,6 +133,13 @@ class World(Environment):
         if member.boots > 1 and server.store.applied_index < max(self.log, default=0):
             self.mark("replayed")
         member.note("starts", f"boot {member.boots}, applied {server.store.applied_index}")
+
+    def _mark_pipelining(self, server: KvServer) -> None:
+        node = server.node
+        if node._raw is not None and len(node._raw.raft.uncommitted) > 1:
+            self.mark("entries_pipelined")
+        if len(server.reads._rounds) > 1 and len(set(node._reads._asked.values())) > 1:
+            self.mark("reads_pipelined")
 
     def _observe_autopilot(self, member: Member, server: KvServer) -> None:
         carry_out, look = server.autopilot._carry_out, server.autopilot._look

@@ -1,0 +1,64 @@
+"""Measures the round trip to a quorum: the shortest time that a recent read round has taken.
+
+A read round needs no fsync, and the shortest of many has hardly waited for a busy member, so this is the time that the
+network takes. A leader begins a round with each heartbeat, which costs no extra message. A follower measures only the
+rounds of its own reads, which also include the way to the leader and back.
+
+The measurement decides how much work is in flight at once, and never whether a result is correct.
+"""
+
+from collections import deque
+from typing import Final, final
+
+from raft.runtime import Clock
+
+# From this round trip on, waiting for the network costs more than the CPU time that larger batches would save.
+LONG_SECONDS: Final = 0.0015
+IN_FLIGHT_MAX: Final = 64  # limits the batches in flight, which pile up while there is no quorum
+# A measurement counts for one to two such periods, so that a burst of load is not mistaken for a slower network.
+PERIOD_NS: Final = 15_000_000_000
+
+
+@final
+class RoundTrip:
+    def __init__(self, clock: Clock) -> None:
+        self.seconds = 0.0  # 0 until a round has been measured
+        self._clock = clock
+        self._begun: deque[tuple[int, int]] = deque(maxlen=IN_FLIGHT_MAX)  # each unconfirmed round's context and start
+        self._period_end = 0
+        self._period_least = 0.0  # the shortest round of the current period
+
+    @property
+    def is_measuring(self) -> bool:
+        """Whether a round is unconfirmed."""
+        return bool(self._begun)
+
+    @property
+    def allows_another(self) -> bool:
+        """Whether a round should begin without waiting for the unconfirmed ones."""
+        return self.seconds >= LONG_SECONDS and len(self._begun) < IN_FLIGHT_MAX
+
+    def began(self, context: int) -> None:
+        self._begun.append((context, self._clock()))
+
+    def confirmed(self, context: int) -> None:
+        """Measure this round, and forget the older ones, whose messages may have been lost."""
+        while self._begun and self._begun[0][0] <= context:
+            oldest, began = self._begun.popleft()
+            if oldest == context:
+                self._add(began, self._clock())
+
+    def reset(self) -> None:
+        """Forget everything after a change of the leader, which may be nearer or farther than the last."""
+        self.seconds = 0.0
+        self._begun.clear()
+        self._period_end = 0
+
+    def _add(self, began: int, now: int) -> None:
+        seconds = (now - began) / 1e9
+        if now >= self._period_end:
+            self.seconds = self._period_least if self._period_end else seconds
+            self._period_least = seconds
+            self._period_end = now + PERIOD_NS
+        self._period_least = min(self._period_least, seconds)
+        self.seconds = min(self.seconds, seconds)
