@@ -358,6 +358,7 @@ class KvServer:
             raise TIMEOUT.fresh()
         if self.leader_id != to:
             raise LEADER_CHANGED.fresh()
+        self.peers.chosen_term = self.node.term
 
     # Starting and stopping
 
@@ -405,7 +406,8 @@ class KvServer:
         self._spawn(self._publish())
 
     async def hand_over(self) -> None:
-        """If this member leads, hand leadership to another one that can be reached."""
+        """Prepare to stop: if this member leads, hand leadership to another one that can be reached."""
+        self.peers.is_stopping = True
         if self.leads and self.transport.connected():
             log.info("transferring leadership")
             if not await self.node.transfer_leadership():

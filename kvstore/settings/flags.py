@@ -209,8 +209,8 @@ _CLUSTERING: Final = [
         "autopilot",
         "bool",
         "true",
-        "While this member is the leader, promote learners that request it. If false, `kvctl peers` only shows what "
-        "the autopilot would do.",
+        "While this member is the leader, promote learners that request it and honour --leader-priority. If false, "
+        "`kvctl peers` only shows what the autopilot would do.",
     ),
     Setting(
         "replace-after",
@@ -225,6 +225,13 @@ _CLUSTERING: Final = [
         "7",
         "Maximum number of voters; this member's autopilot keeps additional members as standby learners. `kvctl "
         "member voters` sets the number for the whole cluster.",
+    ),
+    Setting(
+        "leader-priority",
+        "int",
+        "0",
+        "This member's priority as the leader, from 0 to 1000. The leader hands over to a voter with a higher "
+        "priority once that voter has been healthy and caught up for 10 seconds.",
     ),
 ]
 

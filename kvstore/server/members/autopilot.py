@@ -46,6 +46,9 @@ class Seen:
     match_index: int  # the index of the last entry of the leader's log that the member has
     vote_after: float = 0.0  # seconds that a learner must keep up to be promoted; 0: no automatic promotion
     forwards: bool = False  # whether the member would still serve its clients as a learner
+    priority: int = 0  # its --leader-priority
+    unfit: str = ""  # why it should not become the leader now
+    chosen_term: int = 0  # the last term whose leader an operator chose through this member
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +58,7 @@ class Plan:
     member: int
     promote: bool = False  # whether to promote it now
     demote: bool = False  # whether to demote it now
+    lead: bool = False  # whether to hand leadership to it now (leader_priority.py)
     text: str  # describes the step and its reason
     replaces: int = 0  # the voter that the promoted member replaces; 0 if the promotion adds a voter
 
@@ -97,6 +101,11 @@ class Autopilot:
         learners.sort(key=lambda learner: self._in_zone(now, learner, voters))
         plans += [self._plan_learner(now, last_index, one, voters, wanted) for one in learners]
         return _one_at_a_time(plans)
+
+    @property
+    def keeps_up(self) -> dict[int, float]:
+        """The members that kept up at the last poll, and since when."""
+        return self._keeps_up
 
     def _in_zone(self, now: float, learner: Seen, voters: list[Seen]) -> int:
         """Return the number of voters in the learner's zone, not counting those that are due for replacement."""

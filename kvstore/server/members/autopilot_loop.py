@@ -7,14 +7,17 @@ import structlog
 
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import MemberChange
+from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.server.members.autopilot import Autopilot, Plan, Seen
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import LeaderCalls
+from kvstore.server.members.leader_priority import LeaderPriority
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.alarms import read_alarms
 
 log = structlog.get_logger(__name__)
 
@@ -37,6 +40,8 @@ class AutopilotLoop:
         self._membership = membership
         self._failure_detector = failure_detector
         self._autopilot = self._new_autopilot()
+        self._priority = LeaderPriority(replica.config.leader_priority)
+        self._applied = 0  # this member's applied index at the previous poll
         self._term = 0
         self.plans: list[Plan] = []  # the plans of the last poll; empty while another member leads
 
@@ -55,8 +60,9 @@ class AutopilotLoop:
         replica = self._replica
         members = self._peers.table()
         wanted = replica.cluster.voters_wanted()
-        # Query the voters' settings only if a target number of voters is set, since only then may some be demoted.
-        asked = members if wanted else [one for one in members if one.is_learner]
+        outranked = any(self._peers.priority_of(one.id) > replica.config.leader_priority for one in members)
+        # Query the voters only if one of them may be demoted or become the leader.
+        asked = members if wanted or outranked else [one for one in members if one.is_learner]
         connected = [one.id for one in asked if one.name and self._peers.connected_since(one.id) is not None]
         # A member of an older release does not report `vote_after_ms`, and so is never promoted automatically.
         found = await query_members(self._calls, self._peers, connected)
@@ -76,14 +82,40 @@ class AutopilotLoop:
                 match_index=status.progress[one.id].match_index,
                 vote_after=views[one.id].vote_after_ms / 1000 if one.id in views else 0.0,
                 forwards=one.id in views and views[one.id].learner_forwards,
+                priority=views[one.id].leader_priority if one.id in views else self._peers.priority_of(one.id),
+                unfit=self._unfit(one.id, views.get(one.id)),
+                chosen_term=views[one.id].chosen_term if one.id in views else 0,
             )
             for one in members
             if one.id in status.progress
         ]
-        self.plans = self._autopilot.look(replica.now(), status.last_index, seen, wanted)
+        self._applied = replica.store.applied_index
+        changes = self._autopilot.look(replica.now(), status.last_index, seen, wanted)
+        self.plans = self._priority.look(replica.now(), status.term, seen, self._autopilot.keeps_up) + changes
+        changes_voters = any(plan.promote or plan.demote for plan in changes)
         for plan in self.plans:
             if (plan.promote or plan.demote) and replica.config.autopilot:
                 await self._carry_out(plan, {one.id: one.answers for one in seen if not one.is_learner})
+            elif plan.lead and replica.config.autopilot and not changes_voters and not self._peers.is_stopping:
+                await self._hand_over(plan)
+
+    def _unfit(self, member: int, view: MemberView | None) -> str:
+        """Return why a member should not become the leader now, or "" if it may."""
+        if view is None:
+            return "it does not respond"
+        if view.is_stopping:
+            return "it is stopping"
+        if any(alarm.memberID == member for alarm in read_alarms(self._replica.store)):
+            return "it has an alarm"
+        # A member that has the log but has not applied it could not serve as the leader.
+        return "it is catching up" if view.index < self._applied else ""
+
+    async def _hand_over(self, plan: Plan) -> None:
+        peer = self._peers.name_of(plan.member)
+        log.info("autopilot is transferring leadership", peer=peer, next=plan.text)
+        self._priority.handing_over(self._replica.now(), plan.member)
+        if not await self._replica.node.transfer_leadership(plan.member):
+            log.warning("leadership transfer failed", peer=peer)
 
     async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
         """Execute a plan. voters: the voters for which it was made, and whether each was reachable."""

@@ -144,6 +144,9 @@ class Peers:
         self._refusals: dict[NodeId, PeerRefused] = {}  # by peer: its refusal of this member
         self._connected: dict[NodeId, float] = {}  # since when each connected peer has been connected
         self._zones: dict[NodeId, str] = {}  # the zone that each peer reported when it last connected
+        self._priorities: dict[NodeId, int] = {}  # likewise, each peer's leader priority
+        self.is_stopping = False  # whether this member is shutting down
+        self.chosen_term = 0  # the last term whose leader an operator chose through this member
         self._changed: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
         self._table: dict[NodeId, Member] = {}
         self._members: dict[NodeId, Member] = {}
@@ -206,6 +209,10 @@ class Peers:
     def zone_of(self, node_id: NodeId) -> str:
         """Return a member's zone, or "" if it has none or was never connected."""
         return self._replica.config.zone if node_id == self._replica.member_id else self._zones.get(node_id, "")
+
+    def priority_of(self, node_id: NodeId) -> int:
+        """Return another member's leader priority, or 0 if it was never connected."""
+        return self._priorities.get(node_id, 0)
 
     def publication(self) -> MemberPublish:
         """Return this member's name, client URLs and instance, as the basis of a new MemberPublish. Raises KvError."""
@@ -381,6 +388,7 @@ class Peers:
                 self._ask([node_id])
             return
         self._zones[node_id] = view.zone
+        self._priorities[node_id] = view.leader_priority
         self._learn(view)
 
     def _learn(self, view: MemberView) -> None:
@@ -422,6 +430,9 @@ class Peers:
             zone=self._replica.config.zone,
             vote_after_ms=round(self._replica.config.vote_after * 1000),
             learner_forwards=self.forwards_as_learner,
+            leader_priority=self._replica.config.leader_priority,
+            is_stopping=self.is_stopping,
+            chosen_term=self.chosen_term,
         )
 
     def _exit_if_rejected(self) -> None:

@@ -1,0 +1,66 @@
+"""Decides when the leader hands over to a voter with a higher --leader-priority. It does no I/O.
+
+Leadership only moves to a strictly higher priority, so healthy members never pass it back and forth. A member that
+hands over to the same voter again has seen its last handover fail or not last, so each recent handover makes it wait
+longer. Each member counts only its own handovers, and nothing is replicated.
+"""
+
+from typing import Final, final
+
+from kvstore.server.members.autopilot import Plan, Seen
+
+WAIT_SECONDS: Final = 10.0  # how long a voter must be healthy and keep up before the first handover to it
+BACKOFF: Final = 4  # each recent handover to a voter multiplies its wait by this
+RECENT_SECONDS: Final = 3600.0
+CHOSEN_SECONDS: Final = 600.0  # how long a leader that an operator has chosen ignores priorities
+
+
+@final
+class LeaderPriority:
+    def __init__(self, own: int) -> None:
+        """own: this member's priority. Unlike an Autopilot, this object outlives a term."""
+        self._own = own
+        self._handovers: list[tuple[int, float]] = []  # the target and the time of each recent handover
+        self._ready_since: dict[int, float] = {}  # keyed by voter
+        self._term, self._leads_since, self._held_until = 0, 0.0, float("-inf")
+
+    def look(self, now: float, term: int, members: list[Seen], keeps_up: dict[int, float]) -> list[Plan]:
+        """Return a plan for each reachable voter with a higher priority. At most one of them hands over.
+
+        keeps_up: since when each member has kept up with this leader.
+        """
+        if term != self._term:
+            self._term, self._leads_since, self._held_until = term, now, float("-inf")
+        if any(one.chosen_term == term for one in members):
+            self._held_until = self._leads_since + CHOSEN_SECONDS
+        self._handovers = [(to, at) for to, at in self._handovers if now - at < RECENT_SECONDS]
+        higher = [one for one in members if one.priority > self._own and one.answers and not one.is_learner]
+        self._ready_since = {
+            one.id: max(self._ready_since.get(one.id, now), keeps_up[one.id])
+            for one in higher
+            if one.id in keeps_up and not one.unfit
+        }
+        plans = [
+            Plan(member=one.id, text=f"leads with priority {self._own}") for one in members if one.leads and self._own
+        ]
+        for one in sorted(higher, key=lambda one: (-one.priority, one.id)):
+            waits = self._not_ready(now, one) or ("stays a follower" if any(plan.lead for plan in plans) else "")
+            text = f"has priority {one.priority} and {waits or 'becomes the leader'}"
+            plans.append(Plan(member=one.id, lead=not waits, text=text))
+        return plans
+
+    def handing_over(self, now: float, to: int) -> None:
+        """Record a handover, whatever its outcome."""
+        self._handovers.append((to, now))
+        self._ready_since.clear()
+
+    def _not_ready(self, now: float, voter: Seen) -> str:
+        """Return why the voter cannot become the leader now, or "" if it can."""
+        if voter.id not in self._ready_since:
+            return f"stays a follower: {voter.unfit or 'it is catching up'}"
+        if now < self._held_until:
+            return f"stays a follower for {self._held_until - now:.0f} s: an operator chose the leader"
+        recent = sum([to == voter.id for to, _ in self._handovers])
+        left = self._ready_since[voter.id] + WAIT_SECONDS * BACKOFF**recent - now
+        why = " (an earlier handover failed or did not last)" if recent else ""
+        return f"becomes the leader in {left:.0f} s if it keeps up{why}" if left > 0 else ""

@@ -1,0 +1,90 @@
+"""Tests leader priorities with whole members on simulated time. m3 is the preferred member."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+from structlog.testing import capture_logs
+
+from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
+from tests.sim.member.member import Member
+from tests.sim.member.options import draw
+from tests.sim.member.world import World
+
+Script = Callable[[World, Member, Member], Awaitable[None]]
+
+
+async def until(condition: Callable[[], object], seconds: int = 15) -> None:
+    for _ in range(10 * seconds):
+        if condition():
+            return
+        await asyncio.sleep(0.1)
+    raise AssertionError(f"the condition did not hold within {seconds} simulated seconds")
+
+
+def plan_for(member: Member, leader: Member) -> str:
+    return "".join([plan.text for plan in leader.server.autopilot.plans if plan.member == member.id])
+
+
+def simulate(path: Path, script: Script, *, autopilot: bool = True) -> int:
+    """Run the script once m3 has joined a leader of priority 0. Return the number of handovers that were logged."""
+    calm = {"message_faults": {}, "fault_rates": {}, "clock_error": 0.0, "wrong_clock": 0, "voters": 0}
+    timing = {"heartbeat_ms": 100, "election_ms": 1000, "sync_delay": 1000, "network_delay": 1000}
+    world = World(replace(draw(1, 0), members=3, pre_vote=True, **calm, **timing), path)
+    *others, preferred = world.members
+    preferred.config = replace(preferred.config, leader_priority=5)
+
+    async def main() -> None:
+        for member in others:
+            member.config = replace(member.config, autopilot=autopilot)
+            member.start()
+        await until(lambda: any(member.leads for member in others))
+        preferred.start()
+        await until(lambda: preferred.serves)
+        await script(world, next(member for member in others if member.leads), preferred)
+
+    asyncio.set_event_loop(world.loop)
+    with capture_logs() as logs:
+        try:
+            world.loop.run_until_complete(main())
+            assert not world.complaints
+        finally:
+            asyncio.set_event_loop(None)
+            world.loop.bury()
+    return sum([line["event"] == "autopilot is transferring leadership" for line in logs])
+
+
+def test_preferred_member_becomes_the_leader_and_an_operator_can_overrule_it(tmp_path: Path) -> None:
+    async def script(world: World, leader: Member, preferred: Member) -> None:
+        await until(lambda: preferred.leads)
+        await until(lambda: plan_for(preferred, preferred) == "leads with priority 5")
+        chosen = next(member for member in world.members if member not in (leader, preferred))
+        preferred.spawn(preferred.server.move_leader(chosen.id))
+        await until(lambda: "an operator chose the leader" in plan_for(preferred, chosen))
+        preferred.kill(power=False)
+        preferred.start()
+        await asyncio.sleep(15)
+        assert "an operator chose the leader" in plan_for(preferred, chosen)
+
+    assert simulate(tmp_path, script) == 1
+
+
+def test_member_that_has_an_alarm_or_is_stopping_is_passed_over(tmp_path: Path) -> None:
+    async def script(world: World, leader: Member, preferred: Member) -> None:
+        alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=preferred.id, alarm=NOSPACE)
+        leader.spawn(leader.server.alarms.answer(alarm))
+        await until(lambda: plan_for(preferred, leader).endswith("it has an alarm"))
+        preferred.spawn(preferred.server.hand_over())
+        await asyncio.sleep(15)
+        assert plan_for(preferred, leader).endswith("it is stopping")
+
+    assert simulate(tmp_path, script) == 0
+
+
+def test_handover_is_only_shown_if_the_autopilot_is_off(tmp_path: Path) -> None:
+    async def script(world: World, leader: Member, preferred: Member) -> None:
+        await asyncio.sleep(15)
+        assert plan_for(preferred, leader) == "has priority 5 and becomes the leader"
+
+    assert simulate(tmp_path, script, autopilot=False) == 0
