@@ -88,3 +88,17 @@ def test_handover_is_only_shown_if_the_autopilot_is_off(tmp_path: Path) -> None:
         assert plan_for(preferred, leader) == "has priority 5 and becomes the leader"
 
     assert simulate(tmp_path, script, autopilot=False) == 0
+
+
+def test_leader_learns_a_new_priority_after_a_restart_that_it_did_not_notice(tmp_path: Path) -> None:
+    async def script(world: World, leader: Member, preferred: Member) -> None:
+        await until(lambda: preferred.leads)
+        transport = preferred.server.transport
+        connected = transport.connected()
+        transport.connected = lambda: connected
+        leader.kill(power=False)
+        leader.config = replace(leader.config, leader_priority=9)
+        leader.start()
+        await until(lambda: leader.leads)
+
+    assert simulate(tmp_path, script) == 2

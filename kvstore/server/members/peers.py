@@ -407,6 +407,9 @@ class Peers:
         asked = parse_request(MembersRequest, request)
         if asked.HasField("view"):
             self._learn(asked.view)
+            # A peer may restart with another priority so quickly that this member never sees it disconnect.
+            if asked.view.member in self._members:
+                self._priorities[asked.view.member] = asked.view.leader_priority
         return self.view().SerializeToString()
 
     def view(self) -> MemberView:
@@ -433,6 +436,7 @@ class Peers:
             leader_priority=self._replica.config.leader_priority,
             is_stopping=self.is_stopping,
             chosen_term=self.chosen_term,
+            member=self._replica.member_id,
         )
 
     def _exit_if_rejected(self) -> None:
