@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 from tests.spec import spin
-from tests.spec.models import BUGS, MODELS, Search, search
+from tests.spec.models import BUGS, MODELS, REQUIRED, Search, search
 from tests.spec.mutants import SURVIVORS, core_mutants, first_rejection
 from tests.spec.recorder import record
 from tests.spec.traces import validate_seeds
@@ -31,17 +31,22 @@ def report(name: str, found: Search) -> None:
         path.write_text(f"{found.counterexample}\nThe last step violates {found.violation}.\n")
         verdict = f"violates {found.violation} in {found.counterexample.count('    |') + 1} transitions: {path}"
     figures = f"{found.states:>11,} states {found.transitions:>12,} transitions {found.seconds:4.0f} s"
-    print(f"{name:<31}{figures} {found.megabytes:>5,} MB  {verdict}", flush=True)
+    print(f"{name:<34}{figures} {found.megabytes:>5,} MB  {verdict}", flush=True)
 
 
 def models(names: list[str]) -> bool:
-    results = []
+    passed, taken = True, set()
     for name in names or MODELS:
-        results.append(search(BUILD / name, MODELS[name]))
-        report(name, results[-1])
-    never = [action for action in spin.ACTIONS if not any(found.actions[action] for found in results)]
+        found = search(BUILD / name, MODELS[name])
+        report(name, found)
+        taken |= set(found.actions)
+        missing = [action for action in REQUIRED[name] if action not in found.actions]
+        if missing:
+            print(f"{name} MUST TAKE: {', '.join(missing)}")
+        passed &= found.exhaustive and not missing
+    never = [action for action in spin.ACTIONS if action not in taken]
     print(f"never taken: {', '.join(never) or 'none'}")
-    return all(found.exhaustive for found in results)
+    return passed and bool(names or not never)  # only all models together take every action
 
 
 def bugs(names: list[str]) -> bool:

@@ -26,6 +26,7 @@ c_decl {
 #define when(condition) (condition)
 #define took(name) c_code { COUNT(#name) if (readtrail) print_action(#name); }
 #define created() skip
+#define reported() skip
 #define transmit() assert(inTransit < WIRE); copyMessage(wire[inTransit], out); inTransit++
 
 #include "raft.pml"
@@ -93,7 +94,7 @@ inline anyAction() {
     :: me.role == PRE_CANDIDATE || me.role == CANDIDATE ->
         chooseOtherNode(); choose(y, 0, TRANSFERS); try(RequestVote(x, y))
     :: me.role == LEADER -> anyActionOfLeader()
-    :: choose(x, 0, PARTS); choose(y, me.base, me.commit); try(Crash(x, y, y))
+    :: CRASHES -> choose(x, 0, PARTS); choose(y, me.base, me.commit); try(Crash(x, y, y))
 #if CHECK_QUORUM
     :: d_step { LeaderSilent() }
     :: d_step { LeaderUnreachable() }
@@ -103,7 +104,7 @@ inline anyAction() {
     :: d_step { EndSave(); skip }
 #endif
 #if MAX_READS
-    :: contexts < MAX_READS -> try(RequestRead(contexts + 1))
+    :: contexts < MAX_READS && (FOLLOWER_READS || me.role == LEADER) -> try(RequestRead(contexts + 1))
 #endif
 #if SNAPSHOTS
     :: me.base < me.applied -> choose(x, me.base + 1, me.applied); try(Compact(x))
@@ -171,7 +172,7 @@ active proctype explore() {
             /* To lose a leader's request is the same as not to send it. */
             :: d_step { !OUT_OF_BOUNDS && msg.to != NONE && !FROM_LEADER; forgetMessage(); skip }
 #if DELAYED
-            :: !OUT_OF_BOUNDS && msg.to != NONE ->
+            :: !OUT_OF_BOUNDS && msg.to != NONE && (DELAYS_ANY_KIND || msg.kind == HEARTBEAT_REPLY) ->
                 choose(x, 0, DELAYED - 1); skip;
                 d_step {
                     copyMessage(delayed[x], msg); copyEntries(delayedPayload[x], payload, 1, MAX_LOG);

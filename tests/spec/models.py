@@ -12,27 +12,32 @@ from tests.spec import spin
 
 @dataclass(frozen=True, kw_only=True)
 class Model:
-    """Each field is a macro of explore.pml. Every model has crashes without limit, and lost messages."""
+    """Each field is a macro of explore.pml. Every model loses messages without limit."""
 
     nodes: int = 3
     voters: int = 3  # in the first configuration; the other nodes may join
+    learners: int = 0  # in the first configuration
     max_term: int
     max_log: int  # entries, including no-ops and configurations
+    crashes: bool = True  # without limit
     commands: bool = False  # leaders append commands, and not only their no-ops
     delayed: int = 0  # messages that may be delayed and repeated at one time
+    delays_any_kind: bool = True  # and not only replies to heartbeats
     slow_disks: int = 0  # nodes whose saves overlap with other steps, and are interrupted by crashes
     max_held: int = 1  # messages of one node that wait for a save
     pre_vote: bool = False
     check_quorum: bool = False  # with the protection of a leader that was heard, and fast failover
     transfers: bool = False
     max_reads: int = 0
+    follower_reads: bool = True
     changes: int = 0  # of the members
     learners_too: bool = False  # a change may have learners
     snapshots: bool = False
 
     def definitions(self) -> list[str]:
-        values = {**asdict(self), "first_configuration": 2**self.voters - 1}
-        del values["voters"]
+        voters, learners = 2**self.voters - 1, (2**self.learners - 1) << self.voters
+        values = {**asdict(self), "first_configuration": voters | learners << 2 * self.nodes}
+        del values["voters"], values["learners"]
         return [f"{name.upper()}={value:d}" for name, value in values.items()]
 
 
@@ -46,10 +51,36 @@ MODELS = {
     "network": Model(max_term=2, max_log=1, delayed=1),
     "reads": Model(max_term=2, max_log=2, max_reads=1),
     "late-reads": Model(nodes=2, voters=2, max_term=1, max_log=2, commands=True, max_reads=2, delayed=1),
+    "echoes": Model(
+        max_term=2, max_log=2, max_reads=1, follower_reads=False, delayed=1, delays_any_kind=False, crashes=False
+    ),
     "members": Model(max_term=2, max_log=3, changes=1),
-    "learners": Model(voters=1, max_term=1, max_log=4, changes=2, learners_too=True),
+    "learners": Model(nodes=4, learners=1, max_term=2, max_log=2),
+    "joins": Model(voters=2, max_term=2, max_log=3, changes=1, learners_too=True),
+    "promotions": Model(voters=2, learners=1, max_term=2, max_log=3, changes=1),
     "snapshots": Model(max_term=2, max_log=2, commands=True, snapshots=True),
-    "installs": Model(nodes=2, voters=2, max_term=2, max_log=2, snapshots=True, slow_disks=2),
+    "installs": Model(nodes=2, voters=1, learners=1, max_term=2, max_log=2, snapshots=True, slow_disks=2),
+}
+
+
+# The actions and outcomes that each model is there for. A search that never takes one of them fails.
+REQUIRED = {
+    "small": ["Commit", "Truncate"],
+    "terms": ["Commit", "Truncate", "RejectAppend"],
+    "logs": ["Propose", "Truncate", "AnswerLateAppend"],
+    "elections": ["GrantPreVote", "ProtectLeader", "LoseQuorum", "LeaderUnreachable", "TakeOver"],
+    "votes": ["GrantVote", "LoseUnsavedState", "TearSave"],
+    "disk": ["SendUnsavedEntries", "SaveReplacedEntries", "TearSave"],
+    "network": ["ReceiveOldTerm", "AnswerLateAppend"],
+    "reads": ["ReadOnLeader", "ReadOnFollower"],
+    "late-reads": ["ReadOnFollower", "DropMessage"],
+    "echoes": ["CountEcho", "ReadOnLeader", "ReceiveOldTerm"],
+    "members": ["EnterJoint", "LeaveJoint", "ForgetPeer"],
+    "learners": ["Commit", "Truncate"],
+    "joins": ["ChangeLearners", "EnterJoint", "LeaveJoint"],
+    "promotions": ["EnterJoint", "LeaveJoint"],
+    "snapshots": ["Compact", "InstallSnapshot", "CommitBySnapshot", "SkipOldSnapshot"],
+    "installs": ["InstallSnapshot", "TearSave"],
 }
 
 
@@ -67,6 +98,7 @@ class Bug:
         return spin.SPECIFICATION.replace(self.old, self.new)
 
 
+EITHER_MAJORITY = ("&& (OUTGOING(c) == 0 || MAJORITY(OUTGOING(c), set))", "|| MAJORITY(OUTGOING(c), set)")
 BUGS = {
     "older-term-commits-by-counting": Bug(
         "terms", "LeaderCompleteness", "goal > me.commit && me.log.term[goal] == me.term", "goal > me.commit"
@@ -84,6 +116,29 @@ BUGS = {
         "CONFIGURATION(voters, 0, learners)",
     ),
     "read-before-first-commit": Bug("reads", "NoStaleRead", "== 0 && COMMITTED_IN_TERM);", "== 0);"),
+    "read-without-confirmation": Bug(
+        "reads", "NoStaleRead", "me.reads.round[0] == 0 || !QUORUM(me.config, agreeing)", "me.reads.round[0] == 0"
+    ),
+    "old-echo-confirms-a-read": Bug(
+        "echoes",
+        "NoStaleRead",
+        "msg.round > me.echo[msg.sender] -> took(CountEcho); me.echo[msg.sender] = msg.round",
+        "me.round > me.echo[msg.sender] -> took(CountEcho); me.echo[msg.sender] = me.round",
+    ),
+    "learners-count": Bug(
+        "learners",
+        "StateMachineSafety",
+        "goal == me.commit || QUORUM(me.config, agreeing)",
+        "goal == me.commit || 2 * cardinality[agreeing] > cardinality[VOTERS(me.config)]",
+    ),
+    "either-majority-after-a-join": Bug("joins", "ElectionSafety", *EITHER_MAJORITY),
+    "either-majority-after-a-promotion": Bug("promotions", "ElectionSafety", *EITHER_MAJORITY),
+    "snapshot-is-acknowledged-early": Bug(
+        "installs",
+        "NoLostAcknowledgement",
+        ":: WAITS_FOR_SAVE ->",
+        ":: WAITS_FOR_SAVE && me.snapshot == 0 ->",
+    ),
     # With these, each invariant is violated by some bug.
     "append-carries-other-entries": Bug("logs", "LogMatching", "me.log.data[previous + pos]", "me.log.data[pos]"),
     "commit-of-unverified-entries": Bug(

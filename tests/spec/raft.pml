@@ -13,6 +13,7 @@
  *   when(condition)                    what happens if an action is not enabled
  *   took(name)                         counts an action, or one of its outcomes
  *   created(), transmit()              the message `out` has been created, or enters the network
+ *   reported()                         `out` is the result of a read, for the node itself
  *
  * The network may lose, delay, reorder and repeat any message that was transmitted. It hands one over in `msg`.
  */
@@ -122,7 +123,8 @@ STATE byte n;
 STATE Message msg;
 STATE Log payload; /* the entries of an APPEND, from position 1 */
 
-/* The history, which only the invariants and snapshots read */
+/* The history. The invariants read it, and so do two abstractions that assume what the code must achieve: a snapshot is
+ * copied from `chosen`, and a read takes an unused context from `contexts`. */
 STATE byte elected[TERMS + 1];  /* the leader of each term */
 STATE Log chosen;               /* every entry that any node has ever committed */
 STATE NUMBER chosenLast;
@@ -490,8 +492,8 @@ inline queueRead(anAsker, aContext) {
 
 /* The node's reader may run once it has applied `anIndex`. */
 inline finishRead(aContext, anIndex) {
-    compose(READ_REPLY, n); out.round = aContext; out.index = anIndex;
-    created(); /* this result is for the node itself, so it is not transmitted */
+    compose(READ_REPLY, n); out.term = 0; out.round = aContext; out.index = anIndex;
+    reported();
     checkNoStaleRead(aContext, anIndex)
 }
 

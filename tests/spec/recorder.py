@@ -22,7 +22,7 @@ from raft.testing.sim import Plan, environment, process, run
 from raft.testing.sim.nemesis import draw_faults
 from raft.testing.sim.options import Options, draw
 from raft.testing.sim.workload import draw_requests
-from raft.types import Configuration, ConfigurationChange, Entry, EntryKind, Index, NodeId, Role
+from raft.types import Configuration, ConfigurationChange, Entry, EntryKind, Index, NodeId, ReadState, Role
 
 NODES = 10  # as in replay.pml: a configuration is three sets of nodes in one 32-bit number
 SECONDS = 8.0  # the simulated time of a trace
@@ -211,14 +211,17 @@ class RecordedNode(RawNode):
             self.base = base
             self.write("Compact", base)
 
+    def read_result(self, read: ReadState) -> str:
+        """Return the result as a reply from the node to itself. It has no term, since it stays valid in later terms."""
+        return self.trace.message(messages.ReadIndexResponse(self.node_id, self.node_id, 0, read.context, read.index))
+
     def note_output(self, output: "Raft | Ready") -> None:
         """List the new messages and read results. The specification sends some kinds in actions of their own."""
         reads = output.reads if isinstance(output, Ready) else output.read_states
         early, late, results = self.known
         self.known = (len(output.messages), len(output.messages_after_save), len(reads))
         for read in reads[results:]:
-            result = messages.ReadIndexResponse(self.node_id, self.node_id, self.term, read.context, read.index)
-            self.write("created", self.trace.message(result))
+            self.write("created", self.read_result(read))
         for m in output.messages[early:] + output.messages_after_save[late:]:
             if isinstance(m, messages.AppendEntries):
                 self.write("SendAppend", f"{m.to} {m.prev_index} {len(m.entries)} {m.read_round}")
@@ -330,6 +333,8 @@ class RecordedNode(RawNode):
         self.known = (0, 0, 0)
         for message in ready.messages:
             self.write("leaves", trace.message(message))
+        for read in ready.reads:
+            self.write("leaves", self.read_result(read))
         self.write("BeginSave", int(ready.must_sync))
         self.write("saves", f"{ready.snapshot.index if ready.snapshot else 0} {listed(ready.entries)}")
         if ready.committed:

@@ -20,6 +20,12 @@ static void reject(const char *format, ...) {
     exit(1);
 }
 
+/* A trace that is too large for this program is neither accepted nor rejected. */
+static void give_up(const char *reason) {
+    printf("%s\n", reason);
+    exit(2);
+}
+
 static char *unread;
 
 /* Reads the next line's name. At the end of the trace, the trace is accepted. */
@@ -81,7 +87,7 @@ static unsigned long long *network_slot(Seen seen) {
 
 static void add_to_network(Seen seen) {
     unsigned long long *found = network_slot(seen);
-    if (!*found && ++network_count == NETWORK_SIZE) reject("the trace has too many messages for this program");
+    if (!*found && ++network_count == NETWORK_SIZE) give_up("the trace has too many messages for this program");
     *found = seen.hash;
 }
 
@@ -95,7 +101,7 @@ static Seen unmatched[CREATED_SIZE];
 static int unmatched_count;
 
 static void add_created(Seen seen) {
-    if (unmatched_count == CREATED_SIZE) reject("the step has too many messages for this program");
+    if (unmatched_count == CREATED_SIZE) give_up("the step has too many messages for this program");
     unmatched[unmatched_count++] = seen;
 }
 

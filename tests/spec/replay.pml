@@ -7,7 +7,7 @@
  *   waits     the election timer has fired, but the node may not campaign
  *   tells     this configuration is in force at this index, for a snapshot or a compaction
  *   created   the step created this message, or this result of a read
- *   leaves    this message may enter the network now
+ *   leaves    this message may enter the network now, or this result of a read may reach the driver
  *   saves     the save that has just begun has these entries
  *   state     the node's state after the step, which has created no other messages
  *
@@ -36,6 +36,7 @@ c_decl {
 #define took(name) c_code { COUNT(#name) }
 #define created() c_code { add_created(IDENTIFY(out)); }
 #define transmit() c_code { add_to_network(IDENTIFY(out)); }
+#define reported() created(); transmit()
 
 #include "raft.pml"
 

@@ -6,8 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.spec import spin
-from tests.spec.models import BUGS, MODELS, Model, search
+from raft.core.raw_node import RawNode
+from raft.ready import Ready
+from raft.types import ReadState
+from tests.spec import spin, traces
+from tests.spec.models import BUGS, MODELS, REQUIRED, Model, search
 from tests.spec.mutants import SURVIVORS, core_mutants, first_rejection
 from tests.spec.recorder import record
 from tests.spec.traces import validate, validate_seeds
@@ -17,18 +20,19 @@ pytestmark = pytest.mark.skipif(bool(spin.MISSING), reason=f"not installed: {', 
 # Models in which a planted bug shows within a second or two
 CHEAP_MODELS = {
     "vote-is-not-durable": replace(MODELS["votes"], slow_disks=1),
+    "snapshot-is-acknowledged-early": replace(MODELS["installs"], max_term=1, max_log=1),
     "read-before-first-commit": replace(MODELS["reads"], nodes=2, voters=2),
-    "append-carries-other-entries": MODELS["logs"],
+    "append-carries-other-entries": replace(MODELS["logs"], nodes=2, voters=2, max_term=1),
     "commit-of-unverified-entries": MODELS["small"],
     "heartbeat-ignores-match-index": MODELS["small"],
 }
 
 
-def test_small_model_is_searched_exhaustively(tmp_path: Path) -> None:
-    found = search(tmp_path, MODELS["small"], compiler=spin.QUICK)
+@pytest.mark.parametrize("model", dict.fromkeys(CHEAP_MODELS.values()))
+def test_cheap_model_has_no_violation_without_a_planted_bug(model: Model, tmp_path: Path) -> None:
+    found = search(tmp_path, model, compiler=spin.QUICK)
     assert (found.violation, found.exhaustive) == ("", True), found.counterexample
     assert found.actions["Commit"]
-    assert found.actions["Truncate"]
 
 
 def test_model_with_every_feature_compiles(tmp_path: Path) -> None:
@@ -53,6 +57,10 @@ def test_planted_bug_yields_a_counterexample_in_its_full_model(name: str, tmp_pa
 def test_planted_bugs_and_known_survivors_are_up_to_date() -> None:
     assert all(bug.planted() != spin.SPECIFICATION and bug.model in MODELS for bug in BUGS.values())
     assert set(SURVIVORS) <= {mutant.name for mutant in core_mutants()}
+
+
+def test_every_model_has_required_actions() -> None:
+    assert all(REQUIRED[name] and set(REQUIRED[name]) <= set(spin.ACTIONS) for name in MODELS)
 
 
 @pytest.fixture(scope="module")
@@ -116,6 +124,36 @@ def test_invariants_are_checked_during_a_replay(lines: list[str], tmp_path: Path
     broken = spin.SPECIFICATION.replace("elected[me.term] == NONE", "false")
     verdict = validate(spin.build(tmp_path, "replay.pml", specification=broken), lines)
     assert verdict.rejection == "it violates ElectionSafety"
+
+
+def test_read_index_that_is_lowered_on_its_way_to_the_driver_is_rejected(
+    program: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real_ready = RawNode.ready
+
+    def ready_with_stale_reads(node: RawNode) -> Ready:
+        listed = len(node.raft.read_states)  # the trace has these results already, with their right indexes
+        ready = real_ready(node)
+        ready.reads[:listed] = [ReadState(read.context, read.index - 1) for read in ready.reads[:listed]]
+        return ready
+
+    monkeypatch.setattr(RawNode, "ready", ready_with_stale_reads)
+    verdicts = (validate(program, record(seed, seconds=2).lines) for seed in range(1, 21))  # not every seed has reads
+    rejection = next((verdict.rejection for verdict in verdicts if verdict.rejection), "")
+    assert rejection == "the specification has not transmitted this message"
+
+
+def test_long_run_fails_if_an_action_is_never_taken(program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(traces, "record", lambda seed: record(seed, seconds=0.5))
+    assert validate_seeds(program, [1])
+    monkeypatch.setattr(traces, "COVERING_SEEDS", 1)
+    assert not validate_seeds(program, [1])
+
+
+def test_trace_that_overflows_the_verifier_gets_no_verdict(program: Path, lines: list[str]) -> None:
+    at = next(number for number, line in enumerate(lines) if line.startswith("Propose "))
+    with pytest.raises(RuntimeError, match="no verdict"):
+        validate(program, [*lines[:at], *[lines[at]] * 10_000])
 
 
 def test_mutant_that_acknowledges_before_its_fsync_is_rejected(program: Path) -> None:

@@ -11,6 +11,7 @@ from tests.spec import spin
 from tests.spec.recorder import record
 
 CONTEXT_LINES = 12  # how many lines before a rejected one are shown
+COVERING_SEEDS = 1000  # so many traces must take every action
 
 
 @dataclass(frozen=True)
@@ -34,7 +35,8 @@ def validate(program: Path, lines: list[str]) -> Verdict:
     position = re.search(r"^line (\d+)$", output, re.MULTILINE)
     rejected = re.search(r"^rejected: (.*)", output, re.MULTILINE)
     violation = spin.violation_in(output)
-    if position is None or not (rejected or violation or output.startswith("accepted\n")):
+    # Any other error of the verifier, such as a full array, says nothing about the code.
+    if position is None or not (rejected or violation in spin.INVARIANTS or output.startswith("accepted\n")):
         raise RuntimeError(f"the verifier exited with {done.returncode} and no verdict:\n{output}{done.stderr}")
     rejection = rejected[1] if rejected else violation and f"it violates {violation}"
     return Verdict(rejection, int(position[1]), spin.actions_in(output))
@@ -42,6 +44,8 @@ def validate(program: Path, lines: list[str]) -> Verdict:
 
 def validate_seeds(program: Path, seeds: Iterable[int], *, mutated: bool = False) -> bool:
     """Validate the trace of each seed, and print the sums. Return whether all are accepted.
+
+    A run of COVERING_SEEDS or more also fails if some action is never taken.
 
     With `mutated` code, stop at the first rejection. An exception in the simulation does not count as one.
     """
@@ -67,6 +71,7 @@ def validate_seeds(program: Path, seeds: Iterable[int], *, mutated: bool = False
         accepted, lines, deferring = accepted + 1, lines + verdict.line, deferring + recording.deferring
     for name in spin.ACTIONS:
         print(f"{name:<22}{actions[name]:>12,}  first in seed {first_seeds.get(name, '-')}")
-    print(f"never taken: {', '.join([name for name in spin.ACTIONS if not actions[name]]) or 'none'}")
+    never = [name for name in spin.ACTIONS if not actions[name]]
+    print(f"never taken: {', '.join(never) or 'none'}")
     print(f"{accepted:,} of {accepted + failed:,} traces accepted: {lines:,} lines, {deferring:,} Readys with deferral")
-    return not failed
+    return not failed and not (never and accepted >= COVERING_SEEDS)
