@@ -42,9 +42,8 @@ T = TypeVar("T")
 
 ELECTION_TICKS: Final = 10
 TIMEOUT: Final = 10.0
-BOOTSTRAP_TICKS: Final = (
-    25  # a bootstrap waits this long, so that a cluster that has this address can make itself known
-)
+# A bootstrap waits this long, so that a cluster that already has this address can make itself known.
+BOOTSTRAP_TICKS: Final = 25
 CHECKPOINT_BYTES_PER_SECOND: Final = MIB  # a larger state is saved less often, to bound the share of time that it takes
 _ADDRESS: Final = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\]):([1-9][0-9]{0,4})", re.ASCII)
 
@@ -99,7 +98,6 @@ class Member(Generic[S]):
             GrpcNetwork(tls, listen and _checked(listen)), OsFileSystem(), Runtime()
         )
         self._network, self._files, self._runtime, self._segment_bytes = environment
-        self._cleanup = AsyncExitStack()
         self._runner: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
         self._error: Exception | None = None  # why the member has stopped by itself
@@ -118,13 +116,13 @@ class Member(Generic[S]):
         if id(self._state) in _used:
             raise ConfigError("a member has already applied commands to this state; create a new state and member")
         encode(self._state.dump())  # report an unusable state now, not at the first checkpoint
-        async with AsyncExitStack() as self._cleanup:
-            self._cleanup.push_async_callback(self._network.close)
-            self._cleanup.callback(self._runtime.close)
+        async with AsyncExitStack() as cleanup:
+            cleanup.push_async_callback(self._network.close)
+            cleanup.callback(self._runtime.close)
             self._directory = directory = Directory(
                 self._path, self.address, self._files, self._runtime.rng, self._segment_bytes
             )
-            self._cleanup.callback(directory.log.close)
+            cleanup.callback(directory.log.close)
             self._outbox = Outbox(directory.identity.node_id, directory.session)
             self._machine = Machine(self._state, self._outbox, self._path / "state", self._files, self._runtime)
             if self._machine.applied_index < directory.log.first_index - 1:
@@ -132,7 +130,7 @@ class Member(Generic[S]):
             self._cluster = Cluster(
                 directory, self._machine, self._network, self._peers, self._join, self._election_seconds
             )
-            self._cleanup.push_async_callback(lambda: self._cluster.transport.stop())  # noqa: PLW0108
+            cleanup.push_async_callback(lambda: self._cluster.transport.stop())  # noqa: PLW0108
             if not directory.identity.cluster_id:
                 # Until there is a cluster ID, the port only serves the reports that bootstrapping needs.
                 self._cluster.transport = self._network.transport(
@@ -143,7 +141,7 @@ class Member(Generic[S]):
             else:
                 await self._start_node()
             _used[id(self._state)] = self._state
-            self._runner = asyncio.create_task(self._run(self._cleanup.pop_all()))
+            self._runner = asyncio.create_task(self._run(cleanup.pop_all()))
 
     async def stop(self) -> None:
         """Hand over the leadership, and close the port and the directory. The member stays a part of its cluster."""

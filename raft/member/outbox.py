@@ -57,7 +57,7 @@ class Outbox(ProposalQueue):
         self._waiting_bytes = 0
         self._unsent: deque[int] = deque()
         self._sequence = 0
-        self._sent_before = 0  # the last sequence number at the previous `resend_overdue`
+        self._oldest = 0  # the oldest waiting command at the previous `resend_overdue`
 
     def add(self, command: bytes, key: bytes) -> Call:
         """Queue a command. The caller must `remove` it afterwards. Raises ValueError, TooManyProposals."""
@@ -85,10 +85,11 @@ class Outbox(ProposalQueue):
         self._unsent = deque(self.waiting)
 
     def resend_overdue(self) -> None:
-        """Resend if a command has been waiting since the previous call, because it may have been lost on its way."""
-        if not self.waiting or next(iter(self.waiting)) <= self._sent_before:
+        """Resend if the oldest command has made no progress since the previous call, because it may have been lost."""
+        oldest = next(iter(self.waiting), 0)
+        if oldest == self._oldest:
             self.resend()
-        self._sent_before = self._sequence
+        self._oldest = oldest
 
     @property
     def has_more(self) -> bool:

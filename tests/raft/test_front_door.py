@@ -119,6 +119,19 @@ def test_sessions_keep_only_the_results_that_callers_may_still_need(raft_cluster
     assert [len(session.outcomes) for session in cluster.members[C]._machine.sessions.values()] == [1, 1, 1]
 
 
+async def test_backlog_is_resent_only_if_it_makes_no_progress():
+    box = outbox.Outbox(node_id=1, session=1)
+    calls = [box.add(b"j1", b"") for _ in range(3)]
+    assert box.take(1000, leading=False)
+    for call in calls[:2]:
+        box.resend_overdue()
+        assert not box.has_more
+        box.remove(call)
+    box.resend_overdue()
+    box.resend_overdue()
+    assert box.has_more
+
+
 def test_commands_beyond_the_limits_are_refused(raft_cluster, monkeypatch):
     monkeypatch.setattr(outbox, "WAITING_MAX", 2)
     cluster = raft_cluster(Account, size=1)
