@@ -22,10 +22,10 @@ from kvstore.pb import tasks_pb2
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.state.command import Op
+from raft.testing import loop as simulated
 from tests.properties.apply.followers import Followers, hashes
 from tests.properties.apply.leader import Leader
 from tests.properties.apply.requests import QUEUES, Requests, weight
-from tests.sim.member import loop as simulated
 from tests.sim.member.environment import Environment
 from tests.sim.member.options import draw
 
