@@ -171,7 +171,9 @@ class Member(Generic[S]):
         cluster.transport = self._network.transport(own.cluster_id, own.node_id, self.address, cluster.respond)
         cluster.node = Node(
             # The event loop is shared with the application, so an fsync must not block it.
-            NodeConfig(core=core, tick_seconds=self._tick_seconds, sync="thread", catch_up_entries=0),
+            NodeConfig(
+                core=core, tick_seconds=self._tick_seconds, sync="thread", thrift_seconds=0.005, catch_up_entries=0
+            ),
             directory.log,
             self._machine,
             cluster.transport,
