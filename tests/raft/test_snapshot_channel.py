@@ -379,7 +379,8 @@ async def test_grpc_invalid_snapshot_is_refused_before_anything_is_stored(pair: 
 
 @pytest.mark.parametrize("changes", [{"cluster": "bad"}, {"to": "7"}, {"from": "2"}, {"format": "63"}])
 async def test_grpc_sender_with_a_wrong_identity_is_refused(pair: GrpcWorld, changes: dict[str, str]) -> None:
-    error = await dial(pair, [HEADER], **changes)
+    # Send nothing: a write that races with the refusal makes grpcio report INTERNAL instead of the server's status.
+    error = await dial(pair, [], **changes)
     assert error.code() is grpc.StatusCode.FAILED_PRECONDITION
     assert receiver_of(pair).headers == []
 
