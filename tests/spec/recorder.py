@@ -63,7 +63,7 @@ def options_of(seed: int, seconds: float) -> Options:
 
 
 class NoChecker:
-    """Replaces the simulator's checker, so that a trace goes on after a bug and only the specification judges it."""
+    """Replaces the simulator's checker, so that a trace continues after a bug and only the specification checks it."""
 
     commit_index = 0
 
