@@ -54,14 +54,15 @@ class BackupJob:
         config = self._server.config
         assert config.backup_dir is not None, "only members with a backup directory take this job"
         await self._server.shipper.name_timeline()
+        local = Bucket(config.backup_dir)
+        await self._refuse_if_encrypted(local)
         header, path = await self._write(config.backup_dir, try_restore)
-        local, name = Bucket(config.backup_dir), header.file_name
+        name = header.file_name
         buckets = [local, *([Bucket(config.backup_url)] if config.backup_url else [])]
         made = {"file": local.url(name), "bytes": (await in_daemon_thread(path.stat)).st_size}
         for bucket in buckets[1:]:
             try:
-                if config.backup_key_file is None:
-                    await in_daemon_thread(partial(_refuse_if_encrypted, bucket, header.timeline))
+                await self._refuse_if_encrypted(bucket)
                 await in_daemon_thread(partial(bucket.upload, name, path))
             except BackupError:
                 await _prune(local, header, keep, has_failed=True)
@@ -71,6 +72,13 @@ class BackupJob:
         for bucket in buckets:
             made |= await _prune(bucket, header, keep, has_failed=False)
         return made
+
+    async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
+        """Raise BackupError if this member has no key, and would add plaintext to encrypted backups."""
+        if self._server.config.backup_key_file is None:
+            with suppress(Forbidden):  # with write-only credentials, a member cannot check this
+                if await in_daemon_thread(partial(_is_encrypted, bucket, self._server.cluster.timeline())):
+                    raise missing_key(bucket.location)
 
     async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
         """Write the backup with the name prefix UNCOPIED, which is removed once the file has been copied."""
@@ -98,15 +106,13 @@ class BackupJob:
         return header, path
 
 
-def _refuse_if_encrypted(bucket: Bucket, timeline: str) -> None:
-    """Raise BackupError if the newest backups are encrypted, so that a member without the key adds no plaintext."""
-    with suppress(Forbidden):  # with write-only credentials, a member cannot check this
-        newest = [(bucket, name) for name, _ in job_files(bucket)[-1:]]
-        if timeline:
-            own = Timeline.of(bucket, timeline)
-            newest += [(own.bucket, base.name) for base in own.bases()[-1:]]
-        if any(describe(folder, name).is_encrypted for folder, name in newest):
-            raise missing_key(bucket.location)
+def _is_encrypted(bucket: Bucket, timeline: str) -> bool:
+    """Whether the newest backup of a job, or the timeline's newest base backup, is encrypted."""
+    newest = [(bucket, name) for name, _ in job_files(bucket)[-1:]]
+    if timeline:
+        own = Timeline.of(bucket, timeline)
+        newest += [(own.bucket, base.name) for base in own.bases()[-1:]]
+    return any(describe(folder, name).is_encrypted for folder, name in newest)
 
 
 def _move(source: Path, target: Path) -> None:

@@ -78,12 +78,16 @@ async def test_job_succeeds_with_a_warning_if_pruning_fails(
     assert (await back_up(member, keep=1))["warning"] == "could not delete old backups: locked"
 
 
-async def test_member_without_the_key_refuses_to_add_an_unencrypted_backup(member: LiveMember, tmp_path: Path) -> None:
+@pytest.mark.parametrize("encrypted", ["local", "remote"])
+async def test_member_without_the_key_refuses_to_add_an_unencrypted_backup(
+    member: LiveMember, tmp_path: Path, encrypted: str
+) -> None:
     await back_up(member)
-    member.server.config = replace(member.config, backup_key_file=None)
+    other = {"backup_url": ""} if encrypted == "local" else {"backup_dir": tmp_path / "empty"}
+    member.server.config = replace(member.config, backup_key_file=None, **other)
     with pytest.raises(BackupError, match="this member has no --backup-key-file"):
         await back_up(member)
-    assert len(names(tmp_path / "remote")) == 1
+    assert len(names(tmp_path / encrypted)) == 1
 
 
 async def test_trial_restore_of_an_encrypted_backup_stays_in_the_data_directory(
