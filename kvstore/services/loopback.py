@@ -4,7 +4,8 @@ Lock and Election are built on keys, leases and watches. They make the calls tha
 the client's name, through the RPC server's ordinary methods (kvstore/rpc/server/local.py). So the same checks, limits
 and permissions apply as for a plain put or watch.
 
-Errors are those of etcd's in-process client: the text stays, and the code becomes Unknown.
+Errors are those of etcd's in-process client: the text stays, and the code becomes Unknown. Revoking the access of a
+waiting call is an exception: etcd lets such a call go on, so its error keeps the code that other streams have.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -13,7 +14,7 @@ from dataclasses import replace
 from typing import Any, Final, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
-from kvstore.errors import COMPACTED, Code, KvError
+from kvstore.errors import COMPACTED, PERMISSION_DENIED, Code, KvError
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -29,7 +30,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalCall, LocalMethods, Origin
-from kvstore.server.auth import Auth
+from kvstore.server.auth import LOGGED_OUT, Auth
 
 # The metadata that makes a call fail when there is no leader. It applies to the client's call, not to inner calls.
 LEADER_WANTED: Final = "hasleader"
@@ -57,7 +58,7 @@ def origin_of(context: Any) -> Origin:
 
 @final
 class InnerClient:
-    """Makes requests in the name of one client. All methods raise KvError with the code Unknown."""
+    """Makes requests in the name of one client. All methods raise KvError."""
 
     def __init__(self, methods: LocalMethods, context: Any, auth: Auth | None = None) -> None:
         self._methods = methods
@@ -97,10 +98,14 @@ class InnerClient:
                     if response.compact_revision or response.cancel_reason == COMPACTED.message:
                         return
                     if response.canceled:
+                        if not response.created and response.cancel_reason.endswith(PERMISSION_DENIED.message):
+                            raise PERMISSION_DENIED.fresh()
                         raise KvError(Code.UNKNOWN, response.cancel_reason or "etcdserver: watch canceled")
                     if response.events:
                         yield response
         except KvError as error:
+            if error in (PERMISSION_DENIED, LOGGED_OUT):
+                raise
             raise unknown(error) from None
 
 

@@ -1,23 +1,31 @@
 """Streams deliver only what their user may currently read, and no faster than their client reads."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 
+import grpc.aio
 import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import InvalidRequest, PermissionDenied, WatchCanceled
 from kvstore.embedded import Member
+from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
+from kvstore.pb.rpc_pb2_grpc import AuthStub
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.v3election_pb2 import LeaderRequest
 from kvstore.rpc.server.local import Origin
 from kvstore.services.tasks import workers
+from kvstore.services.watch import WatchHandler
 from kvstore.state.checks import ALL_OPS_MAX
 from kvstore.tasks import App, TaskFailed, current
 from kvstore.tasks.worker import Worker
+from tests.kvstore.server.live import refused
 from tests.kvstore.services.member import RunningMember
+from tests.support.waiting import until
 
 
 class Users:
@@ -55,6 +63,33 @@ async def test_revoking_a_permission_cancels_only_the_affected_watch(users: User
         assert (await anext(kept.events())).kv.key == b"b/1"
         with pytest.raises(WatchCanceled, match="permission denied"):
             await anext(lost.events())
+
+
+@pytest.mark.parametrize("method", ["Observe", "Campaign", "Lock"])
+@pytest.mark.parametrize(("revoked", "code"), [("permission", Code.PERMISSION_DENIED), ("password", Code.UNAVAILABLE)])
+async def test_waiting_call_fails_with_a_proper_code_when_access_is_revoked(
+    users: Users, monkeypatch: pytest.MonkeyPatch, method: str, revoked: str, code: Code
+) -> None:
+    await users.add("ann", ("readwrite", "a/"))
+    await users.root.put("a/1", "the first in the queue")
+    watching, refusal = threading.Event(), WatchHandler._refusal
+    monkeypatch.setattr(WatchHandler, "_refusal", lambda *arguments: (refusal(*arguments), watching.set())[0])
+    async with grpc.aio.insecure_channel(users.address.removeprefix("http://")) as channel:
+        login = await AuthStub(channel).Authenticate(pb.AuthenticateRequest(name="ann", password="ann"))
+        service = "v3lockpb.Lock" if method == "Lock" else "v3electionpb.Election"
+        request = LeaderRequest(name=b"a").SerializeToString()  # the name is the first field of all three requests
+        call = channel.unary_stream(f"/{service}/{method}")(request, metadata=[("token", login.token)])
+        await until(watching.is_set, "the call waits")
+        if revoked == "permission":
+            await users.root.auth.role_revoke_permission("ann", "a/", prefix=True)
+        else:
+            await users.root.auth.user_change_password("ann", "another")
+
+        async def read_all() -> None:
+            async for _ in call:
+                pass
+
+        assert (await refused(read_all())).code is code
 
 
 async def test_task_id_used_in_another_queue_neither_blocks_nor_duplicates_a_task(users: Users) -> None:
