@@ -24,7 +24,13 @@ log = structlog.get_logger(__name__)
 
 # Methods without a rate limit: an operator must be able to lift a limit, and a health probe must not fail on one.
 UNLIMITED_METHODS: Final = frozenset(
-    ("/kvstore.v1.Quotas/Set", "/kvstore.v1.Quotas/Remove", "/grpc.health.v1.Health/Check")
+    (
+        "/kvstore.v1.Quotas/Set",
+        "/kvstore.v1.Quotas/Remove",
+        "/grpc.health.v1.Health/Check",
+        "/grpc.health.v1.Health/List",
+        "/grpc.health.v1.Health/Watch",
+    )
 )
 # On top of its rate, a client may send this many stream messages per second, plus RENEWALS_PER_SECOND for each lease.
 MESSAGES_PER_SECOND: Final = 1000

@@ -83,6 +83,19 @@ async def test_rate_limited_user_is_refused_but_can_still_renew_leases(member: R
         assert member._rpc.limiter is None
 
 
+async def test_health_checks_are_not_rate_limited(member: RunningMember) -> None:
+    async with (
+        client_of(member, "root") as root,
+        grpc.aio.insecure_channel(member.url.removeprefix("http://")) as channel,
+    ):
+        ann = await token_of(channel, "ann")
+        await root.set_user_quota("ann", max_requests_per_second=1)
+        for _ in range(2):
+            assert await channel.unary_unary("/grpc.health.v1.Health/Check")(b"", metadata=ann)
+            assert await channel.unary_unary("/grpc.health.v1.Health/List")(b"", metadata=ann)
+            assert await channel.unary_stream("/grpc.health.v1.Health/Watch")(b"", metadata=ann).read()
+
+
 async def test_watches_are_limited_across_streams(member: RunningMember) -> None:
     async with client_of(member, "root") as root, client_of(member, "ann") as one, client_of(member, "ann") as other:
         async with one.watch("ann/1"):  # this watch counts although it was opened before the quota was set
