@@ -60,7 +60,7 @@ _NEXT_STEPS_BY_TEXT: Final = {
     table.MEMBER_NOT_FOUND: "`kvctl member list` prints the members",
     table.MEMBER_BAD_URLS: "use http://host:port, or a comma-separated list of such URLs",
     table.PEER_URL_EXISTS: "`kvctl member list` shows which member uses it",
-    table.UNHEALTHY: "too few voting members have been connected for 5 s; see `kvctl endpoint health --cluster`",
+    table.UNHEALTHY: "too few voters have been connected for long enough; see `kvctl endpoint health --cluster`",
     table.NOT_ENOUGH_STARTED: "start or remove the members that were added; the last voter cannot be removed",
     table.LEARNER_NOT_READY: "start it, or wait until it has caught up: `kvctl endpoint status --cluster`",
     table.TOO_MANY_LEARNERS: "promote or remove one, or raise --experimental-max-learners",
