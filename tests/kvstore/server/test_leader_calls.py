@@ -7,9 +7,18 @@ import grpc.aio
 import pytest
 
 from kvstore.errors import LEASE_NOT_FOUND, NO_LEADER, NOT_LEADER, TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
+from kvstore.pb import peer_pb2
 from kvstore.rpc import make_peer_channel
 from kvstore.rpc.server.base import UNEXPECTED
-from kvstore.server.members.leader_calls import MEMBERS, TIME_TO_LIVE, GrpcLeaderCalls, Method, ask_members
+from kvstore.server.members.leader_calls import (
+    HASH_TASKS,
+    MEMBERS,
+    METHODS,
+    TIME_TO_LIVE,
+    GrpcLeaderCalls,
+    Method,
+    ask_members,
+)
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 
 CLUSTER = 0xC1
@@ -167,3 +176,7 @@ async def test_non_members_are_refused_except_when_listing_members(peers: Peers)
     assert peers.hosts[2].answered == []
     assert await ask_members(peers.urls[3][0], 5, make_peer_channel) == b"members of 3"
     await stranger.close()
+
+
+def test_proto_file_declares_every_method_with_protobuf_messages() -> None:
+    assert set(peer_pb2.DESCRIPTOR.services_by_name["Leader"].methods_by_name) == set(METHODS) - {HASH_TASKS}
