@@ -1,10 +1,11 @@
-"""Builds typer options from settings, and defines --version."""
+"""Builds typer options from settings and for durations, and defines --version."""
 
 from inspect import Parameter
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
+from kvstore.common.durations import parse_seconds
 from kvstore.settings.values import Setting
 from kvstore.version import VERSION, is_compiled
 
@@ -31,6 +32,18 @@ def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
     )
     name = setting.flag.replace("-", "_")
     return Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[of | None, info])
+
+
+def duration_option(help_text: str) -> Any:
+    """Build the typer option for a float of seconds, which the user may also write with units."""
+    return typer.Option(parser=_seconds, metavar="DURATION", help=help_text)
+
+
+def _seconds(text: str) -> float:
+    try:
+        return parse_seconds(str(text))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
 
 
 def _print_version(ctx: typer.Context, wanted: bool) -> None:

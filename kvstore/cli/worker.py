@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from kvstore.cli.options import duration_option
 from kvstore.common.sizes import parse_bytes
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def worker(
             envvar="KVSTORE_ENDPOINTS", help="Members to connect to, comma-separated. Default: the app's endpoints."
         ),
     ] = "",
-    grace: Annotated[float, typer.Option(min=0, help="Seconds for running tasks to finish after SIGTERM.")] = 30.0,
+    grace: Annotated[float, duration_option("Time for running tasks to finish after SIGTERM, such as 90s.")] = 30.0,
     prefetch: Annotated[
         int,
         typer.Option(min=0, max=1000, help="Number of additional tasks to prefetch. This speeds up very short tasks."),

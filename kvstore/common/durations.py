@@ -1,6 +1,7 @@
 """The longest allowed duration, and the syntax of durations in settings and options: Go's, plus days and weeks."""
 
 import re
+from contextlib import suppress
 from typing import Final
 
 # 100 years, so that a time plus a duration fits into 64 bits of nanoseconds. This limit affects how log entries are
@@ -21,3 +22,11 @@ def parse_duration(text: str) -> float:
     if not _DURATION.fullmatch(text):
         raise ValueError(f"{text!r} is not a duration such as 500ms, 10m, 1h30m or 30d")
     return sum(float(number) * UNIT_SECONDS[unit] for number, unit in _PART.findall(text))
+
+
+def parse_seconds(text: str) -> float:
+    """Like `parse_duration`, but a number without a unit means seconds. Raises ValueError."""
+    with suppress(ValueError):
+        if float(text) >= 0:
+            return float(text)
+    return parse_duration(text)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from kvstore.cli.options import duration_option
 from kvstore.client.errors import NotFound
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, when
@@ -96,11 +97,10 @@ async def subscription_set(
         bool, typer.Option("--unlimited-retries", help="Remove the limit on retries, so that no message is skipped.")
     ] = False,
     backoff: Annotated[
-        float | None,
-        typer.Option(min=0, help="Seconds before the first retry, at first 1. The delay doubles with each retry."),
+        float | None, duration_option("Delay before the first retry, at first 1s. It doubles with each retry.")
     ] = None,
     run_timeout: Annotated[
-        float | None, typer.Option(min=0, help="Seconds that a handler may take for a message. 0 means no limit.")
+        float | None, duration_option("How long a handler may take for a message, such as 30s. 0 means no limit.")
     ] = None,
     ordered: Annotated[
         bool, typer.Option("--ordered", help="Create an ordered subscription instead of a consumer group.")

@@ -65,3 +65,12 @@ async def test_subscription_commands_also_manage_ordered_subscriptions(member: R
         ["sums", "pay", "2", "ordered"],
     ]
     assert "does not exist yet" in (await kvctl(member, "subscription", "set", "sums", "--from=20261218")).error
+
+
+async def test_durations_of_a_subscription_are_seconds_or_have_a_unit(member: RunningMember) -> None:
+    options = ("subscription", "set", "mail", "--topic=orders")
+    (await kvctl(member, *options, "--backoff=1m30s", "--run-timeout=.5")).ok()
+    async with Client(member.url) as client:
+        [found] = await client.tasks.subscriptions()
+    assert (found.backoff, found.run_timeout) == (90, 0.5)
+    (await kvctl(member, *options, "--backoff=-1")).failed(2, "--backoff", "is not a duration")
