@@ -226,10 +226,17 @@ windows: build/windows/.ready ## suite: the client on a Windows build of Python 
 
 # -- make bench WHAT=name (docs/reference/benchmarks.md)
 
-bench-rows: $(DEV_READY) ## bench: (default) the manual's table, beside etcd (ETCD=PROGRAM; ROW=put-50,...; ARGS=--quick or --publish)
+bench-rows: $(DEV_READY) ## bench: (default) the manual's rows for the plain build, beside etcd (ETCD=PROGRAM; ROW=put-50,...; ARGS=--quick)
 	ETCD="$(ETCD)" $(BIN)/python -m bench --row "$(ROW)" $(ARGS)
-bench-compiled: build ## bench: the same table with the compiled modules; results are in build/bench
-	cd build/compiled && ETCD="$(ETCD)" ../../$(BIN)/python -m bench --row "$(ROW)" $(ARGS)
+bench-compiled: $(DEV_READY) ## bench: the same rows for the compiled build, which is built if it is out of date
+	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row "$(ROW)" $(ARGS)
+bench-both: $(DEV_READY) ## bench: the same rows for both builds, in turns
+	ETCD="$(ETCD)" $(BIN)/python -m bench --build both --row "$(ROW)" $(ARGS)
+bench-publish: MINUTES = 37
+bench-publish: $(DEV_READY) ## bench: measure both builds at this commit, and write the manual's tables; resumes (MINUTES=37)
+	ETCD="$(ETCD)" $(BIN)/python -m bench --publish --minutes $(MINUTES) --row "$(ROW)" $(ARGS)
+bench-objects: $(DEV_READY) ## bench: 150,000 pods on one compiled member, beside etcd; 45 minutes (ARGS=--no-history)
+	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row objects- $(ARGS)
 bench-growth: $(DEV_READY) ## bench: puts/s and p99 by the number of keys, members and connections, beside etcd (ARGS=--quick)
 	ETCD="$(ETCD)" $(BIN)/python -m bench.growth $(ARGS)
 bench-failover: $(DEV_READY) ## bench: how long writes stop when the leader changes, beside etcd (ARGS="--rounds 20")

@@ -1,6 +1,4 @@
-"""`make bench`: measures every row of docs/reference/benchmarks.md, for our members and for etcd's.
-
-python -m bench [--row NAMES] [--quick] [--rounds N] [--seconds S] [--only SYSTEM] [--publish] [--show FILE] [--list]
+"""`make bench`: measures the rows of docs/reference/benchmarks.md, for our members and for the other system's.
 
 Results and plots go to build/bench. Only --publish changes files in the tree.
 """
@@ -8,105 +6,117 @@ Results and plots go to build/bench. Only --publish changes files in the tree.
 import argparse
 import asyncio
 import contextlib
+import math
 import os
 import platform
 import signal
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from bench import plots, report
+from bench.builds import BUILDS, OWN_BUILD, update_compiled
 from bench.clusters import etcd_release
 from bench.measure import QUICK, Effort
 from bench.progress import Progress
-from bench.publish import publish
-from bench.rows import LONG, Row, chosen
-from bench.runner import SYSTEMS, Runner, wanted
+from bench.publish import UnpublishableError, check_commits, publish
+from bench.report import Result
+from bench.rows import ROWS, Row, chosen
+from bench.runner import OTHER_APIS, Runner, finished, wanted
 
-ROUNDS = 3
+FULL = Effort(seconds=2.0)
 MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
 
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="bench", description="Compare a kvstore cluster with an etcd cluster.")
     parser.add_argument("--row", default="", metavar="NAMES", help="comma-separated row names or name prefixes")
+    parser.add_argument("--build", choices=[*BUILDS, "both"], default=OWN_BUILD, help="the build to measure")
     parser.add_argument("--quick", action="store_true", help="run one short round as a smoke test")
-    parser.add_argument("--rounds", type=int, help=f"default {ROUNDS}")
-    parser.add_argument("--seconds", type=float, help="length of each measurement window")
+    parser.add_argument("--rounds", type=int, help="by default 1, 3 or 5, depending on the row")
+    parser.add_argument("--seconds", type=float, help=f"length of each window; default {FULL.seconds:g}")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="after this time, start only first rounds")
     parser.add_argument("--no-history", action="store_true", help="in the objects rows, keep no history, like etcd")
-    parser.add_argument("--only", choices=SYSTEMS, help="measure this system only")
+    parser.add_argument("--only", choices=["kvstore", "etcd", *OTHER_APIS], help="measure this system only")
     parser.add_argument(
         "--publish",
         "--readme",
         action="store_true",
-        help="copy the results to bench/results, and update docs/reference/benchmarks.md and README.md",
+        help="measure what this commit lacks for both builds; then, unless --row is given, write the results to "
+        "bench/results, docs/reference/benchmarks.md and README.md",
     )
     parser.add_argument("--show", type=Path, metavar="FILE", help="report on a results file without measuring")
     parser.add_argument("--list", action="store_true", help="list the rows")
     options = parser.parse_args()
-    if options.publish and (options.quick or options.only):
-        parser.error("--publish needs a full run of both systems, so it cannot be combined with --quick or --only")
+    if options.publish and (options.quick or options.only or options.seconds):
+        parser.error("--publish needs a full run, so it cannot be combined with --quick, --only or --seconds")
+    options.builds = list(BUILDS) if options.publish or options.build == "both" else [options.build]
     return options
 
 
 def main() -> int:
     options = arguments()
     try:
-        rows = chosen(options.row)
+        rows = ROWS if (options.list or options.show) and not options.row else chosen(options.row)
     except ValueError as error:
         print(error, file=sys.stderr)
         return 2
-    if options.quick and not options.row:
-        rows = [row for row in rows if row.name not in LONG]
     if options.list:
         print("\n".join(f"{row.name:16} {row.what}" for row in rows))
         return 0
-    if options.show:
-        conclude(report.read(options.show), rows, options)
-        return 0
-    name, release = report.commit(), "" if options.only == "kvstore" else etcd_release()
-    print(
-        f"{name} on {MACHINE}{release and ', etcd '}{release}; clients connect to the leader of each system",
-        flush=True,
-    )
-    results: list[dict[str, Any]] = []
-    interrupted = not _run(options, rows, name, release, results)
-    print(f"\nresults: {report.RESULTS / f'{name}.jsonl'}")
-    conclude(results, rows, options)
-    if interrupted:
-        return 130
-    return 1 if report.refused(results) else 0
+    try:
+        results, is_complete = (report.read(options.show), True) if options.show else _run(options, rows)
+        conclude(results, rows)
+        if options.publish and is_complete and not options.row:
+            publish(results)
+    except UnpublishableError as error:
+        print(f"cannot publish: {error}", file=sys.stderr)
+        return 2
+    return 130 if not is_complete else 1 if report.refused(results) else 0
 
 
-def _run(options: argparse.Namespace, rows: list[Row], name: str, release: str, results: list[dict[str, Any]]) -> bool:
-    """Run the measurements and append them to `results`. Returns False if the run was interrupted."""
-    effort = Effort(**{**vars(QUICK if options.quick else Effort()), "history": not options.no_history})
-    if options.seconds:
-        effort = Effort(**{**vars(effort), "seconds": options.seconds})
-    rounds = options.rounds or (1 if options.quick else ROUNDS)
-    progress = Progress()
+def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bool]:
+    """Run the measurements. Returns the results, and False if the run was interrupted."""
+    commit, release = report.commit(), "" if options.only == "kvstore" else etcd_release()
+    path = report.RESULTS / f"{commit}{'-publish' if options.publish else ''}.jsonl"
+    only = options.builds if options.only == "kvstore" else [options.only]
+    needed = {(system, name) for system, name in wanted(rows, options.builds) if not options.only or system in only}
+    results: list[Result] = []
+    if options.publish:
+        check_commits({commit})
+        earlier = report.read(path) if path.exists() else []
+        if others := {one["release"] for one in earlier} - {release}:
+            raise UnpublishableError(f"{path} was begun with etcd {min(others)}, not {release}; set ETCD or delete it")
+        results = finished([one for one in earlier if one["commit"] == commit], needed)
+        report.write(path, results)
+    if "compiled" in options.builds:
+        update_compiled()
+    print(f"{commit} on {MACHINE}{release and ', etcd '}{release}; results go to {path}", flush=True)
+    effort = QUICK if options.quick else FULL
+    effort = replace(effort, seconds=options.seconds or effort.seconds, history=not options.no_history)
+    done, progress = {(one["measure"], one["round"]) for one in results}, Progress()
 
-    def keep(result: dict[str, Any]) -> None:
-        if result["system"] == "etcd":
-            result["release"] = release
-        results.append({"commit": name, "machine": MACHINE, **result})
-        report.append(results[-1:], name)
+    def keep(result: Result) -> None:
+        # The commit is read again, since each new member runs the code that is in the checkout at that moment.
+        results.append({"commit": report.commit(), "machine": MACHINE, "release": release, **result})
+        report.append(results[-1:], path.stem)
 
     async def measure() -> None:
         task = asyncio.current_task()
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-        runner = Runner(effort, keep, progress)
-        await runner.run(wanted(rows, options.only), rounds)
+        rounds = options.rounds or (1 if options.quick else None)
+        await Runner(effort, keep, progress).run(needed, rounds, done, options.minutes)
 
     try:
         event_loop()(measure())
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("\ninterrupted; the results so far are kept")
-        return False
+        return results, False
     finally:
         progress.end()
-    return True
+    return results, True
 
 
 def event_loop() -> Any:
@@ -118,23 +128,21 @@ def event_loop() -> Any:
     return asyncio.run
 
 
-def conclude(results: list[dict[str, Any]], rows: list[Row], options: argparse.Namespace) -> None:
-    """Print the table and the refusals, draw the plots, and publish the results if requested."""
-    measured = {(one["system"], one["measure"]) for one in results}
-    shown = [row for row in rows if wanted([row]) & measured]
-    found = report.lines(results, shown)
-    if not found:
+def conclude(results: list[Result], rows: list[Row]) -> None:
+    """Print the table and the refusals, and draw the plots."""
+    shown = [row for row in rows if any(one["measure"] == row.measure for one in results)]
+    if not shown:
         return
-    effort = results[-1]["effort"]
-    print(f"\n{report.table(found)}\n\n{report.summary(found)}")
-    if not effort.items() <= vars(Effort()).items():  # an older run recorded fewer fields
-        print(f"Not of full size ({', '.join(f'{name} {value:g}' for name, value in effort.items())}).")
+    print(f"\n{report.table(results, shown)}\n")
+    found = {build: [report.line(results, row, build) for row in shown] for build in report.builds(results)}
+    for build, lines in found.items():
+        print(f"{build} build: {report.summary(lines)}")
+    if (effort := results[-1]["effort"]) != vars(FULL):
+        print(f"Not of the published size ({', '.join(f'{name} {value:g}' for name, value in effort.items())}).")
     for text in report.refused(results):
         print(f"refused: {text}", file=sys.stderr)
-    for path in [*plots.ratios(found), *plots.latencies(results, shown)]:
+    for path in [*plots.ratios([line for lines in found.values() for line in lines]), *plots.latencies(results, shown)]:
         print(f"plot: {path}")
-    if options.publish:
-        publish([one for one in results if one["measure"] in {row.measure for row in shown}])
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import os
 import re
+import shutil
 import signal
 import ssl
 import subprocess
@@ -17,7 +18,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from bench.channel import CallFailedError, Channel, dial
 from bench.delays import proxy
@@ -27,7 +28,8 @@ from tests.support.certificates import Certificates, tls_flags
 from tests.support.ports import free_ports
 
 BIN: Final = Path(sys.executable).parent
-ETCD: Final = os.environ.get("ETCD") or str(BIN / "etcd")  # the program to compare with
+_ETCD: Final = os.environ.get("ETCD") or str(BIN / "etcd")  # the program to compare with
+ETCD: Final = os.path.abspath(shutil.which(_ETCD) or _ETCD)  # members may run in another directory
 COMMANDS: Final = {"etcd": [ETCD], "kvstore": [sys.executable, "-m", "kvstore", "serve"]}
 LOG_LEVEL: Final = {"etcd": "error", "kvstore": "warn"}
 HEARTBEAT_MS, ELECTION_MS = 100, 1000  # both systems' default, given to both
@@ -87,8 +89,13 @@ class Members:
         admin: bool = False,
         flags: Sequence[str] = (),
         proxied: bool = False,
+        code: Path | None = None,
     ) -> None:
-        """With `admin`, each kvstore member gets an admin socket. With `proxied`, peers call a port of a proxy."""
+        """With `admin`, each kvstore member gets an admin socket. With `proxied`, peers call a port of a proxy.
+
+        `code` is the folder of the build that the members and their Python clients run; by default the current one.
+        """
+        self.code = code
         self.system = system
         self.size = size
         self._admin = admin
@@ -139,6 +146,7 @@ class Members:
                 stderr=log,
                 stdin=subprocess.DEVNULL,
                 env=environment,
+                cwd=self.code,
                 start_new_session=True,
             )
 
@@ -259,20 +267,15 @@ def cpu_seconds(pids: list[int]) -> float:
 
 @contextlib.asynccontextmanager
 async def cluster(
-    system: str,
-    *,
-    size: int = 3,
-    tls: bool = False,
-    admin: bool = False,
-    flags: Sequence[str] = (),
-    delays_ms: Sequence[float] = (),
+    system: str, *, delays_ms: Sequence[float] = (), **options: Any
 ) -> AsyncIterator[tuple[Members, int]]:
     """Yield a new, settled cluster and its leader's number. Afterwards, remove its processes and files.
 
     With `delays_ms`, each member is behind a proxy with its delay (delays.py), and the first member is the leader.
+    The other options are those of Members.
     """
     with tempfile.TemporaryDirectory(prefix="bench-") as folder, contextlib.ExitStack() as proxies:
-        members = Members(system, Path(folder), size=size, tls=tls, admin=admin, flags=flags, proxied=bool(delays_ms))
+        members = Members(system, Path(folder), proxied=bool(delays_ms), **options)
         if delays_ms:
             proxies.enter_context(proxy(members.peer_urls, members.listen_peer_urls, delays_ms))
         try:

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import filecmp
 import os
 import re
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,6 +21,8 @@ from bench.messages import PUT, RANGE, VALUE_BYTES, field
 H2LOAD_HELP: Final = "h2load is not installed (Debian: apt install nghttp2-client)"
 UNIT_MS: Final = {"us": 0.001, "ms": 1.0, "s": 1000.0}
 PERF_SECONDS: Final = 180.0
+INSTALL_SECONDS: Final = 600.0
+CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvstore-bench"
 
 
 class NotInstalledError(Exception):
@@ -50,6 +54,23 @@ async def run(
             await process.wait()
     assert process.returncode is not None
     return process.returncode, output.decode(errors="replace")
+
+
+async def install(*command: str) -> None:
+    code, output = await run(*command, seconds=INSTALL_SECONDS, environment={"GOBIN": str(CACHE)})
+    if code:
+        raise NotInstalledError(f"{' '.join(command)} failed: {output[-500:]}")
+
+
+async def python_with(requirements: Path) -> str:
+    """Install the requirements into a virtual environment in the user's cache, and return its Python."""
+    venv = CACHE / requirements.parent.name
+    python, installed = str(venv / "bin/python"), venv / requirements.name
+    if not installed.exists() or not filecmp.cmp(installed, requirements):
+        await install(sys.executable, "-m", "venv", str(venv))
+        await install(python, "-m", "pip", "install", "-q", "-r", str(requirements))
+        shutil.copy(requirements, installed)
+    return python
 
 
 async def h2load(scene: Scene, *, put: bool, connections: int = 100, each: int = 10) -> Numbers:

@@ -6,10 +6,9 @@ from typing import Final
 
 from bench import measure
 from bench.delays import go_program
-from bench.external import NotInstalledError, run
+from bench.external import run
 from bench.measure import Numbers, RefusedError, Scene
 from kvstore.client import Client
-from tests.compat.clients.programs import Missing
 
 SECONDS_MAX: Final = 3600.0
 CALLERS: Final = 100  # of the workloads that imitate Kubernetes
@@ -20,10 +19,7 @@ async def load(
     scene: Scene, workload: str, clients: int, share: float = 0.0, *, follower: bool = False, **task: int
 ) -> Numbers:
     """Run a workload of the Go program. `share` is the fraction of `effort.keys` that the workload creates first."""
-    try:
-        program = await asyncio.to_thread(go_program)
-    except Missing as error:
-        raise NotInstalledError(str(error)) from None
+    program = await asyncio.to_thread(go_program)
     urls, effort = scene.members.urls, scene.effort
     first = urls.index(scene.follower_url if follower else scene.leader_url)
     described = {

@@ -6,8 +6,9 @@ from typing import Final
 from PIL import Image  # matplotlib depends on it
 
 from bench import growth, publish, report, soak
+from bench.builds import CHECKOUT
 
-IMAGES: Final = report.CHECKOUT / "docs/images"
+IMAGES: Final = CHECKOUT / "docs/images"
 PALETTE_COLORS: Final = 64  # a palette makes the files several times smaller
 
 

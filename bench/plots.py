@@ -12,7 +12,7 @@ from bench.rows import Row
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-COLORS: Final = {"kvstore": "#1f6fb4", "etcd": "#d9822b", "pysyncobj": "#7a7a7a"}
+COLORS: Final = {"kvstore": "#1f6fb4", "plain": "#7fb2dd", "compiled": "#1f6fb4", "etcd": "#d9822b"}
 LATENCY_ROWS: Final = ("put-1", "put-50", "put-1000", "put-1m", "put-latency", "get-lin-50", "get-ser-50", "mix-50")
 CURVE_PERCENTS: Final = [*range(1, 100), 99.5, 99.9, 99.95, 99.99]
 DOTS_PER_INCH: Final = 80  # keeps the pictures of the manual small
@@ -40,17 +40,18 @@ def save(made: "Figure", name: str, folder: Path | None = None) -> list[Path]:
 
 def ratios(lines: list[Line]) -> list[Path]:
     """Plot our figures divided by the other system's, or the inverse where less is better."""
-    drawn = [line for line in lines if line.ratio and line.row.must is not None]
+    drawn = [line for line in lines if line.ratio and line.must is not None]
     if not drawn:
         return []
     made, [axes] = figure(9, 1.2 + 0.28 * len(drawn))
     for place, line in enumerate(drawn):
         assert line.ratio is not None
         bar = _better(line.ratio, line.row)
-        axes.barh(place, bar - 1, left=1, color=COLORS["kvstore" if bar >= 1 else "etcd"], height=0.7)
+        axes.barh(place, bar - 1, left=1, color=COLORS[line.build if bar >= 1 else "etcd"], height=0.7)
         axes.annotate(f"{bar:.2f}", (1.01, place), xycoords=("axes fraction", "data"), va="center", fontsize=8)
     axes.axvline(1.0, color="k", lw=0.8)
-    axes.set_yticks(range(len(drawn)), [line.row.name + (" (inverse)" if line.row.lower else "") for line in drawn])
+    labels = [f"{line.row.name}, {line.build}{' (inverse)' if line.row.lower else ''}" for line in drawn]
+    axes.set_yticks(range(len(drawn)), labels)
     axes.set_ylim(len(drawn) - 0.4, -0.6)
     axes.set_xscale("log")
     axes.set_xticks([0.25, 0.5, 1, 2, 4, 8, 16], ["1/4", "1/2", "1", "2", "4", "8", "16"])

@@ -19,6 +19,7 @@ NUMBERS: Final = [  # field, format
     ("submit_1", "submit {:,.0f}/s"),
     ("complete_20", "done {:,.0f}/s"),
     ("start_p50_20", "begun after {:.1f} ms"),
+    ("group", "consumer group {:,.0f}/s"),
     ("slowest_ms", "slowest {:.0f} ms"),
     ("generator_share", "generator {:.0%} of a core"),
 ]
@@ -30,20 +31,19 @@ class Progress:
     def __init__(self, out: TextIO = sys.stdout) -> None:
         self._out = out
         self._live = out.isatty()
-        self._round = ""
         self._began = time.monotonic()
 
-    def round(self, number: int, rounds: int) -> None:
-        self._round = f"round {number}/{rounds}"
-        self._print(self._round)
+    def stage(self, name: str, number: int) -> None:
+        self._print(f"{self._clock()} {name}, round {number}")
 
     def begin(self, system: str, name: str) -> None:
         if self._live:
-            minutes, seconds = divmod(int(time.monotonic() - self._began), 60)
-            self._out.write(
-                f"{CLEAR}{minutes:3}:{seconds:02} {self._round} {system} {name} ... (Ctrl-C keeps the rest)"
-            )
+            self._out.write(f"{CLEAR}{self._clock()} {system} {name} ... (Ctrl-C keeps the rest)")
             self._out.flush()
+
+    def _clock(self) -> str:
+        minutes, seconds = divmod(int(time.monotonic() - self._began), 60)
+        return f"{minutes}:{seconds:02}"
 
     def finished(self, result: dict[str, Any]) -> None:
         self._print(f"  {result['system']:9} {result['measure']:16} {describe(result)}")

@@ -1,97 +1,78 @@
-"""Publishes a benchmark run: copies it to bench/results and rewrites the tables of the manual and the README.
+"""Publishes a run: it replaces the last run in bench/results, and in the tables of the manual and the README."""
 
-bench/results holds one file per build. A run replaces the measurements that it contains and leaves the others, so
-both sides of a ratio always come from the same run.
-"""
-
-import json
 from typing import Final
 
 from bench import report
+from bench.builds import BUILDS, CHECKOUT
 from bench.report import Line, Result
-from bench.rows import ROWS
+from bench.rows import PUBLISHED, TABLES
 from bench.runner import wanted
 from tools.pages import filled
 
-FOLDER: Final = report.CHECKOUT / "bench/results"
-README: Final = report.CHECKOUT / "README.md"
-PAGE: Final = report.CHECKOUT / "docs/reference/benchmarks.md"
-BUILDS: Final = {"plain": "`pip install .`", "compiled": "`make build`"}  # and the command that produces each
+FOLDER: Final = CHECKOUT / "bench/results"
+RUN: Final = FOLDER / "published.jsonl"
+README: Final = CHECKOUT / "README.md"
+PAGE: Final = CHECKOUT / "docs/reference/benchmarks.md"
 HEADLINES: Final = {  # the rows of the README
     "go-put-1": "puts, 1 client",
     "go-put-50": "puts, 50 connections",
     "go-get-50": "linearizable gets, 50 connections",
     "go-kubernetes": "updates, watches and lists as Kubernetes makes them",
+    "rtt30-leader-put": "median put with 30 ms between the members",
     "go-big-reads": "p99 of a put beside big reads",
     "go-big-delete": "longest put during a delete of 300,000 keys",
 }
 
-Runs = dict[str, list[Result]]  # by build
+
+class UnpublishableError(Exception):
+    """The results are not those of one complete run. The message says why."""
+
+
+def check_commits(commits: set[str]) -> None:
+    if len(commits) > 1:
+        raise UnpublishableError(f"the results are from several commits: {', '.join(sorted(commits))}")
+    if any("-dirty" in one for one in commits):
+        raise UnpublishableError("the code differs from its commit; commit the changes first")
 
 
 def publish(results: list[Result]) -> None:
-    build = "compiled" if results[0]["commit"].endswith("-compiled") else "plain"
-    replaced = {one["measure"] for one in results}
-    kept = [one for one in published().get(build, []) if one["measure"] not in replaced]
-    (FOLDER / f"{build}.jsonl").write_text("".join(json.dumps(one) + "\n" for one in [*kept, *results]))
-    runs = published()
-    PAGE.write_text(filled(PAGE, "bench", "\n\n".join(section(build, found) for build, found in runs.items())))
-    README.write_text(filled(README, "bench", headline(runs)))
+    check_commits({one["commit"] for one in results})
+    needed = wanted(PUBLISHED, list(BUILDS))
+    if missing := needed - {(one["system"], one["measure"]) for one in results}:
+        raise UnpublishableError(f"there are no results for {', '.join(sorted({name for _, name in missing}))}")
+    report.write(RUN, results)
+    PAGE.write_text(filled(PAGE, "bench", tables(results)))
+    README.write_text(filled(README, "bench", headline(results)))
 
 
-def published() -> Runs:
-    paths = {build: FOLDER / f"{build}.jsonl" for build in BUILDS}
-    return {build: report.read(path) for build, path in paths.items() if path.exists()}
+def tables(results: list[Result]) -> str:
+    """Return the generated part of the manual's page."""
+    sections = [f"### {title}\n\n{report.table(results, rows, targets=False)}" for title, rows in TABLES.items()]
+    return "\n\n".join([_measured(results), *sections])
 
 
-def measured(results: list[Result]) -> list[Line]:
-    """Return the rows for which both systems have results."""
-    found = {(one["system"], one["measure"]) for one in results}
-    return report.lines(results, [row for row in ROWS if wanted([row]) <= found])
-
-
-def section(build: str, results: list[Result]) -> str:
-    rounds = max(one["round"] for one in results) + 1
-    windows = _listed([f"{one['effort']['seconds']:g} s" for one in results])
-    return (
-        f"### {build.capitalize()} build\n\n"
-        f"Measured at {_commits(results)} against etcd {report.release(results)}, on {_machines(results)}.\n"
-        f"Figures are medians of up to {rounds} rounds, with windows of {windows}.\n\n"
-        f"{report.table(measured(results), targets=False)}"
-    )
-
-
-def headline(runs: Runs) -> str:
+def headline(results: list[Result]) -> str:
     """Return the table of the README, with its caption."""
-    runs = {build: [one for one in results if one["measure"] in HEADLINES] for build, results in runs.items()}
-    lines = {build: {line.row.name: line for line in measured(results)} for build, results in runs.items()}
-    rows = [["", *(f"{build} build ({BUILDS[build]})" for build in runs)], ["---", *["--:"] * len(runs)]]
-    rows += [[label, *(_cell(lines[build].get(name)) for build in runs)] for name, label in HEADLINES.items()]
-    commits = "; ".join(f"{build} build at {_commits(results)}" for build, results in runs.items())
-    everything = [one for results in runs.values() for one in results]
-    etcd = _listed([report.release(results) for results in runs.values()])
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows) + (
-        f"\n\nEach cell is the ratio of kvstore to etcd {etcd} in the same run, followed by both figures.\n"
-        f"Three members and etcd's own Go client share one machine ({_machines(everything)}).\n"
-        f"Measured: {commits}.\n"
-        "The machine's speed differed between the runs, so compare the builds by their ratios."
+    rows = {row.name: row for row in PUBLISHED}
+    cells = [
+        [label, *[_cell(report.line(results, rows[name], build)) for build in BUILDS]]
+        for name, label in HEADLINES.items()
+    ]
+    head = ["", "plain build (`pip install .`)", "compiled build (`make build`)"]
+    return (
+        f"{report.markdown(head, cells)}\n\n"
+        "Each cell is the ratio of kvstore to etcd, followed by both figures. Three members and etcd's own Go client\n"
+        f"share one machine. {_measured(results)}"
     )
 
 
-def _cell(line: Line | None) -> str:
-    if line is None or line.ratio is None:
+def _cell(line: Line) -> str:
+    if line.ratio is None:
         return "not measured"
     ours, other = (report.value(side, line.row.unit) for side in (line.ours, line.other))
     return f"**{line.ratio:.2f}\N{MULTIPLICATION SIGN}** ({ours} vs. {other})"
 
 
-def _commits(results: list[Result]) -> str:
-    return _listed([one["commit"].removesuffix("-compiled") for one in results])
-
-
-def _machines(results: list[Result]) -> str:
-    return _listed([one.get("machine", "an unrecorded machine") for one in results])
-
-
-def _listed(words: list[str]) -> str:
-    return " and ".join(dict.fromkeys(words))
+def _measured(results: list[Result]) -> str:
+    etcd = next(one for one in results if one["system"] == "etcd")
+    return f"Measured at {etcd['commit']} beside etcd {etcd['release']}, on {etcd['machine']}."

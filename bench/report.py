@@ -8,11 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from bench.builds import BUILDS, CHECKOUT, OWN_BUILD
 from bench.rows import Row
 
-ROOT: Final = Path(__file__).parent.parent
-# `make bench WHAT=compiled` runs in a copy of the checkout, which the next build deletes.
-CHECKOUT: Final = ROOT.parents[1] if ROOT.match("build/compiled") else ROOT
 RESULTS: Final = CHECKOUT / "build/bench"
 FAILURES: Final = {"refused": "refused", "not_served": "not served", "not_installed": "not installed"}
 
@@ -20,11 +18,14 @@ Result = dict[str, Any]
 
 
 def commit() -> str:
-    """The current commit, with `-dirty` if files have changed since, and `-compiled` in that build."""
-    done = subprocess.run(
-        ["git", "describe", "--always", "--dirty"], capture_output=True, text=True, check=False, cwd=ROOT
-    )
-    return (done.stdout.strip() or "unknown") + ("-compiled" if any(ROOT.glob("*__mypyc.*")) else "")
+    """The current commit, with `-dirty` if the code has changed since, and `-compiled` inside that build."""
+
+    def git(*arguments: str) -> str:
+        return subprocess.run(["git", *arguments], capture_output=True, text=True, check=False, cwd=CHECKOUT).stdout
+
+    changed = git("diff", "--name-only", "HEAD", "--", ":!*.md", ":!bench/results")  # publishing writes these
+    name = git("describe", "--always").strip() or "unknown"
+    return name + ("-dirty" if changed else "") + ("-compiled" if OWN_BUILD == "compiled" else "")
 
 
 def append(rows: Iterable[Result], name: str) -> Path:
@@ -34,6 +35,11 @@ def append(rows: Iterable[Result], name: str) -> Path:
     with path.open("a") as file:
         file.writelines(json.dumps(row) + "\n" for row in rows)
     return path
+
+
+def write(path: Path, rows: Iterable[Result]) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def read(path: Path) -> list[Result]:
@@ -56,9 +62,10 @@ class Side:
 
 @dataclass(frozen=True)
 class Line:
-    """A row with the figures of both systems."""
+    """A row with the figures of the other system and of one build."""
 
     row: Row
+    build: str
     other: Side
     ours: Side
 
@@ -67,6 +74,10 @@ class Line:
         if self.ours.value is None or not self.other.value:
             return None
         return self.ours.value / self.other.value
+
+    @property
+    def must(self) -> float | None:
+        return self.row.must if self.build == "compiled" or self.row.binds_plain else None
 
     @property
     def p99_ratio(self) -> float | None:
@@ -84,9 +95,9 @@ class Line:
         if failure:
             return failure
         ratio = self.ratio
-        if self.row.must is None or ratio is None:
+        if self.must is None or ratio is None:
             return f"{self.other.said} / {self.ours.said}" if self.ours.said else ""
-        if not self._reaches(ratio, self.row.must):
+        if not self._reaches(ratio, self.must):
             return "no"
         if self.row.p99 is not None and self.p99_ratio is not None and self.p99_ratio > self.row.p99:
             return f"no (p99 {self.p99_ratio:.2f})"
@@ -127,32 +138,44 @@ def spread(values: list[float]) -> float:
     return (max(values) - min(values)) / middle if middle else 0.0
 
 
-def lines(results: list[Result], rows: list[Row]) -> list[Line]:
-    return [Line(row, side(results, row.other, row), side(results, "kvstore", row)) for row in rows]
+def line(results: list[Result], row: Row, build: str) -> Line:
+    return Line(row, build, side(results, row.other, row), side(results, build, row))
 
 
-def table(found: list[Line], *, targets: bool = True) -> str:
-    """Return a Markdown table. The developers' targets are shown in the terminal but not in the manual."""
-    head = ["row", "what", "other", "kvstore", "ratio", *(["must", "aim", "met"] if targets else [])]
-    head += ["p99 ms, other / kvstore", "CPU us/op, other / kvstore", "spread, other / kvstore", "puts per entry"]
-    out = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
-    for line in found:
-        row, other, ours = line.row, line.other, line.ours
-        name = "" if row.other == "etcd" else f" ({row.other})"
-        cells = [row.name, row.what, value(other, row.unit) + name, value(ours, row.unit), number(line.ratio, "{:.2f}")]
-        if targets:
-            cells += [number(row.must, "{:.3g}"), number(row.aim, "{:.3g}"), line.met]
-        cells += [pair(other.p99_ms, ours.p99_ms, "{:.1f}"), pair(other.cpu_us, ours.cpu_us, "{:.0f}")]
-        spreads = [one.spread if one.rounds > 1 else None for one in (other, ours)]
-        cells += [pair(spreads[0], spreads[1], "{:.0%}")]
-        cells += [number(ours.batch, "{:.1f}")]
-        out.append("| " + " | ".join(cells) + " |")
-    return "\n".join(out)
+def builds(results: list[Result]) -> list[str]:
+    return [build for build in BUILDS if any(one["system"] == build for one in results)]
 
 
-def release(results: list[Result]) -> str:
-    """Return the version of the measured etcd. Results that name none come from the packaged etcd."""
-    return next((one["release"] for one in results if "release" in one), "3.5.1")
+def table(results: list[Result], rows: list[Row], *, targets: bool = True) -> str:
+    """Return a Markdown table without its empty columns. The developers' targets are not shown in the manual."""
+    found = [_cells(results, row, targets) for row in rows]
+    head = [title for title in found[0] if any(cells[title] for cells in found)]
+    return markdown(head, [[cells[title] for title in head] for cells in found])
+
+
+def _cells(results: list[Result], row: Row, targets: bool) -> dict[str, str]:
+    """Return the cells of a row by column title."""
+    lines = [line(results, row, build) for build in builds(results)]
+    other = side(results, row.other, row)
+    sides = [other, *[one.ours for one in lines]]
+    name = "" if row.other == "etcd" else f" ({row.other})"
+    cells = {"row": row.name, "what": row.what, "other": value(other, row.unit) + name}
+    cells |= {one.build: value(one.ours, row.unit) for one in lines}
+    cells |= {f"{one.build} ratio": number(one.ratio, "{:.2f}") for one in lines}
+    if targets:
+        cells |= {"must": number(row.must, "{:.3g}"), "aim": number(row.aim, "{:.3g}")}
+        cells |= {f"{one.build} met": one.met for one in lines}
+    return cells | {
+        "p99, ms": _joined([one.p99_ms for one in sides], "{:.1f}"),
+        "CPU, us/op": _joined([one.cpu_us for one in sides], "{:.0f}"),
+        "puts per entry": _joined([one.ours.batch for one in lines], "{:.1f}"),
+        "spread": _joined([one.spread if one.rounds > 1 else None for one in sides], "{:.0%}"),
+        "rounds": number(min([one.rounds for one in sides if one.rounds], default=None), "{}"),
+    }
+
+
+def markdown(head: list[str], rows: list[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in [head, ["---"] * len(head), *rows])
 
 
 def value(side_: Side, unit: str) -> str:
@@ -165,13 +188,13 @@ def number(found: float | None, form: str) -> str:
     return "" if found is None else form.format(found)
 
 
-def pair(one: float | None, two: float | None, form: str) -> str:
-    return "" if one is None and two is None else f"{number(one, form) or '-'} / {number(two, form) or '-'}"
+def _joined(found: list[float | None], form: str) -> str:
+    return "" if all(one is None for one in found) else " / ".join(number(one, form) or "-" for one in found)
 
 
 def summary(found: list[Line]) -> str:
     """Say how many rows meet their targets, and which do not."""
-    targeted = [line for line in found if line.row.must is not None]
+    targeted = [line for line in found if line.must is not None]
     met = [line for line in targeted if line.met in {"yes", "aim"}]
     aims = [line for line in targeted if line.met == "aim"]
     text = f"{len(met)} of {len(targeted)} rows are met, {len(aims)} reach the aim."

@@ -1,139 +1,147 @@
-"""Runs the measurements round by round, and stores each result at once, so that Ctrl-C loses no result.
+"""Runs the measurements stage by stage, and stores each result at once, so that Ctrl-C loses no result.
 
-The systems take turns, so that a slow minute of the machine affects all of them.
+The other system and the builds of kvstore take turns, so that a slow minute of the machine affects all of them.
 """
 
 import asyncio
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
-from typing import Any, Final
+from typing import Final
 
-from bench import peer
+from bench.builds import BUILDS
 from bench.channel import CallFailedError
-from bench.clusters import COMMANDS, NotServedError, cluster
+from bench.clusters import NotServedError, cluster
 from bench.external import NotInstalledError
-from bench.measure import Effort, RefusedError, Scene, seed
+from bench.measure import Effort, Numbers, RefusedError, Scene, seed
 from bench.progress import Progress
-from bench.rows import IN_FLIGHT, MEASURES, STAGES, Measure, Row
+from bench.report import FAILURES, Result
+from bench.rows import MEASURES, ROUNDS, STAGES, Row
 from bench.tasks import race
 from bench.topics.race import nats
 from tests.compat.clients.programs import Missing
 
-SYSTEMS: Final = ("nats", "etcd", "kvstore", "pysyncobj", "celery", "rq")  # NATS first: it sets the load of topics
+OTHER_APIS: Final = ("nats", "celery", "rq")  # these go first, because NATS sets the load of the topic rows
+CLUSTERS: Final = ("etcd", *BUILDS)
+ERRORS: Final = (NotServedError, NotInstalledError, Missing, RefusedError, CallFailedError, OSError, RuntimeError)
 
-Result = dict[str, Any]
 Wanted = set[tuple[str, str]]  # system, measurement
 
 
-def wanted(rows: list[Row], only: str | None = None) -> Wanted:
+def wanted(rows: list[Row], builds: Sequence[str]) -> Wanted:
     """The measurements that these rows need."""
-    found = {(system, row.measure) for row in rows for system in (row.other, "kvstore")}
-    return {(system, name) for system, name in found if only in (None, system)}
+    systems = {*OTHER_APIS, *CLUSTERS}
+    return {(system, row.measure) for row in rows for system in (row.other, *builds) if system in systems}
+
+
+def schedule(rounds: int | None) -> list[tuple[str, int]]:
+    """Return each stage with each of its rounds, ordered so that a run which is cut short loses the least.
+
+    Three rounds of the main stages come first, and then one round of the others. The remaining rounds follow.
+    """
+
+    def urgency(turn: tuple[str, int]) -> tuple[int, bool, int]:
+        is_main, number = STAGES[turn[0]].is_main, turn[1]
+        return max(0, number + 1 - ROUNDS) if is_main else number, not is_main, number
+
+    turns = [(name, number) for name, stage in STAGES.items() for number in range(rounds or stage.rounds)]
+    return sorted(turns, key=urgency)
+
+
+def finished(results: list[Result], needed: Wanted) -> list[Result]:
+    """Return the results that a resumed run keeps. If one system lacks a figure in a round, all repeat that round."""
+    good = {(one["system"], one["measure"], one["round"]) for one in results if not FAILURES.keys() & one}
+    return [
+        one
+        for one in results
+        if all((system, name, one["round"]) in good for system, name in needed if name == one["measure"])
+    ]
 
 
 class Runner:
-    """`run()` collects the results in `results`, and gives each to `keep`."""
+    """`run()` gives each result to `keep`."""
 
     def __init__(self, effort: Effort, keep: Callable[[Result], None], progress: Progress) -> None:
         self._effort = effort
         self._keep = keep
         self._progress = progress
-        self.results: list[Result] = []
         self._round = 0
-        self._turn = asyncio.Lock()  # fair, so the systems alternate
+        self._code = BUILDS["plain"]
 
-    async def run(self, needed: Wanted, rounds: int) -> None:
-        for number in range(rounds):
-            await self._play(number, rounds, needed)
+    async def run(
+        self, needed: Wanted, rounds: int | None, done: Collection[tuple[str, int]] = (), minutes: float = math.inf
+    ) -> None:
+        """Skip the measurements and rounds in `done`. After `minutes`, start only the first round of a stage."""
+        end = time.monotonic() + 60 * minutes
+        # In the topic rows, kvstore's client also drives etcd, which gets the fastest client of the run.
+        self._code = BUILDS["compiled" if any(system == "compiled" for system, _ in needed) else "plain"]
+        for stage, number in schedule(rounds):
+            self._round = number
+            names = [name for name, one in MEASURES.items() if one.stage == stage and (name, number) not in done]
+            todo = {system: [name for name in names if (system, name) in needed] for system in OTHER_APIS + CLUSTERS}
+            if any(todo.values()) and (number == 0 or time.monotonic() < end):
+                self._progress.stage(stage, number + 1)
+                await self._stage(stage, todo)
 
-    async def _play(self, number: int, rounds: int, needed: Wanted) -> None:
-        self._round = number
-        self._progress.round(number + 1, rounds)
-        for stage in STAGES:
-            beside = []
-            for system in SYSTEMS:
-                todo = [
-                    one
-                    for one in MEASURES.values()
-                    if one.stage == stage and (system, one.name) in needed and not (one.once and number)
-                ]
-                if todo and system in COMMANDS and STAGES[stage].seeded:
-                    beside.append((system, todo))
-                elif todo:
-                    served = system in COMMANDS
-                    await (self._scene(stage, system, todo) if served else self._elsewhere(system, todo))
-            # Small clusters cost next to nothing while they wait, so these take turns row by row.
-            async with asyncio.TaskGroup() as group:
-                for system, todo in beside:
-                    group.create_task(self._scene(stage, system, todo))
+    async def _stage(self, stage: str, todo: dict[str, list[str]]) -> None:
+        for system in OTHER_APIS:
+            for name in todo[system]:
+                await self._measure(system, name)
+        # The order alternates, because a cluster may still be busy at the start of the next one's turn.
+        systems = [system for system in (CLUSTERS[::-1] if self._round % 2 else CLUSTERS) if todo[system]]
+        # Small clusters cost next to nothing while they wait, so these run side by side and take turns row by row.
+        for group in [systems] if STAGES[stage].seeded else [[system] for system in systems]:
+            await self._take_turns(stage, {system: todo[system] for system in group})
 
-    async def _scene(self, name: str, system: str, todo: list[Measure]) -> None:
+    async def _take_turns(self, stage: str, todo: dict[str, list[str]]) -> None:
+        async with AsyncExitStack() as running:
+            async with asyncio.TaskGroup() as starting:
+                scenes = {one: starting.create_task(self._start(running, stage, one, todo[one])) for one in todo}
+            for name in MEASURES:
+                for system, started in scenes.items():
+                    if (scene := started.result()) and (name in todo[system] or name == STAGES[stage].first):
+                        await self._measure(system, name, scene)
+
+    async def _start(self, running: AsyncExitStack, name: str, system: str, todo: list[str]) -> Scene | None:
+        """Start a system's cluster. If that fails, record the failure for each of its measurements."""
         stage = STAGES[name]
-        if stage.first and stage.first not in {one.name for one in todo}:
-            todo = [MEASURES[stage.first], *todo]
-        try:
-            async with AsyncExitStack() as running:
-                async with self._turn:
-                    self._progress.begin(system, f"starting ({name})")
-                    members = cluster(system, size=stage.size, tls=stage.tls, delays_ms=stage.delays_ms)
-                    scene = Scene(*await running.enter_async_context(members), self._effort)
-                    if stage.seeded:
-                        await seed(scene, self._effort.seed)
-                for one in todo:
-                    async with self._turn:
-                        self._progress.begin(system, one.name)
-                        await self._one(system, one, scene)
-                async with self._turn:
-                    await running.aclose()
-        except (NotServedError, Missing, RefusedError, CallFailedError, OSError, RuntimeError, TimeoutError) as error:
-            kind = {NotServedError: "not_served", Missing: "not_installed"}.get(type(error), "refused")
-            for one in todo:
-                if not self._has(system, one):
-                    self._add(system, one.name, {kind: str(error) or type(error).__name__})
-
-    async def _one(self, system: str, one: Measure, scene: Scene) -> None:
-        try:
-            numbers = await one.run(scene)
-        except NotInstalledError as error:
-            numbers = {"not_installed": str(error)}
-        except (RefusedError, CallFailedError, OSError, RuntimeError, TimeoutError) as error:
-            numbers = {"refused": str(error) or type(error).__name__}
-        self._add(system, one.name, numbers)
-
-    async def _elsewhere(self, system: str, todo: list[Measure]) -> None:
-        """Run measurements on a system that does not have etcd's API."""
-        for one in todo:
-            self._progress.begin(system, one.name)
-            try:
-                if system == "pysyncobj":
-                    numbers = await peer.puts(self._effort, in_flight=IN_FLIGHT[one.name])
-                elif system == "nats":
-                    numbers = await nats(self._effort)
-                else:
-                    numbers = await race.others(system, self._effort)
-            except NotInstalledError as error:
-                numbers = {"not_installed": str(error)}
-            except (RefusedError, OSError, TimeoutError) as error:
-                numbers = {"refused": str(error) or type(error).__name__}
-            self._add(system, one.name, numbers)
-
-    def _has(self, system: str, one: Measure) -> bool:
-        return any(
-            (found["system"], found["measure"], found["round"]) == (system, one.name, self._round)
-            for found in self.results
+        members = cluster(
+            "kvstore" if system in BUILDS else system,
+            code=BUILDS.get(system, self._code),
+            size=stage.size,
+            tls=stage.tls,
+            delays_ms=stage.delays_ms,
         )
+        try:
+            scene = Scene(*await running.enter_async_context(members), self._effort)
+            if stage.seeded:
+                await seed(scene, self._effort.seed)
+        except ERRORS as error:
+            for one in todo:
+                self._add(system, one, _failure(error))
+            return None
+        return scene
 
-    def _add(self, system: str, name: str, numbers: dict[str, Any]) -> None:
-        result = {
-            "measure": name,
-            "system": system,
-            "round": self._round,
-            "time": time.time(),
-            "effort": asdict(self._effort),
-            **numbers,
-        }
-        self.results.append(result)
+    async def _measure(self, system: str, name: str, scene: Scene | None = None) -> None:
+        self._progress.begin(system, name)
+        try:
+            if scene is not None:
+                numbers = await MEASURES[name].run(scene)
+            else:
+                numbers = await (nats(self._effort) if system == "nats" else race.others(system, self._effort))
+        except ERRORS as error:
+            numbers = _failure(error)
+        self._add(system, name, numbers)
+
+    def _add(self, system: str, name: str, numbers: Numbers) -> None:
+        about = {"measure": name, "system": system, "round": self._round, "time": time.time()}
+        result = {**about, "effort": asdict(self._effort), **numbers}
         self._keep(result)
         self._progress.finished(result)
+
+
+def _failure(error: Exception) -> Numbers:
+    kinds = {NotServedError: "not_served", Missing: "not_installed", NotInstalledError: "not_installed"}
+    return {kinds.get(type(error), "refused"): str(error) or type(error).__name__}

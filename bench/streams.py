@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import math
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -21,6 +22,7 @@ KEEP_ALIVE: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 WATCHES_EACH: Final = 10  # on a stream; each stream has its own connection
 AHEAD: Final = 20  # the most puts whose events have not reached all watchers yet
 ARRIVE_SECONDS: Final = 60.0  # the measurement fails after this long without an event
+CATCH_UP_SECONDS: Final = 10.0  # etcd needs minutes for the whole backlog
 LEASES: Final = 50
 TTL_SECONDS: Final = 600
 
@@ -91,10 +93,10 @@ class Watcher:
     async def created(self) -> None:
         await asyncio.wait_for(self._created, ARRIVE_SECONDS)
 
-    async def until(self, revisions: int) -> None:
-        """Waits until each watch has this many events. More are an error."""
-        events = revisions * self._watches
-        while self.events < events:
+    async def until(self, revisions: int, seconds: float = math.inf) -> None:
+        """Wait until each watch has this many events, or for the first response after `seconds`. More are an error."""
+        events, end = revisions * self._watches, time.perf_counter() + seconds
+        while self.events < events and self.last < end:
             self._moved.clear()
             if self.ended is not None:
                 raise RefusedError(f"the watch ended with gRPC status {self.ended}")
@@ -211,7 +213,7 @@ async def full_rate(scene: Scene, *, connections: int = 100, each: int = 10) -> 
 
 
 async def catch_up(scene: Scene) -> Numbers:
-    """Measure a watch that starts in the past and receives the events of the newer half of the keys."""
+    """Measure a watch that starts in the past and receives the newer half of the keys, for 10 s at most."""
     due = scene.keys.count // 2
     start = (await scene.state()).revision - due + 1
     watching = await dial(scene.leader_url, scene.members.context)
@@ -219,7 +221,7 @@ async def catch_up(scene: Scene) -> Numbers:
         window = Window(scene.members.pids)
         watcher = Watcher(watching, scene.keys.prefix, start=start)
         await watcher.created()
-        await watcher.until(due)
+        await watcher.until(due, CATCH_UP_SECONDS)
         measured = window.close(0, Counter())
     finally:
         await watching.close()

@@ -2,7 +2,7 @@
 
 kvstore has three members, and each step is on the disks of a majority. Redis is one process that syncs every write
 (appendfsync always), and Celery acknowledges a task after running it (acks_late). Each system uses its own client as
-its documentation shows. Celery and RQ are installed into `build/bench-tasks`.
+its documentation shows. Celery and RQ are installed into the user's cache.
 """
 
 import asyncio
@@ -17,14 +17,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from bench.external import NotInstalledError, run
+from bench.external import NotInstalledError, python_with, run
 from bench.measure import Effort, Numbers, RefusedError, Scene
 from bench.tasks.job import STAMPS
 from tests.support.ports import free_ports
 
 HERE: Final = Path(__file__).parent
-ROOT: Final = HERE.parents[1]
-VENV: Final = ROOT / "build" / "bench-tasks"
 OURS: Final = "kvstore"
 PAUSE: Final = 0.05  # seconds between the tasks that measure the time to start
 WORKERS: Final = (1, 20)
@@ -34,27 +32,14 @@ SECONDS_MAX: Final = 300.0
 
 
 async def ours(scene: Scene) -> Numbers:
-    return await _race(OURS, scene.leader_url, scene.effort)
+    return await _race(OURS, scene.leader_url, scene.effort, sys.executable, scene.members.code)
 
 
 async def others(name: str, effort: Effort) -> Numbers:
     """Measure Celery or RQ on a new Redis server."""
-    await _install()
+    python = await python_with(HERE / "requirements.txt")
     async with _redis() as target:
-        return await _race(name, target, effort)
-
-
-async def _install() -> None:
-    if (VENV / "bin" / "rq").exists():
-        return
-    python = str(VENV / "bin" / "python")
-    for command in (
-        [sys.executable, "-m", "venv", str(VENV)],
-        [python, "-m", "pip", "install", "-q", "-r", str(HERE / "requirements.txt")],
-    ):
-        code, output = await run(*command, seconds=SECONDS_MAX)
-        if code:
-            raise NotInstalledError(f"Celery and RQ cannot be installed: {output[-500:]}")
+        return await _race(name, target, effort, python, HERE)
 
 
 @contextlib.asynccontextmanager
@@ -90,11 +75,11 @@ async def _reach(port: int) -> None:
     raise RefusedError(f"Redis does not answer {START_SECONDS:.0f} s after its start")
 
 
-async def _race(name: str, target: str, effort: Effort) -> Numbers:
+async def _race(name: str, target: str, effort: Effort, python: str, cwd: Path | None) -> Numbers:
     """Measure the submit rate, and then the completion rate and the time to start at concurrency 1 and 20."""
     count, found = effort.tasks, dict[str, float]()
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        system = System(name, target, Path(folder) / "stamps")
+        system = System(name, target, Path(folder) / "stamps", python, cwd)
         found["submit_1"] = await system.submit(count, 1)
         found["submit_20"] = await system.submit(count, 20)
         for workers in WORKERS:
@@ -114,13 +99,13 @@ async def _race(name: str, target: str, effort: Effort) -> Numbers:
 
 
 class System:
-    def __init__(self, name: str, target: str, stamps: Path) -> None:
+    def __init__(self, name: str, target: str, stamps: Path, python: str, cwd: Path | None) -> None:
         """`target` is the URL of the system's store. The tasks record their start times in the file `stamps`."""
         self.name = name
         self._stamps = stamps
         self._environment = {"BENCH_TARGET": target, "BENCH_STAMPS": str(stamps)}
-        self._cwd = ROOT if name == OURS else HERE
-        self._python = sys.executable if name == OURS else str(VENV / "bin" / "python")
+        self._cwd = cwd
+        self._python = python
 
     def _worker(self, workers: int, ahead: int) -> list[str]:
         if self.name == OURS:

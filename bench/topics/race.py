@@ -7,7 +7,6 @@ uses its own Python client. The NATS server is built from its Go module, into th
 import asyncio
 import contextlib
 import json
-import os
 import shutil
 import sys
 import tempfile
@@ -16,13 +15,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from bench.external import NotInstalledError, run
+from bench.external import CACHE, NotInstalledError, install, python_with, run
 from bench.measure import Effort, Numbers, RefusedError, Scene
 from tests.support.ports import free_ports
 
 HERE: Final = Path(__file__).parent
-ROOT: Final = HERE.parents[1]
-CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvstore-bench"
 MODULE: Final = "github.com/nats-io/nats-server/v2@v2.15.3"
 CLIENTS: Final = 100
 EACH: Final = 10
@@ -34,50 +31,32 @@ _rates: dict[str, float] = {}  # NATS's publish rates in this round; latencies a
 
 
 async def ours(scene: Scene) -> Numbers:
-    return await _race(
-        [sys.executable, "-m", "bench.topics.on_kvstore"], scene.members.system, scene.leader_url, scene.effort
-    )
+    program = [sys.executable, "-m", "bench.topics.on_kvstore"]
+    return await _race(program, scene.members.system, scene.leader_url, scene.effort, scene.members.code)
 
 
 async def nats(effort: Effort) -> Numbers:
-    python = await _install()
+    if shutil.which("nats-server", path=str(CACHE)) is None:
+        if shutil.which("go") is None:
+            raise NotInstalledError("Go is not installed (Debian: apt install golang)")
+        await install("go", "install", MODULE)
+    python = await python_with(HERE / "requirements.txt")
     async with _servers() as target:
         _rates.clear()
-        found = await _race([python, str(HERE / "on_nats.py")], "nats", target, effort)
+        found = await _race([python, str(HERE / "on_nats.py")], "nats", target, effort, HERE)
     _rates.update(ordered=found["publish"], shared=found["shared_publish"])
     return found
 
 
-async def _race(program: list[str], system: str, target: str, effort: Effort) -> Numbers:
+async def _race(program: list[str], system: str, target: str, effort: Effort, cwd: Path | None) -> Numbers:
     command = [*program, str(20 * effort.tasks), str(CLIENTS), str(EACH), json.dumps(_rates)]
     code, output = await run(
-        *command, seconds=SECONDS_MAX, cwd=ROOT, environment={"BENCH_TARGET": target, "BENCH_SYSTEM": system}
+        *command, seconds=SECONDS_MAX, cwd=cwd, environment={"BENCH_TARGET": target, "BENCH_SYSTEM": system}
     )
     if code:
         raise RefusedError(f"messages cannot be published or read: {output[-2000:]}")
     found: Numbers = json.loads(next(line for line in output.splitlines() if line.startswith("{")))
     return found
-
-
-async def _install() -> str:
-    """Install the NATS server and client, and return the Python that has the client."""
-    python = str(CACHE / "venv" / "bin" / "python")
-    steps = []
-    if shutil.which("nats-server", path=str(CACHE)) is None:
-        go = shutil.which("go")
-        if go is None:
-            raise NotInstalledError("Go is not installed (Debian: apt install golang)")
-        steps.append([go, "install", MODULE])
-    if shutil.which(python) is None:
-        steps += [
-            [sys.executable, "-m", "venv", str(CACHE / "venv")],
-            [python, "-m", "pip", "install", "-q", "-r", str(HERE / "requirements.txt")],
-        ]
-    for command in steps:
-        code, output = await run(*command, seconds=SECONDS_MAX, environment={"GOBIN": str(CACHE)})
-        if code:
-            raise NotInstalledError(f"NATS cannot be installed: {output[-500:]}")
-    return python
 
 
 @contextlib.asynccontextmanager

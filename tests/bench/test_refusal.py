@@ -1,4 +1,4 @@
-"""Tests that a benchmark row with errors gets no figure, is recorded as refused, and sets the exit code."""
+"""Tests the runner: how the systems take turns, how a run resumes, and that a row with errors is refused."""
 
 import contextlib
 import io
@@ -10,6 +10,7 @@ import pytest
 
 from bench import __main__ as bench_main
 from bench import plots, report, runner
+from bench.builds import BUILDS
 from bench.clusters import Members, NotServedError
 from bench.measure import Effort, RefusedError, Scene, closed, counted
 from bench.progress import Progress
@@ -55,8 +56,8 @@ def fake_clusters(monkeypatch: pytest.MonkeyPatch, members: dict[str, FakeMember
     """Replace each system's cluster with a fake member, or with an exception that is raised at startup."""
 
     @contextlib.asynccontextmanager
-    async def cluster(system: str, **_: Any) -> AsyncIterator[tuple[FakeMembers, int]]:
-        found = members[system]
+    async def cluster(system: str, code: Path, **_: Any) -> AsyncIterator[tuple[FakeMembers, int]]:
+        found = members["compiled" if (system, code) == ("kvstore", BUILDS["compiled"]) else system]
         if isinstance(found, Exception):
             raise found
         async with serving(found) as url:
@@ -71,32 +72,41 @@ def broken(each: int) -> FakeMember:
     return member
 
 
-async def played(rounds: int = 1) -> list[dict[str, Any]]:
+async def played(rounds: int = 1, rows: str = "put-50", builds: str = "plain", **options: Any) -> list[dict[str, Any]]:
     kept: list[dict[str, Any]] = []
-    one = runner.Runner(SHORT, kept.append, Progress(io.StringIO()))
-    await one.run(runner.wanted(chosen("put-50")), rounds)
-    assert kept == one.results
+    needed = runner.wanted(chosen(rows), builds.split())
+    await runner.Runner(SHORT, kept.append, Progress(io.StringIO())).run(needed, rounds, **options)
     return kept
 
 
-async def test_systems_alternate_in_each_round(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_systems_take_turns_row_by_row_in_an_order_that_alternates(monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember(), "compiled": OSError("not built")})
+    results = await played(2, "put-1,put-50", "plain compiled")
+    assert [one["system"] for one in results if "rate" in one] == ["etcd", "plain"] * 2 + ["plain", "etcd"] * 2
+    assert [one["system"] for one in results if "refused" in one] == ["compiled"] * 4
+
+
+async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
-    results = await played(2)
-    assert [(one["system"], one["round"]) for one in results] == [
-        *(("etcd", 0), ("kvstore", 0)),
-        *(("etcd", 1), ("kvstore", 1)),
-    ]
-    [line] = report.lines(results, chosen("put-50"))
-    assert line.ratio is not None
+    *earlier, _interrupted = await played(3)
+    earlier[2]["not_installed"] = "no Go"
+    kept = runner.finished(earlier, runner.wanted(chosen("put-50"), ["plain"]))
+    assert kept == earlier[:2]
+    assert [one["round"] for one in await played(3, done={("put-50", 0)})] == [1, 1, 2, 2]
+
+
+async def test_only_first_rounds_start_after_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
+    assert [one["round"] for one in await played(3, minutes=0)] == [0, 0]
 
 
 async def test_refused_round_is_recorded_and_the_run_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each=30)})
     results = await played(2)
-    assert (
-        sorted((one["system"], "refused" in one) for one in results) == [("etcd", False)] * 2 + [("kvstore", True)] * 2
-    )
-    assert report.lines(results, chosen("put-50"))[0].met == "refused"
+    assert sorted((one["system"], "refused" in one) for one in results) == [("etcd", False)] * 2 + [("plain", True)] * 2
+    assert report.line(results, chosen("put-50")[0], "plain").met == "refused"
 
 
 async def test_cluster_startup_failure_is_recorded_as_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,10 +134,3 @@ def test_exit_code_is_1_only_if_a_row_is_refused(
     assert len(report.read(kept)) == 2
     assert (tmp_path / "ratios.png").exists() != bool(code)
     assert (tmp_path / "latency.png").exists()
-
-
-async def test_systems_alternate_for_each_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
-    one = runner.Runner(SHORT, lambda _: None, Progress(io.StringIO()))
-    await one.run(runner.wanted(chosen("put-1,put-50")), 1)
-    assert [result["system"] for result in one.results] == ["etcd", "kvstore"] * 2

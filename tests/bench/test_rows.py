@@ -2,16 +2,16 @@
 
 import pytest
 
-from bench.rows import IN_FLIGHT, MEASURES, ROWS, STAGES, chosen
-from bench.runner import wanted
+from bench.rows import MEASURES, PUBLISHED, ROWS, STAGES, chosen
+from bench.runner import schedule, wanted
 
 
 def names(text: str) -> list[str]:
     return [row.name for row in chosen(text)]
 
 
-def test_all_rows_are_selected_by_default() -> None:
-    assert chosen("") == ROWS
+def test_published_rows_are_selected_by_default() -> None:
+    assert chosen("") == PUBLISHED
 
 
 def test_exact_name_selects_only_that_row() -> None:
@@ -37,11 +37,20 @@ def test_rows_measures_and_stages_are_consistent() -> None:
     for row in ROWS:
         if row.must is not None and row.aim is not None:
             assert row.aim < row.must if row.lower else row.aim > row.must
-        if row.other == "pysyncobj":
-            assert row.measure in IN_FLIGHT
 
 
 def test_selected_rows_determine_which_systems_and_measures_run() -> None:
-    assert wanted(chosen("cpu-put-1000,put-1000")) == {("etcd", "put-1000"), ("kvstore", "put-1000")}
-    assert wanted(chosen("peer-put-1")) == {("pysyncobj", "put-1"), ("kvstore", "put-1")}
-    assert wanted(chosen("put-1"), only="etcd") == {("etcd", "put-1")}
+    assert wanted(chosen("cpu-put-1000,put-1000"), ["plain"]) == {("etcd", "put-1000"), ("plain", "put-1000")}
+    assert {system for system, _ in wanted(chosen("topics-group"), ["plain", "compiled"])} == {
+        "nats",
+        "plain",
+        "compiled",
+    }
+    assert wanted(chosen("expiry"), ["plain"]) == {("plain", "expiry")}
+
+
+def test_main_stages_come_first_and_every_stage_is_measured_before_the_remaining_rounds() -> None:
+    turns = [("go", 0), ("topics", 0), ("go", 2), ("topics", 2), ("small", 0), ("tasks", 0), ("go", 3), ("small", 1)]
+    assert [turn for turn in schedule(None) if turn in turns] == turns
+    assert ("tasks", 1) not in schedule(None)
+    assert ("tasks", 1) in schedule(2)
