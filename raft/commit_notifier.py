@@ -6,7 +6,7 @@ DELAY_SECONDS, so that a client that got its response has time to send the next 
 unless an append has made it unnecessary. It never waits longer than a tick. The delay is safe, because Raft tolerates
 delayed and lost messages.
 
-A follower that has forwarded requests is notified immediately, because its clients are waiting.
+A follower that has forwarded a proposal or a read is notified immediately, because its clients are waiting.
 """
 
 from asyncio import TimerHandle, get_running_loop
@@ -34,6 +34,7 @@ class CommitNotifier:
     def forwarded(self, node_id: NodeId, tick: int) -> None:
         """Record that a member has forwarded requests, so its clients are waiting for the commit."""
         self._forwarded[node_id] = tick
+        self._is_old = self._is_old or node_id in self._waiting
 
     def hold(self, messages: list[Message], tick: int) -> list[Message]:
         """Return the messages to send now, and hold back the others."""

@@ -408,10 +408,10 @@ class Node(Copyable):
         for message in inbox:
             if isinstance(message, (Forward, ReadIndex)):
                 self._thrifty.asked(message.sender, ticks)
+                self._commit_notifier.forwarded(message.sender, ticks)
             if isinstance(message, Forward):
                 if raw.role is Role.LEADER:
                     self._proposals.receive(message.sender, message.data)
-                    self._commit_notifier.forwarded(message.sender, ticks)
             else:
                 raw.step(message)
         if raw.raft.lost_index:

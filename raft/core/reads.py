@@ -8,7 +8,8 @@ heartbeat carries the number of the newest round, and every response echoes it, 
                  -> a quorum has echoed that number or a later one -> `confirm` answers (context, index)
 
 A read never joins a round that has already begun, as an echo proves nothing about the time after it was sent.
-A follower requests the index from its leader and serves its own readers.
+A follower requests the index from its leader and serves its own readers. Its request is as good as an echo, since it
+was sent in the leader's term after the read arrived. So if these two are a quorum, the leader answers without a round.
 
 Lease reads (6.4.1, `Config.lease_reads`) avoid the round. A node that has heard a leader votes for nobody else for
 election_ticks of its own clock. So a leader may answer at once if a quorum has echoed a round that began n ticks ago,
@@ -49,7 +50,12 @@ def read_index(r: Raft) -> int | None:
 
 
 def handle_read_index(r: Raft, m: ReadIndex) -> None:
-    r.reads_waiting.append((m.sender, m.context))
+    are_quorum = quorum.reached(r.configuration, {r.node_id: 1, m.sender: 1}) == 1
+    if are_quorum and r.log.commit_index >= r.noop_index:
+        _answer(r, m.sender, m.context, r.log.commit_index)
+        r.send_due = True  # the follower may lack entries or the commit index, which its read waits for
+    else:
+        r.reads_waiting.append((m.sender, m.context))
 
 
 def handle_read_index_response(r: Raft, m: ReadIndexResponse) -> None:

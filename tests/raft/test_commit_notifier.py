@@ -100,6 +100,13 @@ def test_append_or_regular_heartbeat_replaces_the_held_heartbeat(world: World) -
     assert news.due(applied=True, tick=7) == [third]
 
 
+def test_held_heartbeat_is_released_when_its_follower_forwards_a_request(world: World) -> None:
+    held = quiet(2)
+    assert world.notifier.hold([held], 7) == []
+    world.notifier.forwarded(2, 7)
+    assert world.notifier.due(applied=True, tick=7) == [held]
+
+
 def test_follower_that_forwarded_requests_gets_the_commit_index_immediately(world: World) -> None:
     news = world.notifier
     news.forwarded(2, 7)

@@ -507,6 +507,15 @@ inline RequestRead(aContext) {
     fi
 }
 
+/* A request shows that its sender was in this term after the read began. If the two are a quorum, no round is needed. */
+inline onReadRequest() {
+    if
+    :: COMMITTED_IN_TERM && QUORUM(me.config, ONLY(n) | ONLY(msg.sender)) -> took(ReadWithoutRound);
+        compose(READ_REPLY, msg.sender); out.round = msg.round; out.index = me.commit; send()
+    :: else -> queueRead(msg.sender, msg.round)
+    fi
+}
+
 /* A read is confirmed when a quorum has echoed its round or a later one. */
 inline confirmReads() {
     do
@@ -737,7 +746,7 @@ inline dispatch() {
     :: msg.kind == SNAPSHOT -> onSnapshot()
     :: msg.kind == TIMEOUT_NOW -> onTimeoutNow()
     :: IS_REPLY && me.role == LEADER -> onReply()
-    :: msg.kind == READ_REQUEST && me.role == LEADER -> queueRead(msg.sender, msg.round)
+    :: msg.kind == READ_REQUEST && me.role == LEADER -> onReadRequest()
     :: msg.kind == READ_REPLY && me.role != LEADER -> took(ReadOnFollower); finishRead(msg.round, msg.index)
     :: else
     fi

@@ -241,12 +241,19 @@ def late_handover(world: World, rng: SimRng) -> Script[None]:
 
 
 def _overtake(world: World, rng: SimRng, old: Process, handover: Hold) -> Script[None]:
-    """Deliver the TimeoutNow after the leader has given up the transfer. The leader must not use its lease (S-40)."""
+    """Deliver the TimeoutNow after the leader has given up the transfer, and hide the election from it.
+
+    The leader must not use its lease (S-40). Nor may it trust a follower that has missed the election too (S-39).
+    """
     yield int((world.options.election_ticks + 2) * world.options.tick / old.clock_rate)
-    hold = world.network.hold(old.node_id)
+    followers = [one for one in world.processes.values() if one.node_id not in {old.node_id, handover.to}]
+    reader = old if world.options.lease_reads or not followers else rng.choice(followers)
+    unaware = {old.node_id, reader.node_id}
+    links = [(other, one) for one in sorted(unaware) for other in world.processes if other not in unaware]
+    world.network.cut(links)
     world.network.release(handover)
-    yield from _read_of_replaced(world, rng, old)
-    world.network.release(hold)
+    yield from _read_of_replaced(world, rng, reader)
+    world.network.reconnect(links)
 
 
 def amnesia(world: World, rng: SimRng) -> Script[None]:
@@ -284,7 +291,7 @@ def amnesia(world: World, rng: SimRng) -> Script[None]:
 
 
 def _read_of_replaced(world: World, rng: SimRng, old: Process) -> Script[None]:
-    """Send the old leader a read once another leader has committed something."""
+    """Send a read to a node of the old term once another leader has committed something."""
     options = world.options
     term = old.raw.term if old.raw is not None else 0
     for _ in range(4 * options.election_ticks):

@@ -41,11 +41,11 @@ def test_a_read_waits_for_a_majority_of_heartbeats() -> None:
 
 def test_reads_between_two_readys_share_a_heartbeat_round() -> None:
     """Thesis 6.4: one round of heartbeats amortises any number of reads."""
-    bench = ready_leader()
+    bench = ready_leader((1, 2, 3, 4, 5))
     assert bench.raw.read_index() == bench.raw.read_index()
     bench.step(ReadIndex(1, 2, 1, 77))
-    assert len(bench.sent_of(Heartbeat)) == 2
-    bench.step(beat(3, 1, 1))
+    assert len(bench.sent_of(Heartbeat)) == 4
+    bench.step(beat(3, 1, 1), beat(4, 1, 1))
     assert [(m.to, m.context, m.index) for m in bench.sent_of(ReadIndexResponse)] == [(2, 77, 1)]
     assert len(bench.reads) == 1
 
@@ -217,6 +217,27 @@ def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
         bench.restart()
 
 
+@pytest.mark.parametrize(
+    ("voters", "learners", "is_answered"),
+    [((1, 2), (), True), ((1, 2, 3), (), True), ((1, 2, 3, 4), (), False), ((1, 3, 4), (2,), False), ((1,), (2,), True)],
+)
+def test_read_of_a_follower_needs_no_round_if_it_and_the_leader_are_a_quorum(
+    voters: tuple[int, ...], learners: tuple[int, ...], is_answered: bool
+) -> None:
+    bench = leader(voters=voters, learners=learners)
+    bench.step(*[ack(one, 1, 1) for one in (*voters[1:], *learners)])
+    bench.work()
+    bench.step(ReadIndex(1, 2, 1, 77))
+    assert [(m.to, m.context, m.index) for m in bench.sent_of(ReadIndexResponse)] == [(2, 77, 1)] * is_answered
+
+
+def test_read_of_a_follower_waits_for_the_first_commit_of_the_term() -> None:
+    """Scenario S-37."""
+    bench = leader()
+    bench.step(ReadIndex(1, 2, 1, 77))
+    assert bench.sent_of(ReadIndexResponse) == []
+
+
 def test_non_leader_drops_read_index_requests() -> None:
     """Scenario S-41: the requesting node retries."""
     bench = Bench(term=1)
@@ -226,7 +247,7 @@ def test_non_leader_drops_read_index_requests() -> None:
 
 def test_pending_reads_are_bounded() -> None:
     """Scenario S-41: reads that are never confirmed must not use unbounded memory."""
-    bench = ready_leader()
+    bench = ready_leader((1, 2, 3, 4, 5))
     for context in range(10_000):
         bench.step(ReadIndex(1, 2, 1, context))
     assert bench.raw.status().read_pending <= 4096
