@@ -150,7 +150,7 @@ class Writes:
                 call.fail(error)
                 continue
             raw = field(arm, call.request) if arm else call.request
-            proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, None, tag))
+            proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, tag))
         if proposals:
             self._server.propose(proposals)
 

@@ -21,7 +21,7 @@ batcher does no I/O: it receives the time as an argument and responds through ca
 
 from collections import deque
 from collections.abc import Callable
-from math import ceil
+from itertools import takewhile
 from typing import Final, final
 
 import structlog
@@ -84,28 +84,6 @@ class _Waiting:
 
 
 @final
-class Deadlines:
-    """Request ids by deadline. An id is never returned early, and less than one slot late.
-
-    This is a timer wheel with coarse slots, which a single timer checks. A timer per request would cost more than
-    everything else that the batcher does for the request. The id of a completed request stays until its slot has
-    passed.
-    """
-
-    def __init__(self) -> None:
-        self._slots: dict[int, list[int]] = {}
-
-    def add(self, identities: list[int], deadline: float) -> None:
-        """Add ids that share one deadline."""
-        self._slots.setdefault(ceil(deadline / SLOT_SECONDS), []).extend(identities)
-
-    def due(self, now: float) -> list[int]:
-        """Remove and return the ids whose deadline has passed. Call it about once per SLOT_SECONDS."""
-        passed = [slot for slot in self._slots if slot * SLOT_SECONDS <= now]
-        return [identity for slot in sorted(passed) for identity in self._slots.pop(slot)]
-
-
-@final
 class Batcher(ProposalSource):
     """The queue of one member. Call it on the event loop only."""
 
@@ -143,7 +121,7 @@ class Batcher(ProposalSource):
         self._linger = linger
         self._pacer = pacer
         self._sequence = 0
-        self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence
+        self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence, oldest first
         self._queue: deque[_Waiting] = deque()  # requests that the node has not taken yet; some may have timed out
         self._queue_bytes = 0
         self._forwarded: deque[bytes] = deque()  # encoded Requests
@@ -152,7 +130,6 @@ class Batcher(ProposalSource):
         self._taken: list[_Waiting] = []  # the requests that the last `take` returned
         self._taken_forwarded: list[bytes] = []
         self._gathers = False  # whether the last `take` held the requests back to wait for more
-        self._deadlines = Deadlines()
         self._applied_index = 0
         self._applied_term = 0
         self._stopped = False
@@ -178,7 +155,6 @@ class Batcher(ProposalSource):
         if not proposals:
             return False
         arrival = _Arrival(proposals[0].op, now)
-        due: dict[float | None, list[int]] = {}  # sequences by their timeout
         for proposal in proposals:
             error = self._refusal()
             if error is not None:
@@ -206,9 +182,6 @@ class Batcher(ProposalSource):
             self._waiting[sequence] = waiting
             self._queue.append(waiting)
             self._queue_bytes += len(data)
-            due.setdefault(proposal.timeout, []).append(sequence)
-        for timeout, sequences in due.items():
-            self._deadlines.add(sequences, now + (self._timeout if timeout is None else timeout))
         return not self._gathers or self._is_full(FULL_BYTES) or self._linger.is_filled(self._queued)
 
     def _is_full(self, bytes_max: int) -> bool:
@@ -375,7 +348,7 @@ class Batcher(ProposalSource):
                 together += 1
         _measure(arrival, True, together)
         if results:
-            self._linger.answered(len(results), self._queued)
+            self._linger.answered(len(results), self._queued, self._pacer.is_pipelining)
 
     def applied(self, index: Index, term: Term) -> None:
         """Record that this entry has been applied, and fail the requests that were taken in an earlier term.
@@ -403,8 +376,8 @@ class Batcher(ProposalSource):
     # Called by the server
 
     def expire(self, now: float) -> None:
-        """Fail the requests whose deadline has passed."""
-        due = [self._waiting[sequence] for sequence in self._deadlines.due(now) if sequence in self._waiting]
+        """Fail the requests whose deadline has passed. All have the same timeout, so these are the oldest."""
+        due = list(takewhile(lambda one: now - one.arrival.since >= self._timeout, self._waiting.values()))
         for waiting in due:
             del self._waiting[waiting.sequence]
             waiting.done(self._timeout_error(waiting.arrival.since))

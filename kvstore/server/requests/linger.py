@@ -8,6 +8,9 @@ latency. Read rounds and keep-alives linger in the same way.
 
 Some clients do not send another request. After a wait that times out, the next batch is sent at once; after a second
 such wait the next two are, then four, and so on.
+
+With pipelining, only a batch of more than FEW responses starts a wait. Requests that arrive at a steady rate would fill
+each wait, although their clients were not waiting for those responses, and so would go on delaying each other.
 """
 
 import asyncio
@@ -34,9 +37,11 @@ class BatchLinger:
         self._skips = 0  # how many more batches are sent without waiting
         self._next_skips = 1  # the value of `_skips` after the next wait that times out
 
-    def answered(self, count: int, waiting: int) -> None:
+    def answered(self, count: int, waiting: int, is_pipelining: bool = False) -> None:
         """Start a wait after `count` responses were sent, with `waiting` new requests already queued."""
         if self._timer is not None or count + waiting < 2:  # a single client need not wait for others
+            return
+        if is_pipelining and count <= FEW:
             return
         if self._skips:
             self._skips -= 1

@@ -12,7 +12,7 @@ from kvstore.state.command import Op
 class Proposal:
     """One request for the log. `done` is called exactly once, on the event loop, with a result or a KvError."""
 
-    __slots__ = ("auth_revision", "done", "idempotency_tag", "op", "raw", "request_id", "timeout", "user")
+    __slots__ = ("auth_revision", "done", "idempotency_tag", "op", "raw", "request_id", "user")
 
     def __init__(
         self,
@@ -22,7 +22,6 @@ class Proposal:
         user: str = "",
         auth_revision: int = 0,
         request_id: str = "",
-        timeout: float | None = None,
         tag: bytes = b"",
     ) -> None:
         self.op = op
@@ -31,7 +30,6 @@ class Proposal:
         self.user = user
         self.auth_revision = auth_revision
         self.request_id = request_id
-        self.timeout = timeout  # seconds; None: the server's request timeout
         self.idempotency_tag = tag  # empty if the call has no idempotency key (idempotency_tags.py)
 
 

@@ -125,7 +125,7 @@ class ReadBarrier:
         self._pacer.finished(number)
         for _, done in confirmed:
             done(None)
-        self._linger.answered(reads, self._reads)
+        self._linger.answered(reads, self._reads, self._pacer.is_pipelining)
         if self._waiting:
             self._wake()
 

@@ -166,7 +166,7 @@ class TaskService:
                 check_early(server.store, server.tasks.ledger, command, who)
         if name != "complete_many":
             raw, tag = commands[0].SerializeToString(), idempotency_tag_of(call, name.encode(), call.request)
-            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, None, tag)]
+            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, tag)]
         # Each attempt is a separate command, and they cannot share one idempotency tag. They need none, because their
         # fencing tokens make them safe to repeat.
         answer = Completions(len(commands), done).answer

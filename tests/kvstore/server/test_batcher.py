@@ -30,10 +30,8 @@ class Caller:
     def __init__(self) -> None:
         self.answers: dict[bytes, Result] = {}
 
-    def put(self, key: bytes, value: bytes = b"", timeout: float | None = None) -> Proposal:
-        return Proposal(
-            Op.PUT, PutRequest(key=key, value=value).SerializeToString(), self._answer(key), timeout=timeout
-        )
+    def put(self, key: bytes, value: bytes = b"") -> Proposal:
+        return Proposal(Op.PUT, PutRequest(key=key, value=value).SerializeToString(), self._answer(key))
 
     def _answer(self, key: bytes) -> Callable[[Result], None]:
         def answer(result: Result) -> None:
@@ -387,8 +385,9 @@ def test_request_times_out_at_its_deadline_and_a_late_result_is_ignored(world: W
 
 
 def test_a_request_that_timed_out_in_the_queue_is_never_proposed(world: World) -> None:
-    world.batcher.add([world.caller.put(b"a", timeout=1.0), world.caller.put(b"b")], 0.0)
-    world.batcher.expire(2.0)
+    world.batcher.add([world.caller.put(b"a")], 0.0)
+    world.batcher.add([world.caller.put(b"b")], 1.0)
+    world.batcher.expire(7.5)
     assert world.caller.answers == {b"a": errors.TIMEOUT}
     assert keys(world.take()) == [b"b"]
 

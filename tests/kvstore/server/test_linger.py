@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from kvstore.server.requests.linger import ENOUGH, SKIPPED_WAITS_MAX, WAIT_SECONDS, BatchLinger
+from kvstore.server.requests.linger import ENOUGH, FEW, SKIPPED_WAITS_MAX, WAIT_SECONDS, BatchLinger
 
 
 class Timer(asyncio.TimerHandle):
@@ -52,6 +52,14 @@ def test_batch_lingers_until_the_served_clients_have_joined_the_queued_ones() ->
     assert not world.linger.should_wait(1), "that was for one batch"
     assert not world.running()
     assert world.woken == 0
+
+
+def test_pipelined_batch_lingers_only_after_many_responses() -> None:
+    world = World()
+    world.linger.answered(FEW, waiting=1, is_pipelining=True)
+    assert not world.linger.should_wait(1)
+    world.linger.answered(FEW + 1, waiting=1, is_pipelining=True)
+    assert world.linger.should_wait(1)
 
 
 def test_batch_of_many_clients_does_not_wait_for_all_of_them() -> None:
