@@ -65,8 +65,8 @@ class NodeConfig:
     sync: Literal["inline", "thread"] = "inline"
     inline_bytes_max: int | None = None  # a save with more bytes of entries than this always runs in the thread
     # Thrifty replication (raft/thrifty_replication.py): members outside the fastest majority get their entries in
-    # batches, delayed by at most this long. Followers may also batch entries for this long before they apply them
-    # (raft/apply.py). 0 disables both.
+    # batches, delayed by this long or by half the round trip. Followers may also batch entries for this long before
+    # they apply them (raft/apply.py). 0 disables both.
     thrift_seconds: float = 0.0
     # The most proposal bytes that the driver takes in one iteration. A larger proposal is taken alone.
     proposal_bytes_max: int = 512 * 1024

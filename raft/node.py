@@ -341,7 +341,7 @@ class Node(Copyable):
             while not self._stopping:
                 self._feed(raw)
                 installing = self._feed_snapshot(raw)
-                self._thrifty.turn(raw, self._ticker.count)
+                self._thrifty.turn(raw, self._ticker.count, self._round_trip.seconds)
                 ready = raw.ready() if raw.has_ready() else None
                 if ready is not None:
                     await self._handle(raw, ready)

@@ -1,8 +1,8 @@
 """Thrifty replication: a leader sends entries immediately only to the fastest majority, and to the rest a moment later.
 
 However small an append is, it costs a follower a loop iteration and an fsync, and the leader one message each way. So
-the members outside the fastest majority are "deferred": they get the entries of a few milliseconds in one message. They
-take part in a read round only if it is still unconfirmed after that delay.
+the members outside the fastest majority are "deferred": they get the entries of a few milliseconds in one message, or
+those of half a round trip if that is longer. They take part in a read round only if it is unconfirmed after that delay.
 
 This is safe, because Raft tolerates delayed messages. If a member of the majority is slow or down, commits wait only
 for that delay. Then the deferred members have the entries too, and the fastest of them joins the majority.
@@ -23,7 +23,7 @@ RACE_TICKS: Final = 50  # every this many ticks, all members get entries at once
 @final
 class ThriftyReplication:
     def __init__(self, seconds: float, wake: Callable[[], None]) -> None:
-        """`seconds` is the longest delay (0 disables deferring). `wake` is called when it has elapsed."""
+        """`seconds` is the delay on a fast network (0 disables deferring). `wake` is called when it has elapsed."""
         self._seconds = seconds
         self._wake = wake
         self._timer: TimerHandle | None = None
@@ -37,7 +37,7 @@ class ThriftyReplication:
         """Record that a member has forwarded a proposal or read. Its clients are waiting, so it is not deferred."""
         self._asked[node_id] = tick
 
-    def turn(self, raw: RawNode, tick: int) -> None:
+    def turn(self, raw: RawNode, tick: int, round_trip: float = 0.0) -> None:
         """Choose the members to defer. Call this before each Ready."""
         r = raw.raft
         if r.role is not Role.LEADER or not self._seconds:
@@ -49,7 +49,7 @@ class ThriftyReplication:
         elif r.send_due or r.reads_waiting or (is_due and r.read_rounds):
             raw.defer(self._deferrable(r, tick))
             if r.deferred and self._timer is None:
-                self._timer = get_running_loop().call_later(self._seconds, self._on_timer)
+                self._timer = get_running_loop().call_later(max(self._seconds, round_trip / 2), self._on_timer)
                 self._round = r.read_round + 1
 
     def _is_missed(self, r: Raft) -> bool:

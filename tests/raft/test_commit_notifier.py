@@ -21,7 +21,7 @@ class World:
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         assert self.timer is None, "one timer is enough"
-        self.timer = callback
+        self.timer, self.seconds = callback, seconds
         return Mock(spec=asyncio.TimerHandle, cancel=lambda: None)
 
     def _wake(self) -> None:

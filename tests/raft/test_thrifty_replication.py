@@ -51,6 +51,13 @@ def test_deferred_follower_gets_all_entries_in_one_message(node: Leader) -> None
     assert node.world.timer is None
 
 
+@pytest.mark.parametrize(("round_trip", "delay"), [(0.002, 0.005), (0.030, 0.015)])
+def test_delay_is_at_least_half_the_round_trip(node: Leader, round_trip: float, delay: float) -> None:
+    node.bench.raw.propose([b"x"])
+    node.thrift.turn(node.bench.raw, 1, round_trip)
+    assert node.world.seconds == delay
+
+
 def test_leader_switches_to_another_follower_if_the_preferred_one_does_not_respond(node: Leader) -> None:
     assert node.sent(b"x") == {3: 1}
     node.world.pass_time()

@@ -219,7 +219,13 @@ def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
 
 @pytest.mark.parametrize(
     ("voters", "learners", "is_answered"),
-    [((1, 2), (), True), ((1, 2, 3), (), True), ((1, 2, 3, 4), (), False), ((1, 3, 4), (2,), False), ((1,), (2,), True)],
+    [
+        ((1, 2), (), True),
+        ((1, 2, 3), (), True),
+        ((1, 2, 3, 4), (), False),
+        ((1, 3, 4), (2,), False),
+        ((1,), (2,), True),
+    ],
 )
 def test_read_of_a_follower_needs_no_round_if_it_and_the_leader_are_a_quorum(
     voters: tuple[int, ...], learners: tuple[int, ...], is_answered: bool
