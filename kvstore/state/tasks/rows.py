@@ -10,6 +10,9 @@ from kvstore.mvcc.store import EngineReader
 PIECE_BYTES: Final = schema.LARGE_BYTES - 96
 _PIECE: Final = b"p"
 _INDEX: Final = Struct(">H")
+# A task's definition is usually read again within milliseconds, to send it and to delete it. So small ones are cached.
+_CACHED_MAX: Final = 4096
+_CACHED_BYTES_MAX: Final = 512
 
 
 @final
@@ -20,6 +23,7 @@ class TaskRows:
         self.size_bytes = 0  # the approximate size of `changes`
         self.large_bytes = 0  # the total size of the split values that were read or written
         self.committed_rows: set[bytes] | None = None  # changed rows, collected while the leader measures backlogs
+        self._cached: dict[bytes, bytes] = {}  # the current values of some rows that `put_large` has written
 
     def committed(self) -> None:
         """Begin the next write group. The changes must be in the store."""
@@ -28,15 +32,19 @@ class TaskRows:
         self.changes, self.size_bytes = {}, 0
 
     def reload(self) -> None:
-        """Stop collecting changed rows, because a snapshot has replaced the state."""
-        self.committed_rows = None
+        """Stop collecting changed rows and empty the cache, because a snapshot has replaced the state."""
+        self.committed_rows, self._cached = None, {}
 
     def get(self, row: bytes) -> bytes | None:
-        return self.changes[row] if row in self.changes else self._store.get(schema.TASK + row)
+        if row in self.changes:
+            return self.changes[row]
+        return self._cached.get(row) or self._store.get(schema.TASK + row)
 
     def put(self, row: bytes, value: bytes | None) -> None:
         """Write a row, or delete it if `value` is None."""
         self.changes[row] = value
+        if row in self._cached:
+            del self._cached[row]
         self.size_bytes += len(row) + len(value or b"")
 
     def drop(self, row: bytes) -> None:
@@ -62,6 +70,10 @@ class TaskRows:
     def put_large(self, row: bytes, value: bytes) -> None:
         if len(value) < PIECE_BYTES:
             self.put(row, value)
+            if len(value) <= _CACHED_BYTES_MAX:
+                if len(self._cached) == _CACHED_MAX:
+                    self._cached = {}
+                self._cached[row] = value
             return
         self.large_bytes += len(value)
         self.put(row, value[:PIECE_BYTES])

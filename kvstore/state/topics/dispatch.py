@@ -1,9 +1,10 @@
 """Applies the leader's dispatches, which turn the changes that a consumer group subscribes to into tasks."""
 
+from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import Delivery, TasksFeed
 from kvstore.state.tasks.consumer_groups import OFFSET_ADVANCED, advance_offset
 from kvstore.state.tasks.ids import id_in_queue
-from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle, new_delivery
+from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle
 from kvstore.state.tasks.reads import TASKS
 
 
@@ -20,23 +21,32 @@ def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
         del source.deferred[:]
         source.deferred.extend(found.deferred.keys)
         source.deferrals += 1
-    prefix, common = task.id, new_delivery(task).SerializeToString()
+    prefix, hold_ms = task.id, task.run_timeout_ms
+    task.id = ""
+    encoded: dict[tuple[bytes, bytes], bytes] = {}  # tasks without their id, by key and ordering key
+    unordered: list[str] = []  # consecutive messages without an ordering key, which are offered together
     count = size = 0
     for change in found.changes:
-        offset, order = change.place, change.order
+        offset, key, order = change.place, change.key, change.order
         id_ = f"{prefix}{offset.revision}.{offset.sub}"
         if tasks.is_known(id_):
             id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.is_guarded else id_
             if tasks.is_known(id_):
                 continue
-        task.id, task.payload, task.order = id_, change.key, order
-        definition = task.SerializeToString()
+        rest = encoded.get((key, order))
+        if rest is None:
+            task.payload, task.order = key, order
+            rest = encoded[key, order] = task.SerializeToString()
+        definition = field(b"\x0a", id_.encode()) + rest  # Task.id is the first field
         tasks.rows.put_large(TASKS + id_.encode(), definition)
         count, size = count + 1, size + len(definition)
-        delivery = Delivery.FromString(common)
-        delivery.item = id_
-        if order:
-            delivery.order, delivery.at = order, now
-        tasks.enter(delivery, now)
+        if not order:
+            unordered.append(id_)
+            continue
+        if unordered:
+            tasks.ledger.offer_new(found.queue, unordered, hold_ms, now)
+            unordered = []
+        tasks.enter(Delivery(queue=found.queue, item=id_, hold_ms=hold_ms, order=order, at=now), now)
+    tasks.ledger.offer_new(found.queue, unordered, hold_ms, now)
     tasks.ledger.totals.bytes += size + count * TASK_BYTES
     tasks.ledger.queues[found.queue].submitted += count

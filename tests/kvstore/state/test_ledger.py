@@ -1,6 +1,7 @@
 """Checks the ledger's invariants, and that a restarted ledger decides the same, so that caches never affect results."""
 
 from dataclasses import dataclass, field
+from random import Random
 
 import pytest
 from hypothesis import given, settings
@@ -167,6 +168,37 @@ def test_restarted_ledger_makes_the_same_assignments(monkeypatch: pytest.MonkeyP
             assert members[0].rows == members[1].rows
 
     run()
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_offering_new_items_together_equals_offering_each(seed: int) -> None:
+    """Members of earlier versions offer each item, and all members must store the same bytes."""
+    random, now = Random(seed), 10 * SECOND
+    together, each = Member(restarts=False), Member(restarts=seed % 2 == 0)
+    for step in range(150):
+        now += random.choice([1, SECOND])
+        worker, capacity, reports_starts = random.choice([1, 2, 2**62, -7]), random.randrange(20), random.random() < 0.5
+        limit = ("limit", "a", random.random() < 0.1, random.choice([0] * 8 + [3]), random.choice([0] * 8 + [2]))
+        starts, held = random.choice([2, 1000, 1000]), random.choice([5, 1000, 1000])
+        items, hold_ms = [f"é{step}.{at}" for at in range(random.randrange(16))], random.choice([0, 500])
+        settled = random.choice([0, 5, 100])
+        for member in (together, each):
+            ledger = member.begin()
+            ledger.limit(starts, held)
+            ledger.join(worker, ["a"], capacity)
+            ledger.workers[worker].row.reports_starts = reports_starts
+            carry_out(ledger, limit, now, step)
+            for token in sorted(ledger.held)[:settled]:
+                ledger.settle(token)
+            ledger.match(now)
+            if member is together:
+                ledger.offer_new("a", items, hold_ms, now)
+            else:
+                for item in items:
+                    ledger.offer(Delivery(queue="a", item=item, hold_ms=hold_ms), now)
+            member.end(now)
+        assert (together.rows, together.assigned) == (each.rows, each.assigned)
+        assert together.ledger.held == each.ledger.held
 
 
 def test_deliveries_are_assigned_by_priority_then_by_age() -> None:

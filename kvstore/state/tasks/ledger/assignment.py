@@ -32,10 +32,12 @@ from heapq import heappop, heappush, heapreplace
 from struct import Struct
 from typing import Final, final
 
+from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
 from kvstore.state.tasks.ledger.storage import Rows, all_rows
 from kvstore.state.tasks.timer_rows import DELIVERY, MILLISECOND, timer_row
+from raft.varint import varint
 
 DELIVERIES: Final = b"d"  # row prefixes
 HELD: Final = b"h"
@@ -44,6 +46,7 @@ SHARE: Final = 10  # how many tasks of each queue may run even when the global l
 TOTALS: Final = b"n"
 _LAST: Final = b"l"
 _ID: Final = Struct(">q")
+_FIRST_ATTEMPT: Final = b"\x20\x01\x28"  # Delivery.attempt = 1, and the tag of Delivery.number
 _NO_LIMIT: Final = 2**60
 _OPENED_MAX: Final = 1000  # the most queues that `opened` returns
 
@@ -54,6 +57,14 @@ def _worker_row(worker: int) -> bytes:
 
 def _deadline(delivery: Delivery, now: int) -> int:
     return now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
+
+
+def _set_holder(delivery: Delivery, worker: Worker, now: int) -> None:
+    delivery.holder = worker.id
+    if worker.row.reports_starts:
+        delivery.awaits_start, delivery.at = True, 0
+    else:
+        delivery.at = _deadline(delivery, now)
 
 
 @final
@@ -163,6 +174,36 @@ class Ledger:
         queue.add_waiting(self._rows, delivery)
         self.write(delivery)
 
+    def offer_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
+        """Offer new items that have no options but a run timeout. This has the outcome of `offer`, in less time."""
+        queue = self._touch(name)
+        is_free = not (queue.row.waiting or queue.row.rate or queue.row.concurrency) and queue.is_open(now)
+        for item in items[self._assign_new(queue, items, hold_ms, now) if is_free else 0 :]:
+            self.offer(Delivery(queue=name, item=item, hold_ms=hold_ms), now)
+
+    def _assign_new(self, queue: Queue, items: list[str], hold_ms: int, now: int) -> int:
+        """Assign new items while workers have capacity, and return how many were assigned.
+
+        Setting a Delivery's fields one by one would take most of the time. So it is encoded first, and then parsed.
+        """
+        head, token, count = Delivery(queue=queue.name).SerializeToString(), self.totals.number, 0
+        tails: dict[int, bytes] = {}  # by worker: the encoded fields after `number`
+        for item in items:
+            worker = self._next_worker(queue)
+            if worker is None or not (self._starts_left and self._has_share(queue)):
+                break
+            if worker.id not in tails:
+                tail = Delivery(hold_ms=hold_ms, since=now)
+                _set_holder(tail, worker, now)
+                tails[worker.id] = tail.SerializeToString()
+            token, count = token + 2, count + 1  # `offer` draws a number for the wait, and another for the token
+            id_ = item.encode()
+            encoded = b"".join([head, field(b"\x12", id_), _FIRST_ATTEMPT, varint(token), tails[worker.id]])
+            self._hold(Delivery.FromString(encoded), encoded, id_, token, queue, worker)
+        if count:
+            self.totals.number = queue.row.served = token
+        return count
+
     def line_up(self, delivery: Delivery, now: int) -> None:
         """Offer the item once all earlier items with the same ordering key have finished."""
         last = self._rows.get(_LAST + delivery.order)
@@ -239,12 +280,11 @@ class Ledger:
         worker.row = LedgerHolder(
             queues=queues,
             capacity=capacity,
-            last=before.last,
             stream=stream,
             user=before.user or user,
             reports_starts=before.reports_starts,
         )
-        worker.queues = tuple(worker.row.queues)
+        worker.queues, worker.capacity = tuple(worker.row.queues), capacity
         for name in worker.queues:
             self._touch(name).listeners += 1
         self._free(worker)
@@ -297,23 +337,21 @@ class Ledger:
         return [queue.name for queue in ready if self._has_share(queue)][:_OPENED_MAX]
 
     def _assign(self, delivery: Delivery, queue: Queue, worker: Worker, now: int) -> None:
-        token = delivery.number = self.next_number()
-        self._starts_left -= 1
+        token = delivery.number = queue.row.served = self.next_number()
         delivery.attempt += 1
-        delivery.holder = worker.id
-        if worker.row.reports_starts:
-            delivery.awaits_start, delivery.at = True, 0
-        else:
-            delivery.at = _deadline(delivery, now)
-        self.held[token] = worker.held[token] = delivery
-        item = delivery.item.encode()
-        self._rows.put(HELD + item, b"")
-        self._rows.put(DELIVERIES + item, delivery.SerializeToString())
-        worker.row.last = queue.row.served = token
-        self._dirty_workers.add(worker.id)
-        queue.running += 1
+        _set_holder(delivery, worker, now)
         if queue.row.rate:
             queue.row.next = max(queue.row.next, now) + queue.interval
+        self._hold(delivery, delivery.SerializeToString(), delivery.item.encode(), token, queue, worker)
+
+    def _hold(self, delivery: Delivery, encoded: bytes, item: bytes, token: int, queue: Queue, worker: Worker) -> None:
+        self._starts_left -= 1
+        self.held[token] = worker.held[token] = delivery
+        self._rows.put(HELD + item, b"")
+        self._rows.put(DELIVERIES + item, encoded)
+        worker.last = token
+        self._dirty_workers.add(worker.id)
+        queue.running += 1
         self.assigned.append(delivery)
 
     # -- assignment ----------------------------------------------------------------------------------
@@ -386,7 +424,7 @@ class Ledger:
                 queue = self.queues[name]
                 if worker.id not in queue.listed:
                     queue.listed.add(worker.id)
-                    heappush(queue.free, (worker.row.last, worker.id))
+                    heappush(queue.free, (worker.last, worker.id))
 
     def _next_worker(self, queue: Queue) -> Worker | None:
         """Return the queue's worker that has gone longest without an assignment, among those with spare capacity."""
@@ -397,8 +435,8 @@ class Ledger:
             if worker is None or not worker.has_room or queue.name not in worker.queues:
                 heappop(free)
                 queue.listed.discard(id_)
-            elif worker.row.last != last:
-                heapreplace(free, (worker.row.last, id_))
+            elif worker.last != last:
+                heapreplace(free, (worker.last, id_))
             else:
                 return worker
         return None
@@ -422,6 +460,6 @@ class Ledger:
             self._rows.put(b"q" + name.encode(), None if queue is None else queue.row.SerializeToString())
         for id_ in sorted(self._dirty_workers):
             worker = self.workers.get(id_)
-            self._rows.put(_worker_row(id_), None if worker is None else worker.row.SerializeToString())
+            self._rows.put(_worker_row(id_), None if worker is None else worker.encode())
         self._rows.put(TOTALS, self.totals.SerializeToString())
         self._dirty_queues, self._dirty_workers = set(), set()

@@ -107,17 +107,24 @@ class Queue:
 
 @final
 class Worker:
-    __slots__ = ("held", "id", "queues", "row")
+    __slots__ = ("capacity", "held", "id", "last", "queues", "row")
 
     def __init__(self, id_: int, row: LedgerHolder) -> None:
         self.id = id_
-        self.row = row
-        self.queues = tuple(row.queues)
         self.held: dict[int, Delivery] = {}  # by token
+        self.row = row
+        # Copies of the row's fields, which are slow to read. The row's `last` is updated only when the row is written.
+        self.queues = tuple(row.queues)
+        self.capacity = row.capacity
+        self.last = row.last
+
+    def encode(self) -> bytes:
+        self.row.last = self.last
+        return self.row.SerializeToString()
 
     @property
     def has_room(self) -> bool:
-        return len(self.held) < self.row.capacity
+        return len(self.held) < self.capacity
 
     @property
     def all_queues(self) -> list[str]:
