@@ -1,17 +1,22 @@
 """Encodes attempts for the streams of workers."""
 
-from typing import final
+from typing import Final, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field, is_erased
 from kvstore.mvcc.history.changes import change_of
 from kvstore.mvcc.history.records import Records
+from kvstore.mvcc.history.ttl_records import record_of
 from kvstore.mvcc.store import MvccStore
+from kvstore.pb.command_pb2 import EntryRecord
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks.consumer_groups import is_subscription, message_offset
 from kvstore.state.tasks.losses import is_suspect
+from raft.varint import varint
+
+_AWAITS_START: Final = TaskAttempt(awaits_start=True).SerializeToString()
 
 
 @final
@@ -22,28 +27,44 @@ class AttemptEncoder:
         self._store = store
         self._tasks = tasks
         self._records: Records | None = None
+        # The last message's record and author, and their encoded fields. Consecutive messages usually share them.
+        self._record: EntryRecord | None = None
+        self._author = (0, "", "")
+        self._provenance = b""
 
     def encode(self, delivery: Delivery) -> bytes:
-        """Return an encoded item of TaskWorkResponse.attempts."""
-        attempt = TaskAttempt(
-            token=delivery.number,
-            number=delivery.attempt,
-            change=self._change(delivery.item) if is_subscription(delivery.queue) else None,
-            awaits_start=delivery.awaits_start,
-            is_suspect=is_suspect(delivery),
-            releases=delivery.task.releases,
-        )
-        task = field(b"\x0a", self._tasks.definition(delivery.item))  # TaskAttempt.task, which is stored encoded
-        return field(b"\x12", task + attempt.SerializeToString())
+        """Return an encoded item of TaskWorkResponse.attempts. Message objects would take three times as long."""
+        id_ = delivery.item
+        parts = [field(b"\x0a", self._tasks.definition(id_))]  # TaskAttempt.task, which is stored encoded
+        parts += [b"\x10", varint(delivery.number), b"\x18", varint(delivery.attempt)]  # `token` and `number`
+        if is_subscription(delivery.queue) and (change := self._change(id_)):
+            parts.append(field(b"\x22", change))
+        if delivery.awaits_start:
+            parts.append(_AWAITS_START)
+        if delivery.losses or delivery.HasField("task"):
+            rare = TaskAttempt(is_suspect=is_suspect(delivery), releases=delivery.task.releases)
+            parts.append(rare.SerializeToString())
+        return field(b"\x12", b"".join(parts))
 
-    def _change(self, id_: str) -> Change | None:
-        """Return the task's message, or None if the task is not a message, or the message was pruned or erased."""
+    def _change(self, id_: str) -> bytes:
+        """Return the task's encoded Change, or b"" if the task is no message, or the message was pruned or erased."""
         offset = message_offset(id_)
         if offset is None:
-            return None
-        row = schema.event_row(*offset)
+            return b""
+        revision, sub = offset
+        row = schema.event_row(revision, sub)
         event = self._store.get(row)
         if event is None or is_erased(event):
-            return None
+            return b""
         self._records = self._records or Records(self._store)
-        return change_of(self._records, (row, event))
+        if record_of(self._store, revision, event) is not None:  # the key has a TTL
+            return change_of(self._records, (row, event)).SerializeToString()
+        record, origin = self._records.of(revision)
+        author = (origin.member, origin.user, origin.request_id)
+        if record is not self._record or author != self._author:
+            member, user, request_id = self._author = author
+            self._record = record
+            self._provenance = Change(
+                time=record.time, index=record.index, term=record.term, member=member, user=user, request_id=request_id
+            ).SerializeToString()
+        return field(b"\x0a", event) + self._provenance + (b"\x40" + varint(sub) if sub else b"")  # `event` and `sub`

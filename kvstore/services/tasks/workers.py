@@ -321,7 +321,7 @@ class WorkerStream:
             attempt = encoder.encode(delivery)
             parts.append(attempt)
             size += len(attempt)
-            if delivery.task.is_cancelled:
+            if delivery.HasField("task") and delivery.task.is_cancelled:
                 cancelled.append(delivery.number)
         if size:
             self.stream.send([b"".join(parts)])
