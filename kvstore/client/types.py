@@ -10,7 +10,7 @@ from kvstore.common import topics
 
 if TYPE_CHECKING:
     # Only for annotations: kvctl uses this module and must start fast, without protobuf.
-    from kvstore.pb import history_pb2, keys_pb2, kv_pb2, peer_pb2, rpc_pb2
+    from kvstore.pb import history_pb2, keys_pb2, kv_pb2, peer_pb2, rpc_pb2, tasks_pb2
 
 Bytes: TypeAlias = str | bytes  # str is encoded as UTF-8
 
@@ -301,8 +301,25 @@ class Change:
         )
 
 
+class _LazyChange:
+    """Builds a message's `change` on first use. That is most of the cost of a message, and few consumers use it."""
+
+    __slots__ = ("_encoded_change",)
+
+    if not TYPE_CHECKING:  # type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> Change:
+            if name != "change":
+                return object.__getattribute__(self, name)
+            from kvstore.pb import history_pb2
+
+            change = Change.of(history_pb2.Change.FromString(self._encoded_change))
+            object.__setattr__(self, "change", change)
+            return change
+
+
 @dataclass(frozen=True, slots=True)
-class Message:
+class Message(_LazyChange):
     """A message of a topic. `Message.of(change)` converts a change; an ordinary key has no topic or headers."""
 
     change: Change
@@ -317,10 +334,24 @@ class Message:
     @classmethod
     def of(cls, change: Change, attempt: int = 1, task: str = "", token: int = 0) -> Message:
         kv = change.event.kv
-        found = topics.split_key(kv.key)
+        return cls._of_key(change, kv.key, kv.value, attempt, task, token)
+
+    @classmethod
+    def _of_attempt(cls, attempt: tasks_pb2.TaskAttempt) -> Message:
+        change = attempt.change
+        kv = change.event.kv
+        message = cls._of_key(None, kv.key, kv.value, attempt.number, attempt.task.id, attempt.token)
+        object.__delattr__(message, "change")
+        # The protobuf object would keep the whole response in memory.
+        object.__setattr__(message, "_encoded_change", change.SerializeToString())
+        return message
+
+    @classmethod
+    def _of_key(cls, change: Any, key: bytes, value: bytes, attempt: int, task: str, token: int) -> Message:
+        found = topics.split_key(key)
         if found is None:
-            return cls(change, "", kv.key, kv.value, {}, attempt, task, token)
-        value, headers = topics.decode(kv.value)
+            return cls(change, "", key, value, {}, attempt, task, token)
+        value, headers = topics.decode(value)
         return cls(change, *found, value, headers, attempt, task, token)
 
 

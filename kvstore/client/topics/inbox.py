@@ -20,7 +20,7 @@ from kvstore.client.topics.failures import error_text
 from kvstore.client.topics.gaps import OnGap, PendingGap, gap_in
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import T, until_admitted
-from kvstore.client.types import Change, Message
+from kvstore.client.types import Message
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 
 RETRY_SECONDS: Final = 0.2
@@ -274,6 +274,6 @@ def _decode(attempt: TaskAttempt) -> Message | str:
     Messages are decoded on delivery, because decoded messages in the buffer would slow down the garbage collector.
     """
     try:
-        return Message.of(Change.of(attempt.change), attempt.number, attempt.task.id, attempt.token)
+        return Message._of_attempt(attempt)
     except Exception as error:  # a malformed message must not stop the consumer
         return error_text(error)

@@ -1,6 +1,8 @@
 """Tests how a consumer group's queue is filled: a few changes at a time, from the history that is not yet pruned."""
 
 import asyncio
+import dataclasses
+import pickle
 import sys
 import tracemalloc
 from collections import Counter
@@ -11,9 +13,12 @@ import pytest
 
 from kvstore import errors
 from kvstore.client import Client, txn
+from kvstore.client.calls import with_header
 from kvstore.client.errors import MessagesPruned, PreconditionFailed, Unavailable
+from kvstore.client.types import Message
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.peer_pb2 import MemberView
+from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.services.topics import dispatch
 from kvstore.state.cluster.members import Member
@@ -67,6 +72,30 @@ async def test_message_in_the_middle_of_a_txn_is_delivered_live(member: RunningM
             assert (message.value, message.change.sub) == (b"%d" % number, 1)
             assert message.change.revision == made.header.revision
             await messages.done(message)
+
+
+async def test_delivered_messages_equal_those_of_the_history(member: RunningMember) -> None:
+    """The member encodes deliveries by hand, and the client builds a message's `change` on first use."""
+    async with Client(member.url) as client:
+
+        async def put(key: str) -> None:
+            request = PutRequest(key=key.encode(), value=b"v" * 200)
+            await client._calls.mutate(lambda e: with_header(e.kv.Put, ("request-id", key)), request, None)
+
+        await asyncio.gather(*[put(f"k/{number}") for number in range(5)])  # several authors in one entry
+        await client.put("k/5", "")
+        await client.put("k/6", "v", ttl=600)
+        await client.txn(then=[txn.put("k/7", "v"), txn.delete("k/none"), txn.put("k/8", "v")])
+        changes = [change async for change in client.history("k/", prefix=True)]
+        async with client.consume("all", "k/", prefix=True, prefetch=20) as messages:
+            reader = aiter(messages)
+            for at, change in enumerate(changes):
+                message = await anext(reader)
+                copy = (dataclasses.replace, lambda one: pickle.loads(pickle.dumps(one)), lambda one: one)[at % 3]
+                assert copy(message) == Message.of(change, 1, message.task, message.token)
+                assert message.change is message.change
+                assert not hasattr(message, "changes")
+    assert (len(changes), len({change.request_id for change in changes})) == (9, 6)
 
 
 async def test_cost_of_a_put_does_not_grow_with_subscriptions_to_other_keys(member: RunningMember) -> None:
