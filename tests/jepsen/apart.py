@@ -9,6 +9,8 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ from tests.jepsen.guard import ROOT
 DOCUMENT = ROOT / "docs/internals/fault-injection.md"
 RECORDED = ROOT / "tests" / "jepsen" / "recorded"
 CHECK_SECONDS = 900.0  # the time that a run may take in addition to its time under faults
+POLL_SECONDS = 0.1
 END_SECONDS = 60.0  # how long an interrupted run may take to clean up
 
 
@@ -24,10 +27,10 @@ class HarnessFailedError(Exception):
     """The harness itself failed, so the run produced no verdict about the members."""
 
 
-def run(out: Path, seconds: float, **flags: object) -> dict[str, Any]:
+def run(out: Path, seconds: float, stop: threading.Event | None = None, **flags: object) -> dict[str, Any]:
     """Run tests.jepsen with `flags` as its options, and return its report. Its output goes to `out`/verdicts.txt.
 
-    On an interruption, the run is stopped and cleans up before the exception propagates.
+    On an interruption, or when another thread sets `stop`, the run is stopped and cleans up before this raises.
     """
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
@@ -36,10 +39,13 @@ def run(out: Path, seconds: float, **flags: object) -> dict[str, Any]:
     with (out / "verdicts.txt").open("w") as said:
         # Use a new session. Otherwise Ctrl-C would signal the run twice, and the second signal would abort its cleanup.
         process = subprocess.Popen(command, stdout=said, stderr=said, cwd=ROOT, start_new_session=True)
+        stop, deadline = stop or threading.Event(), time.monotonic() + seconds + CHECK_SECONDS
         try:
-            code = process.wait(seconds + CHECK_SECONDS)
-        except subprocess.TimeoutExpired:
-            raise HarnessFailedError(f"no end after {seconds + CHECK_SECONDS:.0f} s") from None
+            while (code := process.poll()) is None:
+                if stop.wait(POLL_SECONDS):
+                    raise HarnessFailedError("stopped")
+                if time.monotonic() > deadline:
+                    raise HarnessFailedError(f"no end after {seconds + CHECK_SECONDS:.0f} s")
         finally:
             _end(process)
     reports = list(out.glob("*/report.json"))

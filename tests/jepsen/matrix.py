@@ -15,9 +15,12 @@ import json
 import shutil
 import signal
 import sys
+import threading
 import time
 from collections import Counter
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from typing import Any
 
 from tests.jepsen.apart import RECORDED, HarnessFailedError, replace, row, run, write_table
@@ -57,6 +60,7 @@ class Cell:
     took: float = 0.0  # the total duration in seconds
     build: str = "plain"  # "plain" or "compiled", as the members logged it
     injected: dict[str, int] = field(default_factory=dict)  # injections of each fault, including overlapping ones
+    at_once: int = 1  # how many runs shared the machine, at most
 
     @property
     def job(self) -> Job:
@@ -159,6 +163,8 @@ def resumed(cells: list[Cell]) -> list[str]:
 
 def summary(at: str, cells: list[Cell]) -> list[str]:
     lines = [f"Commit {at}, five members. The minutes include the start and the checks.", ""]
+    if (at_once := max((cell.at_once for cell in cells), default=1)) > 1:
+        lines += [f"Up to {at_once} runs shared the machine, which may have lengthened the write outages.", ""]
     lines += [*workload_table(cells), ""]
     failed = [
         f"- {cell.workload}, {cell.nemesis}, seed {cell.seed}: {', '.join(cell.failed)}"
@@ -188,18 +194,22 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="the seed of the first run")
     parser.add_argument("--minutes", type=float, default=10_000.0, help="start no new run after this time")
     parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
+    parser.add_argument("--jobs", type=int, default=1, help="how many runs proceed side by side; needs --backend netns")
     parser.add_argument("--list", action="store_true", help="only list the remaining runs")
     parser.add_argument("--table", action="store_true", help="only write the recorded results into the manual")
     given = parser.parse_args(arguments)
     if unknown := set(given.workloads.split(",")) - set(WORKLOADS):
         parser.error(f"unknown workload {min(unknown)}; use some of {', '.join(WORKLOADS)}")
+    if given.jobs < 1 or (given.jobs > 1 and given.backend != "netns"):
+        parser.error("--jobs must be at least 1, and more than one job needs --backend netns")
     return given
 
 
 class Matrix:
     """Tracks this commit's recorded runs for one backend and build, and performs the missing ones."""
 
-    def __init__(self, jobs: list[Job], backend: str, build: str) -> None:
+    def __init__(self, jobs: list[Job], backend: str, build: str, at_once: int = 1) -> None:
+        self.at_once = at_once
         self.jobs = jobs
         self.backend = backend
         self.build = build
@@ -218,12 +228,26 @@ class Matrix:
 
     @property
     def progress(self) -> str:
-        return f"left: {len(self.left)} runs, about {expected_minutes(self.left, self.cells)} min"
+        return f"left: {len(self.left)} runs, about {expected_minutes(self.left, self.cells) // self.at_once} min"
 
     def run(self, end: float) -> None:
         """Do the remaining jobs until `end`. A harness failure is not retried, since the members may have caused it."""
-        while time.monotonic() < end and self.lost < LOST_MAX and (left := self.left):
-            self.run_one(left[0])
+        running: dict[Future[Cell], Job] = {}
+        stop = threading.Event()
+        with ThreadPoolExecutor(self.at_once) as threads:
+            try:
+                while True:
+                    waiting = [job for job in self.left if job not in running.values()]
+                    if time.monotonic() < end and self.lost < LOST_MAX:
+                        for job in waiting[: self.at_once - len(running)]:
+                            print(f"{_name(job)} {job.nemesis}", flush=True)
+                            running[threads.submit(self._run_one, job, self.flags(job), stop)] = job
+                    if not running:
+                        return
+                    for done in wait(running, return_when=FIRST_COMPLETED).done:
+                        self._record(running.pop(done), done)
+            finally:
+                stop.set()
 
     def flags(self, job: Job) -> dict[str, object]:
         """Return the options for a job. A fault's self-test is skipped if an earlier run has injected that fault."""
@@ -237,21 +261,29 @@ class Matrix:
             "tested": ",".join(tested),
         }
 
-    def run_one(self, job: Job) -> None:
-        out = FOLDER / self.at / f"{self.backend}-{self.build}-{job.workload}-{job.seed}"
-        print(f"{time.strftime('%H:%M:%S')} {job.workload:<10} seed {job.seed:<3} {job.nemesis}", flush=True)
+    def _folder(self, job: Job) -> Path:
+        return FOLDER / self.at / f"{self.backend}-{self.build}-{job.workload}-{job.seed}"
+
+    def _run_one(self, job: Job, flags: dict[str, object], stop: threading.Event) -> Cell:
         begun = time.monotonic()
+        report = run(self._folder(job), job.seconds, stop, **flags)
+        if (report["commit"], report["build"]) != (self.at, self.build):
+            raise HarnessFailedError(f"the members ran the {report['build']} build of {report['commit']}")
+        cell = cell_of(report, job, time.monotonic() - begun)
+        cell.at_once = self.at_once
+        return cell
+
+    def _record(self, job: Job, done: Future[Cell]) -> None:
+        """Record the outcome of a run. Only the main thread does this, so the results have a single writer."""
+        out = self._folder(job)
         try:
-            report = run(out, job.seconds, **self.flags(job))
-            if (report["commit"], report["build"]) != (self.at, self.build):
-                raise HarnessFailedError(f"the members ran the {report['build']} build of {report['commit']}")
+            cell = done.result()
         except HarnessFailedError as error:
-            print(f"         HARNESS {error}\n{out}", flush=True)
+            print(f"{_name(job)} HARNESS {error}\n{out}", flush=True)
             self.lost += 1
             self.lacking.append(job)
             return
         self.lost = 0
-        cell = cell_of(report, job, time.monotonic() - begun)
         kept = load()  # another clone's results may have been merged meanwhile
         kept[self.at] = [*kept.pop(self.at, []), cell]
         save(kept)
@@ -259,8 +291,8 @@ class Matrix:
         longest = max((gap for gaps in cell.gaps.values() for gap in gaps), default=0.0)
         verdict = f"FAIL {', '.join(cell.failed)} ({out})" if cell.failed else "pass"
         print(
-            f"         {verdict}: {cell.faults} faults, {cell.operations['ok']:,} ok, no write for {longest:.1f} s at "
-            f"most, {cell.took:.0f} s; {self.progress}",
+            f"{_name(job)} {verdict}: {cell.faults} faults, {cell.operations['ok']:,} ok, "
+            f"no write for {longest:.1f} s at most, {cell.took:.0f} s; {self.progress}",
             flush=True,
         )
         if not cell.failed:  # the report and history of a passed run are not needed
@@ -269,6 +301,10 @@ class Matrix:
     @property
     def code(self) -> int:
         return 1 if any(cell.failed for cell in self.cells) else HARNESS_FAILED if self.lacking else 0
+
+
+def _name(job: Job) -> str:
+    return f"{time.strftime('%H:%M:%S')} {job.workload:<10} seed {job.seed:<3}"
 
 
 def build_image() -> bool:
@@ -298,7 +334,7 @@ def main(arguments: list[str]) -> int:
         print(f"SKIPPED   {name:<20} {why}")
     jobs = plan(list(WORKLOADS), nemeses, given.seed, is_long=given.long)
     jobs = [job for job in jobs if job.workload in given.workloads.split(",")]
-    matrix = Matrix(jobs, backend, image_build() if backend == "docker" else "plain")
+    matrix = Matrix(jobs, backend, image_build() if backend == "docker" else "plain", given.jobs)
     print(f"commit {matrix.at}, {matrix.build} build: {len(matrix.cells)} runs recorded; {matrix.progress}", flush=True)
     if given.list:
         for job in matrix.left:
@@ -309,7 +345,7 @@ def main(arguments: list[str]) -> int:
             return HARNESS_FAILED
         matrix.run(time.monotonic() + given.minutes * 60)
     except KeyboardInterrupt:
-        print("interrupted; the unfinished run does not count, and the same command resumes", flush=True)
+        print("interrupted; unfinished runs do not count, and the same command resumes", flush=True)
         return STOPPED
     print("\n".join(["", *summary(matrix.at, matrix.cells), matrix.progress]))
     for job in matrix.lacking:

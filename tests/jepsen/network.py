@@ -14,6 +14,7 @@ Addresses are in 198.18.0.0/16, which is reserved for tests (RFC 2544).
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import itertools
 import os
@@ -54,6 +55,7 @@ class Network(Guarded):
         super().__init__()
         self.names = names
         self._third = 0
+        self._claim: socket.socket | None = None
         self.address: dict[str, str] = {}
 
     def __enter__(self) -> Self:
@@ -74,10 +76,27 @@ class Network(Guarded):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def close(self) -> None:
+        super().close()
+        if self._claim is not None:
+            self._claim.close()
+            self._claim = None
+
+    def _reserve(self, third: int) -> bool:
+        """Claim a subnet against runs that start at the same moment. The kernel frees the name if this process dies."""
+        self._claim = self._claim or socket.socket(socket.AF_UNIX)
+        try:
+            self._claim.bind(f"\0kvstore-jepsen-{third}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return False
+        return True
+
     def _number(self) -> None:
         taken = run("ip", "-4", "-o", "address")
         thirds = itertools.islice(itertools.cycle(range(16, 256)), os.getpid() % 240, None)
-        self._third = next(third for third in thirds if f" 198.18.{third}." not in taken)
+        self._third = next(third for third in thirds if f" 198.18.{third}." not in taken and self._reserve(third))
         self.address = {name: f"198.18.{self._third}.{number}" for number, name in enumerate(self.names, 1)}
 
     def _make(self) -> None:

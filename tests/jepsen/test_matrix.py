@@ -1,8 +1,13 @@
 """Tests the plans of the matrix, how it resumes, and how it treats failures of the harness."""
 
+import math
+import threading
 from collections import Counter
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -10,6 +15,7 @@ from tests.jepsen import matrix
 from tests.jepsen.apart import HarnessFailedError, run
 from tests.jepsen.faults import FAULTS
 from tests.jepsen.matrix import Cell, Matrix, document, expected_minutes
+from tests.jepsen.network import Network
 from tests.jepsen.plan import EVERYTHING, ROUNDS, Job, plan
 from tests.jepsen.workloads import WORKLOADS
 
@@ -58,3 +64,52 @@ def test_run_without_a_report_counts_as_a_harness_failure(monkeypatch: pytest.Mo
     monkeypatch.setattr("tests.jepsen.apart.sys.executable", "false")  # exits with 1, as Python does after a traceback
     with pytest.raises(HarnessFailedError, match="exit code 1"):
         run(tmp_path / "out", 1.0)
+
+
+def fake_runs(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, during: Callable[[int, threading.Event], object]
+) -> Matrix:
+    """Return a matrix of four runs, two at a time. Each run only calls `during` with its seed and its stop signal."""
+
+    def fake(out: Path, seconds: float, stop: threading.Event, **flags: Any) -> dict[str, Any]:
+        out.mkdir(parents=True)
+        during(flags["seed"], stop)
+        about = {"commit": "now", "build": "plain", "options": {"backend": "netns", "members": 5}}
+        return about | {"faults": [], "operations": {}, "verdicts": []}
+
+    fakes = {"run": fake, "commit": lambda: "now", "write_table": lambda *_: None}
+    for name, value in (fakes | {"FOLDER": tmp_path, "RESULTS": tmp_path / "matrix.json"}).items():
+        monkeypatch.setattr(matrix, name, value)
+    return Matrix([Job("register", "kill-one", seed, 90.0) for seed in range(4)], "netns", "plain", at_once=2)
+
+
+def test_runs_proceed_side_by_side_and_each_is_recorded_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    pair = threading.Barrier(2)
+    four = fake_runs(monkeypatch, tmp_path, lambda *_: pair.wait(60))
+    four.run(math.inf)
+    assert sorted(one.seed for one in four.cells) == [0, 1, 2, 3]
+    assert "Up to 2 runs shared the machine" in document(matrix.load())
+
+
+def test_interruption_stops_the_other_runs_and_records_none_of_them(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    stopped = []
+
+    def during(seed: int, stop: threading.Event) -> None:
+        if seed == 1:
+            raise KeyboardInterrupt
+        stopped.append(stop.wait(60))
+
+    four = fake_runs(monkeypatch, tmp_path, during)
+    with pytest.raises(KeyboardInterrupt):
+        four.run(math.inf)
+    assert (stopped, four.left) == ([True], four.jobs)
+
+
+def test_runs_that_start_at_once_get_different_subnets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.jepsen.network.run", lambda *_: "")  # neither run has configured an address yet
+    with closing(Network(["m1"])) as one, closing(Network(["m1"])) as two:
+        one._number()
+        two._number()
+        assert one.address != two.address
