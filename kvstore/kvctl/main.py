@@ -202,7 +202,8 @@ def _subcommands(group: str) -> dict[str, Callable[[], Any]]:
 def _subcommand(path: str, cls: type[Command] = Command) -> Any:
     target = ALIASES.get(path, path)
     function = getattr(importlib.import_module(f"kvstore.kvctl.commands.{SUBCOMMANDS[target]}"), function_name(target))
-    return _command(path.rpartition(" ")[2], subcommand(function), cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
+    name = path.rpartition(" ")[2]
+    return _command(name, subcommand(target, function), cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
 
 
 def _restore() -> Any:

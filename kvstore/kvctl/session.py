@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, get_args
 
 import typer
 
@@ -153,28 +153,27 @@ class Session:
         else:
             self.show(document, *(separator.join(map(cell, row)) for row in rows))
 
-    def simple_or_json(self, subcommand: str) -> None:
-        """Reject every output format except simple and json, before any request is sent."""
-        if self.write_out not in (WriteOut.SIMPLE, WriteOut.JSON):
-            raise usage(f"{subcommand} does not support -w {self.write_out}; use -w simple or json")
 
-    def no_fields(self, subcommand: str) -> None:
-        """Reject `-w fields` before any request is sent."""
-        if self.write_out is WriteOut.FIELDS:
-            raise usage(f"{subcommand} does not support -w fields; use -w simple, json or table")
-
-    def no_table(self, subcommand: str) -> None:
-        """Reject `-w table` before any request is sent."""
-        if self.write_out is WriteOut.TABLE:
-            raise usage(f"{subcommand} does not support -w table; use -w simple, json or fields")
+# The types of `session` for subcommands that support only some output formats. Any other format is a usage error.
+SimpleOrJson: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON]
+NoFields: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.TABLE]
+NoTable: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.FIELDS]
 
 
-def subcommand(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+def subcommand(path: str, function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    first, *own = inspect.signature(function, eval_str=True).parameters.values()
+    formats = get_args(first.annotation)[1:] or tuple(WriteOut)
+
+    async def checked(session: Session, **arguments: Any) -> None:
+        if session.write_out not in formats:
+            choices = f"{', '.join(formats[:-1])} or {formats[-1]}"
+            raise usage(f"{path} does not support -w {session.write_out}; use -w {choices}")
+        await function(session, **arguments)
+
     def run(ctx: typer.Context, **arguments: Any) -> None:
         given = (ctx.find_root().obj or {}) | _pop_global_options(arguments)
-        raise typer.Exit(run_reporting(function, ctx.info_name or "", given, arguments))
+        raise typer.Exit(run_reporting(checked, ctx.info_name or "", given, arguments))
 
-    own = list(inspect.signature(function, eval_str=True).parameters.values())[1:]
     _set_parameters(run, [_CONTEXT, *own, *GLOBAL_PARAMETERS.values()])
     run.__doc__ = function.__doc__
     run.__name__ = function.__name__

@@ -13,7 +13,7 @@ from kvstore.kvctl.arguments import FirstKey, FromKey, Prefix
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import base64_text, present, quote, write, write_fields, write_json, write_table
 from kvstore.kvctl.printers import header_fields, response_json
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import truth
 
@@ -32,7 +32,7 @@ Interactive = Annotated[
 _OPEN_END = b"\0"
 
 
-async def auth_enable(session: Session) -> None:
+async def auth_enable(session: SimpleOrJson) -> None:
     """Enable authentication, so that every request requires a user.
 
     The user root must exist, and is granted the root role if necessary.
@@ -43,7 +43,6 @@ async def auth_enable(session: Session) -> None:
 
     kvctl auth enable
     """
-    session.simple_or_json("auth enable")
     async with session.client() as client:
         try:
             header = await client.auth.enable()
@@ -60,27 +59,25 @@ async def auth_enable(session: Session) -> None:
     session.show(response_json(header), "Authentication Enabled")
 
 
-async def auth_disable(session: Session) -> None:
+async def auth_disable(session: SimpleOrJson) -> None:
     """Disable authentication, which gives every client full access. Users and roles are kept.
 
     Example:
 
     kvctl --user root auth disable
     """
-    session.simple_or_json("auth disable")
     async with session.client() as client:
         header = await client.auth.disable()
     session.show(response_json(header), "Authentication Disabled")
 
 
-async def auth_status(session: Session) -> None:
+async def auth_status(session: SimpleOrJson) -> None:
     """Print whether authentication is enabled, and the auth revision. No credentials are required.
 
     Example:
 
     kvctl auth status -w json
     """
-    session.simple_or_json("auth status")
     async with session.client() as client:
         status = await client.auth.status()
     session.show(
@@ -91,7 +88,7 @@ async def auth_status(session: Session) -> None:
 
 
 async def user_add(
-    session: Session,
+    session: SimpleOrJson,
     wanted: Annotated[
         str,
         typer.Argument(
@@ -116,7 +113,6 @@ async def user_add(
 
     kvctl user add ann --interactive=false < password.txt
     """
-    session.simple_or_json("user add")
     name, colon, given = wanted.partition(":")
     if not name:
         raise usage("a user needs a name; give NAME or NAME:PASSWORD")
@@ -129,7 +125,7 @@ async def user_add(
 
 
 async def user_get(
-    session: Session,
+    session: NoFields,
     name: UserName,
     detail: Annotated[bool, typer.Option("--detail", help="Also print the permissions of each role.")] = False,
 ) -> None:
@@ -139,7 +135,6 @@ async def user_get(
 
     kvctl user get ann --detail
     """
-    session.no_fields("user get")
     async with session.client() as client:
         found = await client.auth.user_get(name)
         if session.is_json or (session.write_out is WriteOut.TABLE and not detail):
@@ -155,39 +150,36 @@ async def user_get(
                 write_role(session, await client.auth.role_get(role))
 
 
-async def user_list(session: Session) -> None:
+async def user_list(session: NoFields) -> None:
     """List all users.
 
     Example:
 
     kvctl user list
     """
-    session.no_fields("user list")
     async with session.client() as client:
         write_names(session, "users", await client.auth.user_list())
 
 
-async def user_delete(session: Session, name: UserName) -> None:
+async def user_delete(session: SimpleOrJson, name: UserName) -> None:
     """Delete a user. Clients that are authenticated as this user lose access immediately.
 
     Example:
 
     kvctl user delete ann
     """
-    session.simple_or_json("user delete")
     async with session.client() as client:
         header = await client.auth.user_delete(name)
     session.show(response_json(header), f"User {name} deleted")
 
 
-async def user_passwd(session: Session, name: UserName, interactive: Interactive = "true") -> None:
+async def user_passwd(session: SimpleOrJson, name: UserName, interactive: Interactive = "true") -> None:
     """Change a user's password. Clients that use this user must authenticate again.
 
     Example:
 
     kvctl user passwd ann
     """
-    session.simple_or_json("user passwd")
     password = new_password(interactive)
     if not password:
         raise usage("an empty password is not allowed")
@@ -197,7 +189,7 @@ async def user_passwd(session: Session, name: UserName, interactive: Interactive
 
 
 async def user_grant_role(
-    session: Session,
+    session: SimpleOrJson,
     name: UserName,
     role: Annotated[str, typer.Argument(help="The role. The root role has all permissions.")],
 ) -> None:
@@ -207,33 +199,30 @@ async def user_grant_role(
 
     kvctl user grant-role ann web
     """
-    session.simple_or_json("user grant-role")
     async with session.client() as client:
         header = await client.auth.user_grant_role(name, role)
     session.show(response_json(header), f"Role {role} is granted to user {name}")
 
 
-async def user_revoke_role(session: Session, name: UserName, role: RoleName) -> None:
+async def user_revoke_role(session: SimpleOrJson, name: UserName, role: RoleName) -> None:
     """Revoke a role from a user.
 
     Example:
 
     kvctl user revoke-role ann web
     """
-    session.simple_or_json("user revoke-role")
     async with session.client() as client:
         header = await client.auth.user_revoke_role(name, role)
     session.show(response_json(header), f"Role {role} is revoked from user {name}")
 
 
-async def role_add(session: Session, name: RoleName) -> None:
+async def role_add(session: SimpleOrJson, name: RoleName) -> None:
     """Add a role. A new role has no permissions.
 
     Example:
 
     kvctl role add web
     """
-    session.simple_or_json("role add")
     async with session.client() as client:
         header = await client.auth.role_add(name)
     session.show(response_json(header), f"Role {name} created")
@@ -250,33 +239,31 @@ async def role_get(session: Session, name: RoleName) -> None:
         write_role(session, await client.auth.role_get(name))
 
 
-async def role_list(session: Session) -> None:
+async def role_list(session: NoFields) -> None:
     """List all roles.
 
     Example:
 
     kvctl role list
     """
-    session.no_fields("role list")
     async with session.client() as client:
         write_names(session, "roles", await client.auth.role_list())
 
 
-async def role_delete(session: Session, name: RoleName) -> None:
+async def role_delete(session: SimpleOrJson, name: RoleName) -> None:
     """Delete a role, and revoke it from all users.
 
     Example:
 
     kvctl role delete web
     """
-    session.simple_or_json("role delete")
     async with session.client() as client:
         header = await client.auth.role_delete(name)
     session.show(response_json(header), f"Role {name} deleted")
 
 
 async def role_grant_permission(
-    session: Session,
+    session: SimpleOrJson,
     role: RoleName,
     kind: Annotated[str, typer.Argument(help="The permission: read, write or readwrite.")],
     key: FirstKey,
@@ -290,7 +277,6 @@ async def role_grant_permission(
 
     kvctl role grant-permission web readwrite web/ --prefix
     """
-    session.simple_or_json("role grant-permission")
     if kind.lower() not in KINDS:
         raise usage(f"{kind}: no such permission; must be one of {', '.join(KINDS)}")
     async with session.client() as client:
@@ -301,7 +287,7 @@ async def role_grant_permission(
 
 
 async def role_revoke_permission(
-    session: Session,
+    session: SimpleOrJson,
     role: RoleName,
     key: Annotated[str, typer.Argument(help="The key, or the first key of the range.")],
     range_end: Annotated[str | None, typer.Argument(help="The end of the range.")] = None,
@@ -314,7 +300,6 @@ async def role_revoke_permission(
 
     kvctl role revoke-permission web web/ --prefix
     """
-    session.simple_or_json("role revoke-permission")
     first, end = key_range(key, range_end, prefix, from_key)
     async with session.client() as client:
         header = await client.auth.role_revoke_permission(role, key, range_end, prefix=prefix, from_key=from_key)

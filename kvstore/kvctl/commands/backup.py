@@ -18,7 +18,7 @@ from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.destination import verify_destination
 from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import escaped, say, size, write_table
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ KeyFile: TypeAlias = Annotated[
 
 
 async def backup_create(
-    session: Session,
+    session: SimpleOrJson,
     file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
     key_file: KeyFile = None,
 ) -> None:
@@ -51,7 +51,6 @@ async def backup_create(
 
     kvctl backup create backup.db
     """
-    session.simple_or_json("backup create")
     if "://" in file:
         raise usage("backup create writes a local file; to write to a URL, see `kvctl job run --help`")
     path = Path(file)
@@ -107,7 +106,7 @@ async def _download(parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder
 
 
 async def backup_verify(
-    session: Session,
+    session: SimpleOrJson,
     file: Annotated[
         str, typer.Argument(metavar="FILE", help="The path or s3:// URL of a backup, or of a whole destination.")
     ],
@@ -127,7 +126,6 @@ async def backup_verify(
 
     kvctl backup verify s3://backups/prod
     """
-    session.simple_or_json("backup verify")
     with reported(file):
         keys = read_keys(key_file)
         if _is_folder(file):
@@ -160,7 +158,7 @@ def _is_folder(location: str) -> bool:
 
 
 async def backup_list(
-    session: Session,
+    session: NoFields,
     folder: Annotated[str, typer.Argument(metavar="FOLDER", help="A directory, or an s3:// URL.")] = ".",
 ) -> None:
     """List the backups in a folder, oldest first. This reads only their headers, and needs no key.
@@ -169,7 +167,6 @@ async def backup_list(
 
     kvctl backup list -w table
     """
-    session.no_fields("backup list")
     with reported(folder):
         bucket = Bucket(folder)
         if bucket.folder is not None and not bucket.folder.is_dir():

@@ -19,7 +19,7 @@ from kvstore.cli.progress import Progress
 from kvstore.client.errors import ClientError
 from kvstore.kvctl.failures import ExitCode, Failure, usage
 from kvstore.kvctl.formats import base64_text, escaped, quote, say, write, write_table
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import Settings, WriteOut
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ AutoDefrag = Annotated[
 
 
 async def check(
-    session: Session,
+    session: NoFields,
     repair: Annotated[bool, typer.Option("--repair", help="Repair each corrupt member from a healthy one.")] = False,
 ) -> None:
     """Compare the keys of all members at one revision, and print the members and first keys that differ.
@@ -67,7 +67,6 @@ async def check(
 
     kvctl check --repair
     """
-    session.no_fields("check")
     async with session.client() as client:
         rows, disputed = await _compare(client)
         if repair:
@@ -221,7 +220,7 @@ async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: floa
 
 
 async def check_perf(
-    session: Session,
+    session: SimpleOrJson,
     load: Annotated[str, typer.Option(help="s, m, l or xl: 150, 1000, 8000 or 15000 puts per second.")] = "s",
     prefix: TestPrefix = "/etcdctl-check-perf/",
     duration: Annotated[int, typer.Option(min=1, help="Duration of the test in seconds.")] = 60,
@@ -238,7 +237,6 @@ async def check_perf(
 
     kvctl check perf --load m --auto-compact
     """
-    session.simple_or_json("check perf")
     rate, count = RATES[load_name(load)]
     async with _load_clients(session, count, prefix, auto_compact) as clients:
         with Progress("check perf", rate * duration) as progress:
@@ -273,7 +271,7 @@ def evaluate(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
 
 
 async def check_datascale(
-    session: Session,
+    session: SimpleOrJson,
     load: Annotated[str, typer.Option(help="s, m, l or xl: 10,000, 100,000, a million or three million keys.")] = "s",
     prefix: TestPrefix = "/etcdctl-check-datascale/",
     auto_compact: AutoCompact = False,
@@ -287,7 +285,6 @@ async def check_datascale(
 
     kvctl check datascale --load m --auto-compact
     """
-    session.simple_or_json("check datascale")
     keys, count = SCALES[load_name(load)]
     async with _load_clients(session, count, prefix, auto_compact) as clients:
         before = await asyncio.to_thread(resident_bytes, session.settings)

@@ -11,7 +11,7 @@ from kvstore.client.types import Peer, Shipping
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import escaped, say, write, write_json
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoFields, Session
 
 if TYPE_CHECKING:
     from kvstore.backup.complete.catalog import Catalog, Summary
@@ -20,7 +20,7 @@ STATUS_TITLES: Final = ("MEMBER", "ROLE", "STATUS")
 PROBLEMS_SHOWN: Final = 20
 
 
-async def backup_status(session: Session) -> None:
+async def backup_status(session: NoFields) -> None:
     """Show up to when the shipped log can be restored, as each member has found by listing its files.
 
     The exit code is 1 if no member ships the log, or if writes that are older than a minute cannot be restored.
@@ -29,7 +29,6 @@ async def backup_status(session: Session) -> None:
 
     kvctl backup status -w table
     """
-    session.no_fields("backup status")
     async with session.client() as client:
         peers = (await client.peers()).peers
     _show_rows(session, list(map(_status_json, peers)), STATUS_TITLES, map(_status_row, peers))
@@ -62,7 +61,7 @@ def _status_json(peer: Peer) -> dict[str, Any]:
 
 
 async def backup_timelines(
-    session: Session,
+    session: NoFields,
     destination: Annotated[str, typer.Argument(metavar="DESTINATION", help="A --backup-dir or --backup-url.")],
 ) -> None:
     """List the timelines of a shipped log, oldest first. This needs neither a cluster nor a key.
@@ -75,7 +74,6 @@ async def backup_timelines(
     """
     from kvstore.backup.complete.catalog import TITLES, read_catalog
 
-    session.no_fields("backup timelines")
     with reported(destination):
         catalog = read_catalog(destination)
     if not catalog.timelines:

@@ -6,11 +6,11 @@ import typer
 
 from kvstore.client.errors import Unavailable, Unimplemented
 from kvstore.kvctl.failures import ExitCode, Failure
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import SimpleOrJson
 
 
 async def feature_level(
-    session: Session,
+    session: SimpleOrJson,
     raise_: Annotated[
         bool,
         typer.Option(
@@ -30,7 +30,6 @@ async def feature_level(
 
     kvctl feature-level --raise
     """
-    session.simple_or_json("feature-level")
     async with session.client() as client:
         try:
             level = await (client.raise_feature_level() if raise_ else client.feature_level())

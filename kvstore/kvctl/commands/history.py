@@ -42,7 +42,7 @@ from kvstore.kvctl.formats import (
 )
 from kvstore.kvctl.formats import size as shown_size
 from kvstore.kvctl.printers import kv_fields, kv_json, kvs_table, value_text
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoTable, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ async def history_state(
 
 
 async def history_diff(
-    session: Session,
+    session: SimpleOrJson,
     from_: Annotated[str, when("--from", "The first point")],
     key: Key = "",
     prefix: Prefix = False,
@@ -178,7 +178,6 @@ async def history_diff(
 
     kvctl history diff --from 3 --to 9
     """
-    session.simple_or_json("history diff")
     async with session.client() as client:
         found = await client.diff(
             **range_of("history diff", key, prefix=prefix),
@@ -206,7 +205,7 @@ def _print_difference(session: Session, one: "Difference") -> None:
 
 
 async def history_follow(
-    session: Session,
+    session: NoTable,
     key: Key = "",
     prefix: Prefix = False,
     from_: Annotated[str, when("--from", "First print the changes since this point")] = "",
@@ -223,7 +222,6 @@ async def history_follow(
 
     kvctl history follow config/ --prefix --from "10m ago" -w json
     """
-    session.no_table("history follow")
     range_ = range_of("history follow", key, prefix=prefix)
     async with session.client() as client:
         begin = point("from_", from_)
@@ -240,7 +238,7 @@ async def history_follow(
 
 
 async def history_restore(
-    session: Session,
+    session: SimpleOrJson,
     prefix: Annotated[str, typer.Argument(help="Restore the keys with this prefix.", show_default=False)],
     at: Annotated[str, when("--at", "Restore the keys to this point")],
     yes: Yes = False,
@@ -259,7 +257,6 @@ async def history_restore(
 
     kvctl history restore config/ --at 1234 --yes
     """
-    session.simple_or_json("history restore")
     if not yes and not sys.stdin.isatty():
         raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(prefix)
@@ -376,7 +373,7 @@ def _too_large(what: str) -> Failure:
 
 
 async def history_retention(
-    session: Session,
+    session: SimpleOrJson,
     size: Annotated[
         str,
         typer.Option(
@@ -413,7 +410,6 @@ async def history_retention(
 
     kvctl history retention --age 7d --prefix audit/=52w --prefix locks/=1h
     """
-    session.simple_or_json("history retention")
     if none and (size or age or prefix):
         raise usage("history retention: --none cannot be combined with other options")
     limits = None if not size else parse_size(size), None if not age else parse_age(age)

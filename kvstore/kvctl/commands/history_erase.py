@@ -15,7 +15,7 @@ from kvstore.common.times import shown_ns
 from kvstore.kvctl.arguments import Prefix, Yes
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, counted, flush, quote, say, write, write_json
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ Wait = Annotated[str, typer.Option(metavar="DURATION", help="Wait at most this l
 
 
 async def history_erase(
-    session: Session,
+    session: SimpleOrJson,
     key: Annotated[str, typer.Argument(help="The key whose past values are erased.", show_default=False)],
     prefix: Prefix = False,
     yes: Yes = False,
@@ -50,7 +50,6 @@ async def history_erase(
 
     kvctl history erase customers/4711/ --prefix --yes
     """
-    session.simple_or_json("history erase")
     if not key:
         raise usage("history erase: KEY must not be empty")
     seconds = _seconds(wait)
@@ -78,7 +77,7 @@ async def history_erase(
         say(f"The current value of {counted(result.kept, 'key')} was not erased, even if it equals a past one.")
 
 
-async def history_erasures(session: Session, wait: Wait = "0s") -> None:
+async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
     """Print who erased what and when, and whether any member's files may still hold erased values.
 
     The exit code is 1 if a member has not finished or cannot be reached.
@@ -89,7 +88,6 @@ async def history_erasures(session: Session, wait: Wait = "0s") -> None:
 
     kvctl history erasures --wait 10m
     """
-    session.simple_or_json("history erasures")
     seconds = _seconds(wait)
     async with session.client() as client:
         found = await client.erasures()

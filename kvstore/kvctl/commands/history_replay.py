@@ -23,7 +23,7 @@ from kvstore.kvctl.changes import point, revision_text, when
 from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import quote
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client import Client, PastKeys
@@ -173,7 +173,7 @@ def _follows(change: Change, before: Row | None) -> bool:
 
 
 async def history_replay(
-    session: Session,
+    session: SimpleOrJson,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The SQLite file to create.", show_default=False)],
     at: Annotated[str, when("--at", "Stop at this point (default: now)")] = "",
 ) -> None:
@@ -187,7 +187,6 @@ async def history_replay(
 
     sqlite3 friday.sqlite "SELECT count(*) FROM keys WHERE CAST(key AS TEXT) LIKE 'config/%'"
     """
-    session.simple_or_json("history replay")
     async with session.client() as client:
         past = await client.state_at(**point("", at), keys_only=True, limit=1)
         with new_replica(file) as replica:
@@ -202,7 +201,7 @@ async def history_replay(
 
 
 async def history_verify(
-    session: Session,
+    session: SimpleOrJson,
     at: Annotated[str, when("--at", "Compare the keys as of this point (default: now)")] = "",
     cluster: Cluster = False,
 ) -> None:
@@ -217,7 +216,6 @@ async def history_verify(
 
     kvctl history verify --cluster
     """
-    session.simple_or_json("history verify")
     async with session.client() as client:
         past = await client.state_at(**point("", at))
         live = Digest()

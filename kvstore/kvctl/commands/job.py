@@ -14,7 +14,7 @@ from kvstore.kvctl.commands.check import check, write_labelled
 from kvstore.kvctl.commands.task import COMPLETED, State, note
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoFields
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -31,7 +31,7 @@ class Job(StrEnum):
 
 
 async def job_run(
-    session: Session,
+    session: NoFields,
     job: Annotated[Job, typer.Argument(help="The job to run.")],
     keep: Annotated[int, typer.Option(min=0, help="Number of backups to keep; 0 keeps all.")] = 7,
     try_restore: Annotated[bool, typer.Option("--try-restore", help="Verify the backup with a trial restore.")] = False,
@@ -44,7 +44,6 @@ async def job_run(
 
     kvctl job run backup --keep 30
     """
-    session.no_fields("job run")
     if job is Job.CHECK:
         await check(session)
         return

@@ -28,7 +28,7 @@ from kvstore.kvctl.commands.ttl import parse_ttl
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, write
 from kvstore.kvctl.printers import write_result
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoTable, Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
 
@@ -46,7 +46,7 @@ PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
 
 
 async def put(
-    session: Session,
+    session: NoTable,
     key: Annotated[str, typer.Argument(help="The key.")],
     value: Annotated[str | None, typer.Argument(help="The value. Read from stdin if omitted or -.")] = None,
     lease: Annotated[str, typer.Option(help="Attach the key to this lease (a hexadecimal ID).")] = "0",
@@ -73,7 +73,6 @@ async def put(
 
     kvctl put numbers/n -- -1
     """
-    session.no_table("put")
     if ignore_value and value is not None:
         raise usage("put: give either a value or --ignore-value")
     if keep_ttl and ttl is not None:
@@ -174,7 +173,7 @@ async def get(
 
 
 async def del_(
-    session: Session,
+    session: NoTable,
     key: FirstKey,
     range_end: RangeEnd = None,
     range_end_option: RangeEndOption = None,
@@ -199,7 +198,6 @@ async def del_(
 
     kvctl del logs/ --prefix --chunk-size 5000
     """
-    session.no_table("del")
     if chunk_size and idempotency_key is not None:
         raise usage("del: --chunk-size makes several writes, so it cannot have an --idempotency-key")
     first, end = key_and_range("del", key, range_end, range_end_option, prefix, from_key)
@@ -227,7 +225,7 @@ async def _in_chunks(client: "Client", first: bytes, end: bytes, size: int, prev
 
 
 async def txn(
-    session: Session,
+    session: NoTable,
     file: Annotated[
         Path | None, typer.Argument(help="File with the transaction. Read from stdin if omitted or -.")
     ] = None,
@@ -246,7 +244,6 @@ async def txn(
     A comparison is value, version, create, mod or lease, then ("KEY"), then =, !=, < or >, then "VALUE".
     An operation is put, get, del, increment, ttl or expire with its options.
     """
-    session.no_table("txn")
     from kvstore.kvctl.txn_language import parse
 
     if file is not None and str(file) != "-":
@@ -272,7 +269,7 @@ def _stdin(prompt: bool) -> Iterator[str]:
 
 
 async def watch(
-    session: Session,
+    session: NoTable,
     key: FirstKey,
     range_end: RangeEnd = None,
     range_end_option: RangeEndOption = None,
@@ -295,7 +292,6 @@ async def watch(
 
     kvctl watch config/color --rev 1 --prev-kv
     """
-    session.no_table("watch")
     first, end = key_and_range("watch", key, range_end, range_end_option, prefix, from_key)
     show = PRINTERS[session.write_out]
     async with (

@@ -9,14 +9,14 @@ from kvstore.client.types import Header, LeaseGrant, LeaseKept
 from kvstore.kvctl.arguments import lease_id
 from kvstore.kvctl.formats import base64_text, flush, write, write_fields, write_json
 from kvstore.kvctl.printers import header_fields, header_json, response_json
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoTable, Session
 from kvstore.kvctl.settings import WriteOut
 
 LeaseId = Annotated[str, typer.Argument(help="The lease ID, in hexadecimal.")]
 
 
 async def lease_grant(
-    session: Session,
+    session: NoTable,
     ttl: Annotated[int, typer.Argument(help="Time to live in seconds. The server may increase it.")],
     lease: Annotated[str, typer.Option("--id", help="The lease ID to use, in hexadecimal; 0 generates one.")] = "0",
 ) -> None:
@@ -28,21 +28,19 @@ async def lease_grant(
 
     kvctl put services/web 10.0.0.1 --lease 32695410dcc0ca06
     """
-    session.no_table("lease grant")
     wanted = lease_id(lease)
     async with session.client() as client:
         result = await client.lease_grant(ttl, wanted)
     _show_ttl(session, result, f"lease {result.id:016x} granted with TTL({result.ttl}s)", Error="")
 
 
-async def lease_revoke(session: Session, lease: LeaseId) -> None:
+async def lease_revoke(session: NoTable, lease: LeaseId) -> None:
     """Revoke a lease, and delete its keys.
 
     Example:
 
     kvctl lease revoke 32695410dcc0ca06
     """
-    session.no_table("lease revoke")
     number = lease_id(lease)
     async with session.client() as client:
         result = await client.lease_revoke(number)
@@ -53,7 +51,7 @@ async def lease_revoke(session: Session, lease: LeaseId) -> None:
 
 
 async def lease_keep_alive(
-    session: Session,
+    session: NoTable,
     lease: LeaseId,
     once: Annotated[bool, typer.Option("--once", help="Renew the lease once and exit.")] = False,
 ) -> None:
@@ -67,7 +65,6 @@ async def lease_keep_alive(
 
     kvctl lease keep-alive 32695410dcc0ca06 --once
     """
-    session.no_table("lease keep-alive")
     number = lease_id(lease)
     async with session.client() as client:
         if once:
@@ -85,7 +82,7 @@ async def lease_keep_alive(
 
 
 async def lease_timetolive(
-    session: Session,
+    session: NoTable,
     lease: LeaseId,
     keys: Annotated[bool, typer.Option("--keys", help="Also print the attached keys.")] = False,
 ) -> None:
@@ -97,7 +94,6 @@ async def lease_timetolive(
 
     kvctl lease timetolive 32695410dcc0ca06 --keys
     """
-    session.no_table("lease timetolive")
     number = lease_id(lease)
     async with session.client() as client:
         result = await client.lease_time_to_live(number, keys=keys)
@@ -115,14 +111,13 @@ async def lease_timetolive(
         write(f"lease {result.id:016x} granted with TTL({result.granted_ttl}s), remaining({result.ttl}s)", attached)
 
 
-async def lease_list(session: Session) -> None:
+async def lease_list(session: NoTable) -> None:
     """List the IDs of all leases known to the contacted member.
 
     Example:
 
     kvctl lease list
     """
-    session.no_table("lease list")
     async with session.client() as client:
         result = await client.leases()
     if session.is_json:

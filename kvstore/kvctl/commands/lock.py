@@ -12,7 +12,7 @@ import typer
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import flush
 from kvstore.kvctl.printers import write_result
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoTable, Session
 
 if TYPE_CHECKING:
     from kvstore.client import Lock
@@ -71,7 +71,7 @@ async def first(*futures: "asyncio.Future[Any]") -> None:
 
 
 async def lock(
-    session: Session,
+    session: NoTable,
     name: Annotated[str, typer.Argument(help="Name of the lock. The holder and each waiter have a key under NAME/.")],
     command: Annotated[
         list[str] | None,
@@ -97,7 +97,6 @@ async def lock(
 
     kvctl lock nightly
     """
-    session.no_table("lock")
     code = 0
     with stopping() as stopped:
         async with session.client() as client, AsyncExitStack() as stack:
@@ -145,7 +144,7 @@ def terminate(process: asyncio.subprocess.Process) -> None:
 
 
 async def elect(
-    session: Session,
+    session: NoTable,
     name: Annotated[str, typer.Argument(help="Name of the election. Each candidate has a key under NAME/.")],
     proposal: Annotated[str | None, typer.Argument(help="The value to publish as leader, such as an address.")] = None,
     listen: Annotated[bool, typer.Option("--listen", "-l", help="Only observe: print each leader's proposal.")] = False,
@@ -160,7 +159,6 @@ async def elect(
 
     kvctl elect scheduler --listen
     """
-    session.no_table("elect")
     if listen == (proposal is not None):
         raise usage("elect: give either a proposal or --listen")
     if proposal is None:

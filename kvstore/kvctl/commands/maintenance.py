@@ -10,7 +10,7 @@ from kvstore.kvctl.endpoints import Cluster, targets
 from kvstore.kvctl.failures import ExitCode, Failure
 from kvstore.kvctl.formats import present, write, write_fields, write_json, write_table
 from kvstore.kvctl.printers import header_fields, response_json
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 Version = Annotated[str, typer.Argument(help="The target version, such as 3.5.")]
@@ -39,7 +39,7 @@ async def compact(
     write(f"compacted revision {revision}")
 
 
-async def defrag(session: Session, cluster: Cluster = False) -> None:
+async def defrag(session: SimpleOrJson, cluster: Cluster = False) -> None:
     """Return freed disk space to the file system, one member at a time.
 
     This takes seconds for a few gigabytes. A kvstore member keeps serving in the meantime; an etcd member does not.
@@ -48,7 +48,6 @@ async def defrag(session: Session, cluster: Cluster = False) -> None:
 
     kvctl defrag --cluster --command-timeout=60s
     """
-    session.simple_or_json("defrag")
     failed = []
     urls = await targets(session, cluster)
     for url in urls:
@@ -100,7 +99,7 @@ async def alarm_disarm(session: Session) -> None:
     write_alarms(header, tuple(cleared), session.write_out)
 
 
-async def downgrade_validate(session: Session, version: Version) -> None:
+async def downgrade_validate(session: SimpleOrJson, version: Version) -> None:
     """Check whether the cluster can be downgraded to a version, which must be one minor version lower.
 
     Example:
@@ -110,7 +109,7 @@ async def downgrade_validate(session: Session, version: Version) -> None:
     await _downgrade(session, "validate", version)
 
 
-async def downgrade_enable(session: Session, version: Version) -> None:
+async def downgrade_enable(session: SimpleOrJson, version: Version) -> None:
     """Start a downgrade, so that members can be replaced with the older version one by one.
 
     The downgrade completes when all members run the older version. `kvctl downgrade cancel` cancels it.
@@ -122,7 +121,7 @@ async def downgrade_enable(session: Session, version: Version) -> None:
     await _downgrade(session, "enable", version)
 
 
-async def downgrade_cancel(session: Session) -> None:
+async def downgrade_cancel(session: SimpleOrJson) -> None:
     """Cancel a downgrade that is in progress.
 
     Example:
@@ -133,7 +132,6 @@ async def downgrade_cancel(session: Session) -> None:
 
 
 async def _downgrade(session: Session, action: Literal["validate", "enable", "cancel"], version: str = "") -> None:
-    session.simple_or_json(f"downgrade {action}")
     async with session.client() as client:
         result = await client.downgrade(action, version)
     line = f"Downgrade {action} success, cluster version {result.version}"

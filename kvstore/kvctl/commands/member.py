@@ -12,7 +12,7 @@ from kvstore.kvctl.endpoints import Cluster, query_each, targets
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import present, quote, write, write_fields, write_json
 from kvstore.kvctl.printers import header_fields, response_json
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
 
@@ -61,7 +61,7 @@ def _fields(result: MemberList) -> None:
 
 
 async def member_add(
-    session: Session,
+    session: SimpleOrJson,
     name: Annotated[str, typer.Argument(help="Name of the new member.")],
     peer_urls: Annotated[str, typer.Option(help="The new member's peer URLs, comma-separated.")],
     learner: Annotated[
@@ -74,7 +74,6 @@ async def member_add(
 
     kvctl member add m4 --peer-urls=http://10.0.0.4:2380 --learner
     """
-    session.simple_or_json("member add")
     urls = split_urls(peer_urls)
     async with session.client() as client:
         result = await client.member_add(urls, learner=learner)
@@ -110,7 +109,7 @@ def hex_id(text: str) -> int:
 
 
 async def member_voters(
-    session: Session,
+    session: SimpleOrJson,
     number: Annotated[str, typer.Argument(help="The target number of voters, or `any` for no target.")] = "",
 ) -> None:
     """Show or set the target number of voting members.
@@ -124,7 +123,6 @@ async def member_voters(
 
     kvctl member voters 3
     """
-    session.simple_or_json("member voters")
     if number and number != ANY and not _NUMBER.fullmatch(number):
         raise usage(f"member voters: {number!r} is not a number of members, such as 3, or {ANY}")
     async with session.client() as client:
@@ -138,7 +136,7 @@ async def member_voters(
 
 
 async def member_invite(
-    session: Session,
+    session: SimpleOrJson,
     ttl: Annotated[str, typer.Option(help="How long the token is valid, such as 10m or 24h.")] = "1h",
 ) -> None:
     """Print a join token that admits one new member.
@@ -147,7 +145,6 @@ async def member_invite(
 
     KVSTORE_JOIN_TOKEN=... kvstore serve --name=m4 --join=10.0.0.1:2380
     """
-    session.simple_or_json("member invite")
     time = round(seconds(ttl, "--ttl"))
     if time < 1:
         raise usage("--ttl must be at least one second")
@@ -156,21 +153,20 @@ async def member_invite(
     session.show({"token": token}, token)
 
 
-async def member_promote(session: Session, member: MemberId) -> None:
+async def member_promote(session: SimpleOrJson, member: MemberId) -> None:
     """Promote a learner that has caught up with the leader to a voter.
 
     Example:
 
     kvctl member promote 8e9e05c52164694d
     """
-    session.simple_or_json("member promote")
     async with session.client() as client:
         result = await client.member_promote(hex_id(member))
     _show_change(session, result, member, "promoted in")
 
 
 async def member_update(
-    session: Session,
+    session: SimpleOrJson,
     member: MemberId,
     peer_urls: Annotated[str, typer.Option(help="The member's new peer URLs, comma-separated.")],
 ) -> None:
@@ -180,20 +176,18 @@ async def member_update(
 
     kvctl member update 8e9e05c52164694d --peer-urls=http://10.0.0.9:2380
     """
-    session.simple_or_json("member update")
     async with session.client() as client:
         result = await client.member_update(hex_id(member), split_urls(peer_urls))
     _show_change(session, result, member, "updated in")
 
 
-async def member_remove(session: Session, member: MemberId) -> None:
+async def member_remove(session: SimpleOrJson, member: MemberId) -> None:
     """Remove a member permanently. Its process exits, and its ID is never reused.
 
     Example:
 
     kvctl member remove 8e9e05c52164694d
     """
-    session.simple_or_json("member remove")
     async with session.client() as client:
         result = await removed(client, hex_id(member))
     _show_change(session, result, member, "removed from")
@@ -213,7 +207,7 @@ async def removed(client: "Client", member: int) -> MemberList:
 
 
 async def move_leader(
-    session: Session,
+    session: SimpleOrJson,
     member: Annotated[str, typer.Argument(help="The member ID of the new leader, in hexadecimal.")],
     cluster: Cluster = False,
 ) -> None:
@@ -225,7 +219,6 @@ async def move_leader(
 
     kvctl move-leader 8e9e05c52164694d --cluster
     """
-    session.simple_or_json("move-leader")
     target = hex_id(member)
     urls = await targets(session, cluster)
     responses = await query_each(session, urls, lambda client, url: client.status(url))

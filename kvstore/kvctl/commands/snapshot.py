@@ -12,7 +12,7 @@ from kvstore.cli.progress import Progress
 from kvstore.kvctl.commands.backup import check_output
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import say, size, write_fields
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ LEFT_OUT: Final = (
 
 
 async def snapshot_save(
-    session: Session,
+    session: SimpleOrJson,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
 ) -> None:
     """Save a snapshot in etcd's format. For a complete copy of a kvstore cluster, use `kvctl backup create`.
@@ -40,7 +40,6 @@ async def snapshot_save(
 
     kvctl snapshot save backup.db --endpoints 127.0.0.1:2379
     """
-    session.simple_or_json("snapshot save")
     with reported(str(file)):
         check_output(file)
     size = 0

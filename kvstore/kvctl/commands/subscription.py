@@ -14,7 +14,7 @@ from kvstore.kvctl.commands.task import record_json
 from kvstore.kvctl.commands.topic import message_json, message_line
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import escaped, present, text_of, write, write_json, write_table
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
 
 
 async def subscription_set(
-    session: Session,
+    session: SimpleOrJson,
     name: Name,
     key: Annotated[str, typer.Argument(help="Consume the changes to this key.", show_default=False)] = "",
     prefix: Prefix = False,
@@ -122,7 +122,6 @@ async def subscription_set(
 
     kvctl subscription set search config/ --prefix --only-new
     """
-    session.simple_or_json("subscription set")
     if (key and topic) or (prefix and not key):
         raise usage("subscription set: give either a KEY or --topic")
     if unlimited_retries and retries is not None:
@@ -149,7 +148,7 @@ async def subscription_set(
 
 
 async def subscription_dead_letters(
-    session: Session,
+    session: SimpleOrJson,
     name: Name,
     ids: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="Select only these dead letters.", show_default=False)
@@ -167,7 +166,6 @@ async def subscription_dead_letters(
 
     kvctl subscription dead-letters mail --retry
     """
-    session.simple_or_json("subscription dead-letters")
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
     async with session.client() as client:
@@ -186,8 +184,7 @@ async def subscription_dead_letters(
                 await client.tasks.cancel(one.id)
 
 
-async def subscription_delete(session: Session, name: Name) -> None:
+async def subscription_delete(session: SimpleOrJson, name: Name) -> None:
     """Delete a subscription with its offset and dead letters. The messages remain in their topic."""
-    session.simple_or_json("subscription delete")
     async with session.client() as client:
         await client.tasks.delete_subscription(name)

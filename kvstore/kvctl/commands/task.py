@@ -25,7 +25,7 @@ from kvstore.kvctl.formats import (
     write_json,
     write_table,
 )
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoTable, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
 
@@ -121,7 +121,7 @@ def parse_arguments(subcommand: str, arguments: list[str]) -> tuple[list[Any], d
 
 
 async def task_submit(
-    session: Session,
+    session: SimpleOrJson,
     name: Annotated[str, typer.Argument(help="The name of the task function to run.")],
     arguments: Annotated[
         list[str] | None,
@@ -181,7 +181,6 @@ async def task_submit(
 
     kvctl task submit report '{"month": 7}' --delay 1h30m
     """
-    session.simple_or_json("task submit")
     positional, named = parse_arguments("task submit", arguments or [])
     from kvstore.tasks.function import TaskOptions, make_task
 
@@ -310,7 +309,7 @@ def _text(data: bytes) -> str:
 
 
 async def task_watch(
-    session: Session,
+    session: NoTable,
     ids: Annotated[
         list[str] | None,
         typer.Argument(metavar="[ID]...", help="The tasks to watch. Default: the tasks that are running now."),
@@ -327,7 +326,6 @@ async def task_watch(
 
     kvctl task watch 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
-    session.no_table("task watch")
     unsuccessful = 0
     async with session.client() as client:
         if ids:
@@ -392,21 +390,20 @@ def share(progress: str) -> tuple[float, float | None]:
     return float(found[1]), float(found[2] or 100) or None
 
 
-async def task_cancel(session: Session, id_: TaskId) -> None:
+async def task_cancel(session: SimpleOrJson, id_: TaskId) -> None:
     """Cancel a task, and print its new state. If it is running, its worker is asked to stop it.
 
     Example:
 
     kvctl task cancel 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
-    session.simple_or_json("task cancel")
     async with session.client() as client:
         state = await client.tasks.cancel(id_)
     session.show({"id": id_, "state": state}, "running; its worker has been told" if state == "running" else state)
 
 
 async def task_retry(
-    session: Session,
+    session: SimpleOrJson,
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
     every: Annotated[bool, typer.Option("--all", help="Retry all failed (dead-lettered) tasks in the queue.")] = False,
@@ -425,7 +422,7 @@ async def task_retry(
 
 
 async def task_dismiss(
-    session: Session,
+    session: SimpleOrJson,
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to dismiss.")] = "",
     every: Annotated[
@@ -446,7 +443,6 @@ async def task_dismiss(
 
 
 async def _handle_dead_letters(session: Session, action: str, title: str, id_: str, queue: str, every: bool) -> None:
-    session.simple_or_json(f"task {action}")
     if bool(id_) == every or bool(queue) != every:
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
     async with session.client() as client:

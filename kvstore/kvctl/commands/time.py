@@ -9,11 +9,11 @@ from kvstore.client.types import ClusterTime
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, write, write_json
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import SimpleOrJson
 
 
 async def time(
-    session: Session,
+    session: SimpleOrJson,
     correct: Annotated[
         bool,
         typer.Option(
@@ -31,7 +31,6 @@ async def time(
 
     kvctl time --correct
     """
-    session.simple_or_json("time")
     async with session.client() as client:
         try:
             corrected = await client.correct_time() if correct else None

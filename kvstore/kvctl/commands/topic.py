@@ -14,19 +14,18 @@ from kvstore.kvctl.changes import iso_time, point, when
 from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, size, text_of, write, write_json
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import SimpleOrJson
 
 
-async def topic_list(session: Session) -> None:
+async def topic_list(session: SimpleOrJson) -> None:
     """List all topics that have messages."""
-    session.simple_or_json("topic list")
     async with session.client() as client:
         names = await client.topics()
     session.show(names, *map(escaped, names))
 
 
 async def topic_publish(
-    session: Session,
+    session: SimpleOrJson,
     topic: Annotated[
         str,
         typer.Argument(
@@ -51,7 +50,6 @@ async def topic_publish(
 
     kvctl topic publish orders --header type=json --id order-7 < order.json
     """
-    session.simple_or_json("topic publish")
     headers = dict(one.partition("=")[::2] for one in header or ())
     if any("=" not in one for one in header or ()):
         raise usage("topic publish: --header must be NAME=TEXT")
@@ -66,7 +64,7 @@ async def topic_publish(
 
 
 async def topic_follow(
-    session: Session,
+    session: SimpleOrJson,
     topic: Annotated[str, typer.Argument(help="The name of the topic.")],
     from_: Annotated[str, when("--from", "First print the messages since this point")] = "",
 ) -> None:
@@ -78,7 +76,6 @@ async def topic_follow(
 
     kvctl topic follow orders --from "10m ago" -w json
     """
-    session.simple_or_json("topic follow")
     try:
         key = topic_key(topic)
     except ValueError as error:
@@ -97,7 +94,7 @@ async def topic_follow(
 
 
 async def topic_limit(
-    session: Session,
+    session: SimpleOrJson,
     topic: Annotated[str, typer.Argument(help="The name of the topic. If omitted, all limits are printed.")] = "",
     max_age: Annotated[str | None, typer.Option(help="Age of the oldest message, such as 12h.")] = None,
     max_bytes: Annotated[str | None, typer.Option(help="Size of the messages, such as 500MB.")] = None,
@@ -113,7 +110,6 @@ async def topic_limit(
 
     kvctl topic limit
     """
-    session.simple_or_json("topic limit")
     limit = None if max_bytes is None else byte_limit("topic limit", max_bytes)
     try:
         age = None if max_age is None else parse_duration("0s" if max_age == "0" else max_age)

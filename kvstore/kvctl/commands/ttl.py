@@ -10,7 +10,7 @@ from kvstore.client.types import ExpireResult, IncrementResult, TtlResult
 from kvstore.kvctl.arguments import IdempotencyKey
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.printers import write_result
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoTable, Session
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
@@ -45,21 +45,20 @@ async def _run(session: Session, operation: "AnyRequest", key: str) -> None:
     write_result(result, session.write_out)
 
 
-async def ttl(session: Session, key: Key) -> None:
+async def ttl(session: NoTable, key: Key) -> None:
     """Print the seconds until a key expires, or "no TTL". Fails if the key does not exist.
 
     Example:
 
     kvctl ttl sessions/7
     """
-    session.no_table("ttl")
     from kvstore.client import txn
 
     await _run(session, txn.ttl(os.fsencode(key)), key)
 
 
 async def expire(
-    session: Session,
+    session: NoTable,
     key: Key,
     duration: Annotated[str | None, typer.Argument(help="The new TTL, such as 30s or 12h.")] = None,
     persist: Annotated[bool, typer.Option("--persist", help="Remove the TTL, so that the key stays.")] = False,
@@ -72,14 +71,13 @@ async def expire(
 
     kvctl expire sessions/7 --persist
     """
-    session.no_table("expire")
     from kvstore.client import txn
 
     await _run(session, txn.expire(os.fsencode(key), new_ttl(duration, persist)), key)
 
 
 async def increment(
-    session: Session,
+    session: NoTable,
     key: Key,
     by: Annotated[int, typer.Option(help="The amount to add, which may be negative.")] = 1,
     minimum: Annotated[int | None, typer.Option(help="Fail if the new number would be below this.")] = None,
@@ -95,7 +93,6 @@ async def increment(
 
     kvctl increment stock/apples --by -3 --minimum 0
     """
-    session.no_table("increment")
     from kvstore.client import txn
 
     ttl_seconds = parse_ttl(ttl, "increment: --ttl")
