@@ -37,9 +37,8 @@ async def all_targets(session: Session, cluster: bool) -> tuple[tuple[str, ...],
     """Return the endpoints to query, and a description of each member that has no client URL."""
     if not cluster:
         return session.settings.endpoints, []
-    async with session.client() as client:
-        # Not linearizable, so that it works without a leader.
-        members = (await client.member_list(linearizable=False)).members
+    # Not linearizable, so that it works without a leader.
+    members = (await session.client.member_list(linearizable=False)).members
     unpublished = [f"member {one.id:x} ({' '.join(one.peer_urls)})" for one in members if not one.client_urls]
     return tuple(url for member in members for url in member.client_urls), unpublished
 
@@ -47,7 +46,7 @@ async def all_targets(session: Session, cluster: bool) -> tuple[tuple[str, ...],
 async def query_each(
     session: Session, urls: tuple[str, ...], request: Callable[["Client", str], Awaitable[R]]
 ) -> list[tuple[str, R | ClientError]]:
-    async with session.client(urls) as client:
+    async with session.new_client(urls) as client:
 
         async def call(url: str) -> R | ClientError:
             try:

@@ -10,7 +10,8 @@ import inspect
 import os
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import aclosing, contextmanager
+from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, get_args
 
 import typer
@@ -91,7 +92,16 @@ class Session:
             verify=not settings.insecure_skip_tls_verify,
         )
 
-    def client(self, endpoints: tuple[str, ...] | None = None) -> "Client":
+    @cached_property
+    def client(self) -> "Client":
+        """The client for --endpoints. It is created on first use, and closed when the subcommand returns."""
+        return self.new_client()
+
+    async def aclose(self) -> None:
+        if "client" in vars(self):
+            await self.client.close()
+
+    def new_client(self, endpoints: tuple[str, ...] | None = None) -> "Client":
         load_structlog()
         from kvstore.client import Client
 
@@ -200,7 +210,8 @@ def run_reporting(
             session = Session(resolve(given, os.environ), name)
             try:
                 with ungrouped():
-                    await function(session, **arguments)
+                    async with aclosing(session):
+                        await function(session, **arguments)
             except ClientError as error:
                 raise explain(error, await session.reason(error)) from None
         except SettingsError as error:

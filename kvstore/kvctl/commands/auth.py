@@ -43,19 +43,19 @@ async def auth_enable(session: SimpleOrJson) -> None:
 
     kvctl auth enable
     """
-    async with session.client() as client:
+    client = session.client
+    try:
+        header = await client.auth.enable()
+    except PreconditionFailed as error:
+        if error.message != ROOT_ROLE_NOT_EXIST.message:
+            raise
         try:
-            header = await client.auth.enable()
-        except PreconditionFailed as error:
-            if error.message != ROOT_ROLE_NOT_EXIST.message:
+            await client.auth.role_add("root")
+        except PreconditionFailed as exists:
+            if exists.message != ROLE_EXISTS.message:
                 raise
-            try:
-                await client.auth.role_add("root")
-            except PreconditionFailed as exists:
-                if exists.message != ROLE_EXISTS.message:
-                    raise
-            await client.auth.user_grant_role("root", "root")
-            header = await client.auth.enable()
+        await client.auth.user_grant_role("root", "root")
+        header = await client.auth.enable()
     session.show(response_json(header), "Authentication Enabled")
 
 
@@ -66,8 +66,7 @@ async def auth_disable(session: SimpleOrJson) -> None:
 
     kvctl --user root auth disable
     """
-    async with session.client() as client:
-        header = await client.auth.disable()
+    header = await session.client.auth.disable()
     session.show(response_json(header), "Authentication Disabled")
 
 
@@ -78,8 +77,7 @@ async def auth_status(session: SimpleOrJson) -> None:
 
     kvctl auth status -w json
     """
-    async with session.client() as client:
-        status = await client.auth.status()
+    status = await session.client.auth.status()
     session.show(
         response_json(status.header, enabled=status.enabled, authRevision=status.revision),
         f"Authentication Status: {str(status.enabled).lower()}",
@@ -119,8 +117,7 @@ async def user_add(
     password = None if no_password else given if colon else new_user_password or new_password(interactive)
     if password == "":
         raise usage("an empty password is not allowed; use --no-password for a user without one")
-    async with session.client() as client:
-        header = await client.auth.user_add(name, password)
+    header = await session.client.auth.user_add(name, password)
     session.show(response_json(header), f"User {name} created")
 
 
@@ -135,19 +132,18 @@ async def user_get(
 
     kvctl user get ann --detail
     """
-    async with session.client() as client:
-        found = await client.auth.user_get(name)
-        if session.is_json or (session.write_out is WriteOut.TABLE and not detail):
-            write_names(session, "roles", found)
-        elif session.write_out is WriteOut.TABLE:
-            write_permissions([await client.auth.role_get(role) for role in found.names])
-        elif not detail:
-            write(f"User: {name}\nRoles: {' '.join(found.names)}")
-        else:
-            write(f"User: {name}")
-            for role in found.names:
-                write()
-                write_role(session, await client.auth.role_get(role))
+    found = await session.client.auth.user_get(name)
+    if session.is_json or (session.write_out is WriteOut.TABLE and not detail):
+        write_names(session, "roles", found)
+    elif session.write_out is WriteOut.TABLE:
+        write_permissions([await session.client.auth.role_get(role) for role in found.names])
+    elif not detail:
+        write(f"User: {name}\nRoles: {' '.join(found.names)}")
+    else:
+        write(f"User: {name}")
+        for role in found.names:
+            write()
+            write_role(session, await session.client.auth.role_get(role))
 
 
 async def user_list(session: NoFields) -> None:
@@ -157,8 +153,7 @@ async def user_list(session: NoFields) -> None:
 
     kvctl user list
     """
-    async with session.client() as client:
-        write_names(session, "users", await client.auth.user_list())
+    write_names(session, "users", await session.client.auth.user_list())
 
 
 async def user_delete(session: SimpleOrJson, name: UserName) -> None:
@@ -168,8 +163,7 @@ async def user_delete(session: SimpleOrJson, name: UserName) -> None:
 
     kvctl user delete ann
     """
-    async with session.client() as client:
-        header = await client.auth.user_delete(name)
+    header = await session.client.auth.user_delete(name)
     session.show(response_json(header), f"User {name} deleted")
 
 
@@ -183,8 +177,7 @@ async def user_passwd(session: SimpleOrJson, name: UserName, interactive: Intera
     password = new_password(interactive)
     if not password:
         raise usage("an empty password is not allowed")
-    async with session.client() as client:
-        header = await client.auth.user_change_password(name, password)
+    header = await session.client.auth.user_change_password(name, password)
     session.show(response_json(header), "Password updated")
 
 
@@ -199,8 +192,7 @@ async def user_grant_role(
 
     kvctl user grant-role ann web
     """
-    async with session.client() as client:
-        header = await client.auth.user_grant_role(name, role)
+    header = await session.client.auth.user_grant_role(name, role)
     session.show(response_json(header), f"Role {role} is granted to user {name}")
 
 
@@ -211,8 +203,7 @@ async def user_revoke_role(session: SimpleOrJson, name: UserName, role: RoleName
 
     kvctl user revoke-role ann web
     """
-    async with session.client() as client:
-        header = await client.auth.user_revoke_role(name, role)
+    header = await session.client.auth.user_revoke_role(name, role)
     session.show(response_json(header), f"Role {role} is revoked from user {name}")
 
 
@@ -223,8 +214,7 @@ async def role_add(session: SimpleOrJson, name: RoleName) -> None:
 
     kvctl role add web
     """
-    async with session.client() as client:
-        header = await client.auth.role_add(name)
+    header = await session.client.auth.role_add(name)
     session.show(response_json(header), f"Role {name} created")
 
 
@@ -235,8 +225,7 @@ async def role_get(session: Session, name: RoleName) -> None:
 
     kvctl role get web
     """
-    async with session.client() as client:
-        write_role(session, await client.auth.role_get(name))
+    write_role(session, await session.client.auth.role_get(name))
 
 
 async def role_list(session: NoFields) -> None:
@@ -246,8 +235,7 @@ async def role_list(session: NoFields) -> None:
 
     kvctl role list
     """
-    async with session.client() as client:
-        write_names(session, "roles", await client.auth.role_list())
+    write_names(session, "roles", await session.client.auth.role_list())
 
 
 async def role_delete(session: SimpleOrJson, name: RoleName) -> None:
@@ -257,8 +245,7 @@ async def role_delete(session: SimpleOrJson, name: RoleName) -> None:
 
     kvctl role delete web
     """
-    async with session.client() as client:
-        header = await client.auth.role_delete(name)
+    header = await session.client.auth.role_delete(name)
     session.show(response_json(header), f"Role {name} deleted")
 
 
@@ -279,10 +266,9 @@ async def role_grant_permission(
     """
     if kind.lower() not in KINDS:
         raise usage(f"{kind}: no such permission; must be one of {', '.join(KINDS)}")
-    async with session.client() as client:
-        header = await client.auth.role_grant_permission(
-            role, cast("Kind", kind.lower()), key, range_end, prefix=prefix, from_key=from_key
-        )
+    header = await session.client.auth.role_grant_permission(
+        role, cast("Kind", kind.lower()), key, range_end, prefix=prefix, from_key=from_key
+    )
     session.show(response_json(header), f"Role {role} updated")
 
 
@@ -301,8 +287,7 @@ async def role_revoke_permission(
     kvctl role revoke-permission web web/ --prefix
     """
     first, end = key_range(key, range_end, prefix, from_key)
-    async with session.client() as client:
-        header = await client.auth.role_revoke_permission(role, key, range_end, prefix=prefix, from_key=from_key)
+    header = await session.client.auth.role_revoke_permission(role, key, range_end, prefix=prefix, from_key=from_key)
     what = f"range {range_text(first, end).decode(errors='surrogateescape')}" if end else f"key {key}"
     session.show(response_json(header), f"Permission of {what} is revoked from role {role}")
 

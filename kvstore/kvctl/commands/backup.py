@@ -58,7 +58,7 @@ async def backup_create(
         key = read_key(key_file)
         check_output(path, key_file)
         with disk.replacing(path) as out:
-            async with session.client() as client, aclosing(client.backup()) as parts:
+            async with aclosing(session.client.backup()) as parts:
                 header = await _download(parts, out, path.parent, key)
             made = Listed(file, out.tell(), header, key is not None)
     if not header.is_current:

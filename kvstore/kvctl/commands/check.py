@@ -67,10 +67,9 @@ async def check(
 
     kvctl check --repair
     """
-    async with session.client() as client:
-        rows, disputed = await _compare(client)
-        if repair:
-            await _repair(client, [member for member, row in rows.items() if "wrong" in row])
+    rows, disputed = await _compare(session.client)
+    if repair:
+        await _repair(session.client, [member for member, row in rows.items() if "wrong" in row])
     document = [row | {"wrong": [*map(base64_text, row.get("wrong", []))]} for row in rows.values()]
     write_labelled(
         session, document, [{title: _text(value) for title, value in row.items()} for row in rows.values()], TITLES
@@ -180,7 +179,7 @@ async def _load_clients(session: Session, count: int, prefix: str, compact: bool
     """Yield the clients for a load test. The prefix must be empty, and is cleared afterwards."""
     where = os.fsencode(prefix)
     async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(session.client()) for _ in range(count)]
+        clients = [await stack.enter_async_context(session.new_client()) for _ in range(count)]
         if (await clients[0].get(where, prefix=True, count_only=True)).count:
             raise Failure(f"{prefix} has keys; delete them with `kvctl del {prefix} --prefix` first")
         try:

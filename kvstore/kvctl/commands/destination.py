@@ -29,8 +29,7 @@ async def backup_status(session: NoFields) -> None:
 
     kvctl backup status -w table
     """
-    async with session.client() as client:
-        peers = (await client.peers()).peers
+    peers = (await session.client.peers()).peers
     _show_rows(session, list(map(_status_json, peers)), STATUS_TITLES, map(_status_row, peers))
     found = [peer for peer in peers if peer.shipping]
     if not found:

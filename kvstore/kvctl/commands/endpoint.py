@@ -58,7 +58,7 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
 async def _say_shipping(session: Session, url: str) -> None:
     """Report how current the shipped log is. The line goes to stderr, so that stdout matches etcdctl's table."""
     with suppress(ClientError):  # etcd does not implement the `peers` request
-        async with session.client((url,)) as client:
+        async with session.new_client((url,)) as client:
             found = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
         if found:
             worst = max(found, key=lambda one: (one.is_stale, not one.is_standby, one.lag))
@@ -110,7 +110,7 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
         began = time.monotonic()
         error = ""
         # The client gets only this endpoint, so that no other member can respond in its place.
-        async with session.client((url,)) as client:
+        async with session.new_client((url,)) as client:
             try:
                 await client.get("health")
                 error = ", ".join(f"{alarm.type} of {alarm.member_id:x}" for alarm in (await client.alarms()).alarms)

@@ -46,21 +46,20 @@ async def export(
     """
     raw_prefix = os.fsencode(prefix)
     left_out, warn = LeftOut(), Warnings()
-    async with session.client() as client:
-        found = await client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
-        revision = rev or found.header.revision
-        expiring, is_lines = await client.find_ttl(raw_prefix), destination.suffix == ".jsonl"
-        if expiring and not is_lines:
-            warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(expiring))
-        elif rev:
-            kept = "; keys have the TTLs that they have now" if expiring else ""
-            warn(f"any TTLs that keys had at revision {rev} are not exported{kept}")
-        kvs = _keys(client, raw_prefix, revision, is_lines and bool(expiring or rev), warn)
-        with Progress("export", found.count) as progress:
-            if is_lines:
-                count = await to_lines(destination, kvs, len(raw_prefix), progress)
-            else:
-                count = await to_folder(destination, kvs, raw_prefix, left_out, progress)
+    found = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
+    revision = rev or found.header.revision
+    expiring, is_lines = await session.client.find_ttl(raw_prefix), destination.suffix == ".jsonl"
+    if expiring and not is_lines:
+        warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(expiring))
+    elif rev:
+        kept = "; keys have the TTLs that they have now" if expiring else ""
+        warn(f"any TTLs that keys had at revision {rev} are not exported{kept}")
+    kvs = _keys(session.client, raw_prefix, revision, is_lines and bool(expiring or rev), warn)
+    with Progress("export", found.count) as progress:
+        if is_lines:
+            count = await to_lines(destination, kvs, len(raw_prefix), progress)
+        else:
+            count = await to_folder(destination, kvs, raw_prefix, left_out, progress)
     document = {"exported": count, "revision": revision, "left_out": left_out.reasons}
     session.show(document, f"exported {count} keys of revision {revision} to {destination}")
     if left_out.reasons:

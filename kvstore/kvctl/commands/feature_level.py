@@ -30,14 +30,13 @@ async def feature_level(
 
     kvctl feature-level --raise
     """
-    async with session.client() as client:
-        try:
-            level = await (client.raise_feature_level() if raise_ else client.feature_level())
-        except Unimplemented:
-            raise Failure("this member is etcd, or too old for `kvctl feature-level`: upgrade it") from None
-        except Unavailable as error:
-            if not error.outcome_unknown:
-                raise
-            step = "check the members with `kvctl peers`, and run this command again"
-            raise Failure(f"{error.message}; {step}", ExitCode.UNAVAILABLE) from None
+    try:
+        level = await (session.client.raise_feature_level() if raise_ else session.client.feature_level())
+    except Unimplemented:
+        raise Failure("this member is etcd, or too old for `kvctl feature-level`: upgrade it") from None
+    except Unavailable as error:
+        if not error.outcome_unknown:
+            raise
+        step = "check the members with `kvctl peers`, and run this command again"
+        raise Failure(f"{error.message}; {step}", ExitCode.UNAVAILABLE) from None
     session.show({"level": level}, f"feature level: {level}")

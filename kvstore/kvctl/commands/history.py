@@ -75,9 +75,8 @@ async def history(
     kvctl history config/ --prefix --from 3 --to 9 -w table
     """
     keys = range_of("history", key, prefix=prefix)
-    async with session.client() as client:
-        changes = client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
-        await print_changes(session, changes)
+    changes = session.client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
+    await print_changes(session, changes)
 
 
 async def history_log(
@@ -105,18 +104,17 @@ async def history_log(
     position = re.fullmatch(r"(\d{1,18})(?:\.(\d{1,9}))?", after)
     if after and position is None:
         raise usage(f"--after must be a position such as 1234.0, not {after!r}")
-    async with session.client() as client:
-        changes = client.history(
-            **range_of("history log", key, prefix=prefix),
-            **point("from_", from_),
-            **point("to_", to),
-            limit=limit,
-            backwards=backwards,
-            user=by,
-            only=kind(only),
-            after=(int(position[1]), int(position[2] or 0)) if position else None,
-        )
-        last, count = await print_changes(session, changes)
+    changes = session.client.history(
+        **range_of("history log", key, prefix=prefix),
+        **point("from_", from_),
+        **point("to_", to),
+        limit=limit,
+        backwards=backwards,
+        user=by,
+        only=kind(only),
+        after=(int(position[1]), int(position[2] or 0)) if position else None,
+    )
+    last, count = await print_changes(session, changes)
     if last is not None and count == limit:
         say(f"For the next page, add --after {last.revision}.{last.sub}")
 
@@ -138,22 +136,21 @@ async def history_state(
     kvctl history state config/color --at 3
     """
     rows: list[KeyValue] = []
-    async with session.client() as client:
-        past = await client.state_at(
-            **range_of("history state", key, prefix=prefix), **point("", at), keys_only=keys_only, limit=limit
-        )
-        if not session.is_json:
-            say(f"As of {revision_text(past.revision, past.time_ns)}")
-        async for kv in past:
-            if session.is_json:
-                write_json(kv_json(kv))
-            elif session.write_out is WriteOut.FIELDS:
-                kv_fields(kv)
-            elif session.write_out is WriteOut.TABLE:
-                rows.append(kv)
-            else:
-                write(text_of(kv.key) if keys_only else f"{text_of(kv.key)}\t{value_text(kv)}")
-            flush()
+    past = await session.client.state_at(
+        **range_of("history state", key, prefix=prefix), **point("", at), keys_only=keys_only, limit=limit
+    )
+    if not session.is_json:
+        say(f"As of {revision_text(past.revision, past.time_ns)}")
+    async for kv in past:
+        if session.is_json:
+            write_json(kv_json(kv))
+        elif session.write_out is WriteOut.FIELDS:
+            kv_fields(kv)
+        elif session.write_out is WriteOut.TABLE:
+            rows.append(kv)
+        else:
+            write(text_of(kv.key) if keys_only else f"{text_of(kv.key)}\t{value_text(kv)}")
+        flush()
     if session.write_out is WriteOut.TABLE:
         kvs_table(rows, value_text)
     if past.kvs.more:
@@ -178,18 +175,17 @@ async def history_diff(
 
     kvctl history diff --from 3 --to 9
     """
-    async with session.client() as client:
-        found = await client.diff(
-            **range_of("history diff", key, prefix=prefix),
-            **point("from_", from_, is_state=True),
-            **point("to_", to),
-            limit=limit,
-        )
-        if session.write_out is WriteOut.SIMPLE:
-            say(f"--- {revision_text(found.from_revision, found.from_time_ns)}")
-            say(f"+++ {revision_text(found.to_revision, found.to_time_ns)}")
-        async for one in found:
-            _print_difference(session, one)
+    found = await session.client.diff(
+        **range_of("history diff", key, prefix=prefix),
+        **point("from_", from_, is_state=True),
+        **point("to_", to),
+        limit=limit,
+    )
+    if session.write_out is WriteOut.SIMPLE:
+        say(f"--- {revision_text(found.from_revision, found.from_time_ns)}")
+        say(f"+++ {revision_text(found.to_revision, found.to_time_ns)}")
+    async for one in found:
+        _print_difference(session, one)
     if found.items.more:
         say("There are more differences: raise --limit")
 
@@ -223,18 +219,17 @@ async def history_follow(
     kvctl history follow config/ --prefix --from "10m ago" -w json
     """
     range_ = range_of("history follow", key, prefix=prefix)
-    async with session.client() as client:
-        begin = point("from_", from_)
-        if not begin:
-            begin = {"from_revision": (await client.state_at(**range_, keys_only=True, limit=1)).revision + 1}
-        async for item in client.follow(**range_, **begin, user=by, only=kind(only)):
-            if isinstance(item, Change):
-                print_change(session, item)
-            elif session.is_json:
-                write_json({"caught_up": item.revision})
-                flush()
-            else:
-                say(f"Caught up at revision {item.revision}; new changes follow")
+    begin = point("from_", from_)
+    if not begin:
+        begin = {"from_revision": (await session.client.state_at(**range_, keys_only=True, limit=1)).revision + 1}
+    async for item in session.client.follow(**range_, **begin, user=by, only=kind(only)):
+        if isinstance(item, Change):
+            print_change(session, item)
+        elif session.is_json:
+            write_json({"caught_up": item.revision})
+            flush()
+        else:
+            say(f"Caught up at revision {item.revision}; new changes follow")
 
 
 async def history_restore(
@@ -260,29 +255,29 @@ async def history_restore(
     if not yes and not sys.stdin.isatty():
         raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(prefix)
-    async with session.client() as client:
-        past = point("", at, is_state=True)  # parsed once, since a time such as "2h ago" moves
-        found, wanted, skipped = await _differences(client, raw, {f"from_{unit}": past[unit] for unit in past})
-        for reason, count in skipped.items():
-            say(f"Keys skipped because they {reason}: {count}")
-        then = revision_text(found.from_revision, found.from_time_ns)
-        for one in wanted:
-            _print_difference(session, one)
-            if one.after_ttl:
-                say(f"  with a TTL of {one.after_ttl:.13g}s, which starts again")
-        if unknown := [one for one in wanted if one.after and one.after_ttl is None]:
-            say(f"Keys that get no TTL, because the history does not know whether they had one: {len(unknown)}")
-        await _report_other_ttls(client, raw, {f"to_{unit}": past[unit] for unit in past}, found.to_revision)
-        if not wanted:
-            say(f"Nothing to restore: the {'other ' * bool(skipped)}keys have the values that they had at {then}")
-            return
-        await _write(client, raw, found.to_revision, wanted, dry_run=True)
-        if not yes:
-            typer.confirm(f"Restore {_keys(wanted)} to {then}?", abort=True, err=True)
-        revision = await _write(client, raw, found.to_revision, wanted)
-        say(f"Changed {_keys(wanted)} in revision {revision}; `--at {revision - 1}` undoes this")
-        # The transaction's comparison cannot detect a key that was deleted since the first diff, so diff again.
-        _, left, _ = await _differences(client, raw, {"from_revision": found.from_revision})
+    client = session.client
+    past = point("", at, is_state=True)  # parsed once, since a time such as "2h ago" moves
+    found, wanted, skipped = await _differences(client, raw, {f"from_{unit}": past[unit] for unit in past})
+    for reason, count in skipped.items():
+        say(f"Keys skipped because they {reason}: {count}")
+    then = revision_text(found.from_revision, found.from_time_ns)
+    for one in wanted:
+        _print_difference(session, one)
+        if one.after_ttl:
+            say(f"  with a TTL of {one.after_ttl:.13g}s, which starts again")
+    if unknown := [one for one in wanted if one.after and one.after_ttl is None]:
+        say(f"Keys that get no TTL, because the history does not know whether they had one: {len(unknown)}")
+    await _report_other_ttls(client, raw, {f"to_{unit}": past[unit] for unit in past}, found.to_revision)
+    if not wanted:
+        say(f"Nothing to restore: the {'other ' * bool(skipped)}keys have the values that they had at {then}")
+        return
+    await _write(client, raw, found.to_revision, wanted, dry_run=True)
+    if not yes:
+        typer.confirm(f"Restore {_keys(wanted)} to {then}?", abort=True, err=True)
+    revision = await _write(client, raw, found.to_revision, wanted)
+    say(f"Changed {_keys(wanted)} in revision {revision}; `--at {revision - 1}` undoes this")
+    # The transaction's comparison cannot detect a key that was deleted since the first diff, so diff again.
+    _, left, _ = await _differences(client, raw, {"from_revision": found.from_revision})
     if left:
         raise Failure(f"{_keys(left)} more changed in the meantime: run the command again to restore them too")
 
@@ -414,13 +409,12 @@ async def history_retention(
         raise usage("history retention: --none cannot be combined with other options")
     limits = None if not size else parse_size(size), None if not age else parse_age(age)
     prefixes = _parse_prefixes(prefix or [])
-    async with session.client() as client:
-        if unread_size:
-            await client.set_unread_retention(parse_size(unread_size, "--unread-size"))
-        if size or age or prefix or none:
-            found = await client.set_history_retention(*limits, prefixes=prefixes)
-        else:
-            found = await client.history_retention()
+    if unread_size:
+        await session.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
+    if size or age or prefix or none:
+        found = await session.client.set_history_retention(*limits, prefixes=prefixes)
+    else:
+        found = await session.client.history_retention()
     _write_retention(session, found)
 
 

@@ -56,20 +56,19 @@ async def history_erase(
     if not (yes or dry_run or sys.stdin.isatty()):
         raise usage("history erase prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(key)
-    async with session.client() as client:
-        plan = await client.erase_history(raw, prefix=prefix, dry_run=True)
-        for line in _plan_lines(plan):
-            say(line)
-        if dry_run:
-            if session.is_json:
-                write_json(_result_json(plan))
-            return
-        if not yes:
-            typer.confirm("Erase permanently?", abort=True, err=True)
-        result = await client.erase_history(raw, prefix=prefix, revision=plan.erasure.revision)
-        number = result.erasure.number
-        say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
-        found = await _wait(client, number, seconds, PROBLEM_SECONDS)
+    plan = await session.client.erase_history(raw, prefix=prefix, dry_run=True)
+    for line in _plan_lines(plan):
+        say(line)
+    if dry_run:
+        if session.is_json:
+            write_json(_result_json(plan))
+        return
+    if not yes:
+        typer.confirm("Erase permanently?", abort=True, err=True)
+    result = await session.client.erase_history(raw, prefix=prefix, revision=plan.erasure.revision)
+    number = result.erasure.number
+    say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
+    found = await _wait(session.client, number, seconds, PROBLEM_SECONDS)
     if session.is_json:
         write_json(_result_json(result) | _members_json(found, number))
     _report(session, found, number)
@@ -89,14 +88,13 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
     kvctl history erasures --wait 10m
     """
     seconds = _seconds(wait)
-    async with session.client() as client:
-        found = await client.erasures()
-        erasures = list(found.erasures)
-        while erasures and erasures[-1].number > 1:
-            erasures += (await client.erasures(before=erasures[-1].number)).erasures
-        number = len(erasures)
-        if seconds and found.pending(number):
-            found = await _wait(client, number, seconds, seconds)
+    found = await session.client.erasures()
+    erasures = list(found.erasures)
+    while erasures and erasures[-1].number > 1:
+        erasures += (await session.client.erasures(before=erasures[-1].number)).erasures
+    number = len(erasures)
+    if seconds and found.pending(number):
+        found = await _wait(session.client, number, seconds, seconds)
     if session.is_json:
         write_json({"erasures": [_erasure_json(one) for one in reversed(erasures)]} | _members_json(found, number))
     else:

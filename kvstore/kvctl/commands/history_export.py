@@ -54,18 +54,17 @@ async def history_export(
     if make is None:
         raise usage(f"history export: the file extension must be one of {', '.join(WRITERS)}, not {file.suffix!r}")
     count = 0
-    async with session.client() as client:
-        changes = client.history(
-            **range_of("history export", key, prefix=prefix),
-            **point("from_", from_),
-            **point("to_", to),
-            user=by,
-            only=kind(only),
-        )
-        with replacing(str(file)) as out, make(out) as add:
-            async for change in changes:
-                add(change)
-                count += 1
+    changes = session.client.history(
+        **range_of("history export", key, prefix=prefix),
+        **point("from_", from_),
+        **point("to_", to),
+        user=by,
+        only=kind(only),
+    )
+    with replacing(str(file)) as out, make(out) as add:
+        async for change in changes:
+            add(change)
+            count += 1
     write(f"exported {count} changes to {file}")
 
 

@@ -187,12 +187,11 @@ async def history_replay(
 
     sqlite3 friday.sqlite "SELECT count(*) FROM keys WHERE CAST(key AS TEXT) LIKE 'config/%'"
     """
-    async with session.client() as client:
-        past = await client.state_at(**point("", at), keys_only=True, limit=1)
-        with new_replica(file) as replica:
-            await replica.rebuild(client, past.revision)
-            await replica.add_ttls(client, past.revision)
-            digest = replica.digest()
+    past = await session.client.state_at(**point("", at), keys_only=True, limit=1)
+    with new_replica(file) as replica:
+        await replica.rebuild(session.client, past.revision)
+        await replica.add_ttls(session.client, past.revision)
+        digest = replica.digest()
     session.show(
         {"revision": past.revision, "changes": replica.changes, "keys": digest.count, "sha256": str(digest)},
         f"wrote {digest.count} keys of {revision_text(past.revision, past.time_ns)}, to {file}",
@@ -216,18 +215,15 @@ async def history_verify(
 
     kvctl history verify --cluster
     """
-    async with session.client() as client:
-        past = await client.state_at(**point("", at))
-        live = Digest()
-        async for kv in past:
-            live.add(row_of(kv))
-        with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
-            await replica.rebuild(client, past.revision)
-            if str(replica.digest()) != str(live):
-                key = await _first_difference(await client.state_at(revision=past.revision), replica)
-                raise Failure(
-                    f"replaying the changes does not reproduce revision {past.revision}: {quote(key)} differs"
-                )
+    past = await session.client.state_at(**point("", at))
+    live = Digest()
+    async for kv in past:
+        live.add(row_of(kv))
+    with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
+        await replica.rebuild(session.client, past.revision)
+        if str(replica.digest()) != str(live):
+            key = await _first_difference(await session.client.state_at(revision=past.revision), replica)
+            raise Failure(f"replaying the changes does not reproduce revision {past.revision}: {quote(key)} differs")
     document = {"revision": past.revision, "changes": replica.changes, "keys": live.count, "sha256": str(live)}
     then = revision_text(past.revision, past.time_ns)
     lines = [f"{replica.changes} changes make the same {live.count} keys as the store has, at {then}"]
@@ -249,8 +245,7 @@ async def _first_difference(past: "PastKeys", replica: Replica) -> bytes:
 async def _compare_members(session: Session, last: int) -> int:
     """Return the number of members. Raises Failure if a member does not respond or its changes differ."""
     urls = await targets(session, cluster=True)
-    async with session.client() as client:
-        first = (await client.history_retention()).first_revision
+    first = (await session.client.history_retention()).first_revision
     while first <= last:
         end = min(first + _REVISIONS - 1, last)
         digests = await _digests(session, urls, first, end)

@@ -99,9 +99,8 @@ async def import_(
             open_journal, finished = Journal(journal or default_path(source, raw_prefix)), False
             try:
                 with (acked or Path(os.devnull)).open("wb") as acked_file:
-                    async with session.client() as client:
-                        run = Import(client, open_journal, acked_file, left_out, retry_seconds)
-                        await _put(run, raw_prefix, resume, items, total, concurrency)
+                    run = Import(session.client, open_journal, acked_file, left_out, retry_seconds)
+                    await _put(run, raw_prefix, resume, items, total, concurrency)
                 finished = True
             finally:
                 open_journal.close(finished)

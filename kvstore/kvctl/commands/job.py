@@ -49,8 +49,7 @@ async def job_run(
         return
     # `try_restore` is sent only if it is set, because older members reject it.
     arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})
-    async with session.client() as client:
-        row = _result(await _run(client, BACKUP_QUEUE, "backup", arguments))
+    row = _result(await _run(session.client, BACKUP_QUEUE, "backup", arguments))
     write_labelled(session, [row], [{title: escaped(str(value)) for title, value in row.items()}], row)
     if "error" in row:
         raise Failure(f"{job}: no member completed the job")

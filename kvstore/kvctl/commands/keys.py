@@ -79,18 +79,17 @@ async def put(
         raise usage("put: give either --ttl or --keep-ttl")
     bound_to, ttl_seconds = lease_id(lease), parse_ttl(ttl, "put: --ttl")
     data = b"" if ignore_value else value_bytes(value)
-    async with session.client() as client:
-        result = await client.put(
-            os.fsencode(key),
-            data,
-            ttl=ttl_seconds,
-            keep_ttl=keep_ttl,
-            lease=bound_to,
-            prev_kv=prev_kv,
-            ignore_value=ignore_value,
-            ignore_lease=ignore_lease,
-            idempotency_key=idempotency_key,
-        )
+    result = await session.client.put(
+        os.fsencode(key),
+        data,
+        ttl=ttl_seconds,
+        keep_ttl=keep_ttl,
+        lease=bound_to,
+        prev_kv=prev_kv,
+        ignore_value=ignore_value,
+        ignore_lease=ignore_lease,
+        idempotency_key=idempotency_key,
+    )
     write_result(result, session.write_out)
 
 
@@ -148,19 +147,18 @@ async def get(
     if print_value_only and session.write_out is not WriteOut.SIMPLE:
         raise usage("get: --print-value-only works with -w simple only")
     first, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
-    async with session.client() as client:
-        result = await client.get(
-            first,
-            end,
-            revision=rev,
-            limit=limit,
-            sort_by=SORT_BY[sort_by.lower()],
-            order=ORDERS[order.lower()],
-            keys_only=keys_only,
-            count_only=count_only,
-            max_staleness=staleness,
-            serializable=consistency is Consistency.SERIALIZABLE,
-        )
+    result = await session.client.get(
+        first,
+        end,
+        revision=rev,
+        limit=limit,
+        sort_by=SORT_BY[sort_by.lower()],
+        order=ORDERS[order.lower()],
+        keys_only=keys_only,
+        count_only=count_only,
+        max_staleness=staleness,
+        serializable=consistency is Consistency.SERIALIZABLE,
+    )
     if session.write_out is WriteOut.TABLE:
         printers.kvs_table(result.kvs)
     elif session.write_out is WriteOut.SIMPLE and count_only:
@@ -201,11 +199,10 @@ async def del_(
     if chunk_size and idempotency_key is not None:
         raise usage("del: --chunk-size makes several writes, so it cannot have an --idempotency-key")
     first, end = key_and_range("del", key, range_end, range_end_option, prefix, from_key)
-    async with session.client() as client:
-        if chunk_size and end is not None:
-            result = await _in_chunks(client, first, end, chunk_size, prev_kv)
-        else:
-            result = await client.delete(first, end, prev_kv=prev_kv, idempotency_key=idempotency_key)
+    if chunk_size and end is not None:
+        result = await _in_chunks(session.client, first, end, chunk_size, prev_kv)
+    else:
+        result = await session.client.delete(first, end, prev_kv=prev_kv, idempotency_key=idempotency_key)
     write_result(result, session.write_out)
 
 
@@ -251,8 +248,7 @@ async def txn(
     else:
         lines = _stdin(prompt=interactive or sys.stdin.isatty())
     when, then, otherwise = parse(lines)
-    async with session.client() as client:
-        result = await client.txn(when, then, otherwise, idempotency_key=idempotency_key)
+    result = await session.client.txn(when, then, otherwise, idempotency_key=idempotency_key)
     write_result(result, session.write_out)
 
 
@@ -294,10 +290,8 @@ async def watch(
     """
     first, end = key_and_range("watch", key, range_end, range_end_option, prefix, from_key)
     show = PRINTERS[session.write_out]
-    async with (
-        session.client() as client,
-        client.watch(first, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify) as watched,
-    ):
+    watching = session.client.watch(first, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify)
+    async with watching as watched:
         async for response in watched:
             show(response)
             flush()

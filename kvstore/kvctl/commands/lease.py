@@ -29,8 +29,7 @@ async def lease_grant(
     kvctl put services/web 10.0.0.1 --lease 32695410dcc0ca06
     """
     wanted = lease_id(lease)
-    async with session.client() as client:
-        result = await client.lease_grant(ttl, wanted)
+    result = await session.client.lease_grant(ttl, wanted)
     _show_ttl(session, result, f"lease {result.id:016x} granted with TTL({result.ttl}s)", Error="")
 
 
@@ -42,8 +41,7 @@ async def lease_revoke(session: NoTable, lease: LeaseId) -> None:
     kvctl lease revoke 32695410dcc0ca06
     """
     number = lease_id(lease)
-    async with session.client() as client:
-        result = await client.lease_revoke(number)
+    result = await session.client.lease_revoke(number)
     if session.write_out is WriteOut.FIELDS:
         header_fields(result.header)
     else:
@@ -66,18 +64,17 @@ async def lease_keep_alive(
     kvctl lease keep-alive 32695410dcc0ca06 --once
     """
     number = lease_id(lease)
-    async with session.client() as client:
-        if once:
-            _show_renewal(session, await client.lease_keep_alive_once(number))
-            return
-        try:
-            async with client.lease_keep_alive(number) as kept:
-                if kept.last is not None:
-                    _show_renewal(session, kept.last)
-                async for renewal in kept:
-                    _show_renewal(session, renewal)
-        except NotFound:
-            pass  # the lease expired before the first renewal
+    if once:
+        _show_renewal(session, await session.client.lease_keep_alive_once(number))
+        return
+    try:
+        async with session.client.lease_keep_alive(number) as kept:
+            if kept.last is not None:
+                _show_renewal(session, kept.last)
+            async for renewal in kept:
+                _show_renewal(session, renewal)
+    except NotFound:
+        pass  # the lease expired before the first renewal
     write(f"lease {number:016x} expired or revoked.")
 
 
@@ -95,8 +92,7 @@ async def lease_timetolive(
     kvctl lease timetolive 32695410dcc0ca06 --keys
     """
     number = lease_id(lease)
-    async with session.client() as client:
-        result = await client.lease_time_to_live(number, keys=keys)
+    result = await session.client.lease_time_to_live(number, keys=keys)
     if session.is_json:
         found = [base64_text(key) for key in result.keys] or None
         write_flat(result.header, id=result.id, ttl=result.ttl, **{"granted-ttl": result.granted_ttl}, keys=found)
@@ -118,8 +114,7 @@ async def lease_list(session: NoTable) -> None:
 
     kvctl lease list
     """
-    async with session.client() as client:
-        result = await client.leases()
+    result = await session.client.leases()
     if session.is_json:
         write_flat(result.header, leases=[{"id": lease} for lease in result.ids])
     elif session.write_out is WriteOut.FIELDS:

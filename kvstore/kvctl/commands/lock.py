@@ -99,13 +99,13 @@ async def lock(
     """
     code = 0
     with stopping() as stopped:
-        async with session.client() as client, AsyncExitStack() as stack:
-            entering = stack.enter_async_context(client.lock(os.fsencode(name), ttl))
+        async with AsyncExitStack() as stack:
+            entering = stack.enter_async_context(session.client.lock(os.fsencode(name), ttl))
             held = await unless(stopped, entering)
             if command:
                 code = await run_held(held, command, stopped)
             else:
-                write_result(await client.get(held.key), session.write_out)
+                write_result(await session.client.get(held.key), session.write_out)
                 flush()
                 if not await until(stopped, held.lost()):
                     raise Failure(LOST)
@@ -169,9 +169,9 @@ async def elect(
 
 async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
     with stopping() as stopped:
-        async with session.client() as client, client.election(name) as election:
+        async with session.client.election(name) as election:
             await unless(stopped, election.campaign(proposal))
-            write_result(await client.get(election.key), session.write_out)
+            write_result(await session.client.get(election.key), session.write_out)
             flush()
             if not await until(stopped, election.lost()):
                 raise Failure("kvctl could not renew its lease in time: another candidate may now be the leader")
@@ -180,7 +180,6 @@ async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
 async def observe(session: Session, name: bytes) -> None:
     from kvstore.client.recipes import lock_queue
 
-    async with session.client() as client:
-        async for found in lock_queue.observe(client, name):
-            write_result(found, session.write_out)
-            flush()
+    async for found in lock_queue.observe(session.client, name):
+        write_result(found, session.write_out)
+        flush()

@@ -34,8 +34,7 @@ async def compact(
 
     kvctl compact 1200
     """
-    async with session.client() as client:
-        await client.compact(revision, physical=physical)
+    await session.client.compact(revision, physical=physical)
     write(f"compacted revision {revision}")
 
 
@@ -51,7 +50,7 @@ async def defrag(session: SimpleOrJson, cluster: Cluster = False) -> None:
     failed = []
     urls = await targets(session, cluster)
     for url in urls:
-        async with session.client((url,)) as client:
+        async with session.new_client((url,)) as client:
             try:
                 await client.defragment(url, timeout=session.settings.command_timeout)
             except ClientError as error:
@@ -73,8 +72,7 @@ async def alarm_list(session: Session) -> None:
 
     kvctl alarm list -w table
     """
-    async with session.client() as client:
-        found = await client.alarms()
+    found = await session.client.alarms()
     write_alarms(found.header, found.alarms, session.write_out)
 
 
@@ -89,13 +87,12 @@ async def alarm_disarm(session: Session) -> None:
     kvctl alarm disarm
     """
     cleared: list[Alarm] = []
-    async with session.client() as client:
-        found = await client.alarms()
-        header = found.header
-        for alarm in found.alarms:
-            response = await client.alarm_disarm(alarm)
-            header = response.header
-            cleared += response.alarms
+    found = await session.client.alarms()
+    header = found.header
+    for alarm in found.alarms:
+        response = await session.client.alarm_disarm(alarm)
+        header = response.header
+        cleared += response.alarms
     write_alarms(header, tuple(cleared), session.write_out)
 
 
@@ -132,8 +129,7 @@ async def downgrade_cancel(session: SimpleOrJson) -> None:
 
 
 async def _downgrade(session: Session, action: Literal["validate", "enable", "cancel"], version: str = "") -> None:
-    async with session.client() as client:
-        result = await client.downgrade(action, version)
+    result = await session.client.downgrade(action, version)
     line = f"Downgrade {action} success, cluster version {result.version}"
     session.show(response_json(result.header, version=result.version), line)
 

@@ -35,8 +35,7 @@ async def member_list(session: Session) -> None:
 
     kvctl member list -w table
     """
-    async with session.client() as client:
-        result = await client.member_list()
+    result = await session.client.member_list()
     if session.write_out is WriteOut.FIELDS:
         _fields(result)
     else:
@@ -75,8 +74,7 @@ async def member_add(
     kvctl member add m4 --peer-urls=http://10.0.0.4:2380 --learner
     """
     urls = split_urls(peer_urls)
-    async with session.client() as client:
-        result = await client.member_add(urls, learner=learner)
+    result = await session.client.member_add(urls, learner=learner)
     if session.is_json:
         write_json(members_json(result.header, result.members, member=member_json(result.member)))
         return
@@ -125,10 +123,9 @@ async def member_voters(
     """
     if number and number != ANY and not _NUMBER.fullmatch(number):
         raise usage(f"member voters: {number!r} is not a number of members, such as 3, or {ANY}")
-    async with session.client() as client:
-        if number:
-            await client.set_voters(None if number == ANY else int(number))
-        found = await client.peers()
+    if number:
+        await session.client.set_voters(None if number == ANY else int(number))
+    found = await session.client.peers()
     voters = sum(not one.member.is_learner for one in found.peers)
     session.show(
         {"wanted": found.voters_wanted, "voters": voters}, f"wanted: {found.voters_wanted or ANY}, now: {voters}"
@@ -148,8 +145,7 @@ async def member_invite(
     time = round(seconds(ttl, "--ttl"))
     if time < 1:
         raise usage("--ttl must be at least one second")
-    async with session.client() as client:
-        token = await client.member_invite(time)
+    token = await session.client.member_invite(time)
     session.show({"token": token}, token)
 
 
@@ -160,8 +156,7 @@ async def member_promote(session: SimpleOrJson, member: MemberId) -> None:
 
     kvctl member promote 8e9e05c52164694d
     """
-    async with session.client() as client:
-        result = await client.member_promote(hex_id(member))
+    result = await session.client.member_promote(hex_id(member))
     _show_change(session, result, member, "promoted in")
 
 
@@ -176,8 +171,7 @@ async def member_update(
 
     kvctl member update 8e9e05c52164694d --peer-urls=http://10.0.0.9:2380
     """
-    async with session.client() as client:
-        result = await client.member_update(hex_id(member), split_urls(peer_urls))
+    result = await session.client.member_update(hex_id(member), split_urls(peer_urls))
     _show_change(session, result, member, "updated in")
 
 
@@ -188,8 +182,7 @@ async def member_remove(session: SimpleOrJson, member: MemberId) -> None:
 
     kvctl member remove 8e9e05c52164694d
     """
-    async with session.client() as client:
-        result = await removed(client, hex_id(member))
+    result = await removed(session.client, hex_id(member))
     _show_change(session, result, member, "removed from")
 
 
@@ -226,7 +219,7 @@ async def move_leader(
     if leader is None:
         raise Failure(f"the leader is not among {', '.join(urls)}; add its endpoint, or use --cluster")
     url, status = leader
-    async with session.client((url,)) as client:
+    async with session.new_client((url,)) as client:
         await client.move_leader(target)
     session.show({}, f"Leadership transferred from {status.header.member_id:x} to {target:x}")
 

@@ -57,8 +57,8 @@ async def make_mirror(
     if (dest_cert is None) != (dest_key is None):
         raise usage("make-mirror: --dest-cert and --dest-key must be given together")
     settings = replace(session.settings, endpoints=endpoints, cacert=dest_cacert, cert=dest_cert, key=dest_key)
-    async with session.client() as source, Session(settings).client() as target:
-        mirror = Mirror(source, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops, ttls)
+    async with Session(settings).new_client() as target:
+        mirror = Mirror(session.client, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops, ttls)
 
         async def report() -> None:
             write(str(mirror.total))

@@ -38,30 +38,29 @@ async def peers(
     """
     before: list[Any] = []
     is_screen = watch and sys.stdout.isatty() and session.write_out in (WriteOut.SIMPLE, WriteOut.TABLE)
-    async with session.client() as client:
-        while True:
-            try:
-                found = await client.peers()
-            except Unimplemented:
-                raise Failure(
-                    "these members are too old for `kvctl peers`; use --endpoints to name an upgraded member"
-                ) from None
-            except Unavailable as error:
-                if not watch:
-                    raise
-                print(await session.reason(error), file=sys.stderr)
-                await asyncio.sleep(POLL_SECONDS)
-                continue
-            current = [_stable_fields(one) for one in found.peers]
-            if current != before or is_screen:
-                before = current
-                if is_screen:
-                    sys.stdout.buffer.write(CLEAR.encode())
-                _write(found, WriteOut.TABLE if is_screen else session.write_out)
-                flush()
+    while True:
+        try:
+            found = await session.client.peers()
+        except Unimplemented:
+            raise Failure(
+                "these members are too old for `kvctl peers`; use --endpoints to name an upgraded member"
+            ) from None
+        except Unavailable as error:
             if not watch:
-                return
+                raise
+            print(await session.reason(error), file=sys.stderr)
             await asyncio.sleep(POLL_SECONDS)
+            continue
+        current = [_stable_fields(one) for one in found.peers]
+        if current != before or is_screen:
+            before = current
+            if is_screen:
+                sys.stdout.buffer.write(CLEAR.encode())
+            _write(found, WriteOut.TABLE if is_screen else session.write_out)
+            flush()
+        if not watch:
+            return
+        await asyncio.sleep(POLL_SECONDS)
 
 
 def _stable_fields(peer: Peer) -> tuple[Any, ...]:

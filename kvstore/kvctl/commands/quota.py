@@ -132,11 +132,10 @@ def byte_limit(subcommand: str, text: str) -> int:
 async def _client(session: Session) -> "AsyncIterator[Client]":
     if session.write_out is WriteOut.FIELDS:
         raise usage("quota: the output formats are simple, json and table")
-    async with session.client() as client:
-        try:
-            yield client
-        except Unimplemented:
-            raise Failure("this member has no quotas: it is etcd, or needs an upgrade") from None
+    try:
+        yield session.client
+    except Unimplemented:
+        raise Failure("this member has no quotas: it is etcd, or needs an upgrade") from None
 
 
 def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:

@@ -44,7 +44,7 @@ async def snapshot_save(
         check_output(file)
     size = 0
     with reported(str(file)), disk.replacing(file) as out, Progress("save", None, in_bytes=True) as progress:
-        async with session.client() as client, aclosing(client.snapshot()) as parts:
+        async with aclosing(session.client.snapshot()) as parts:
             async for piece in parts:
                 if not size:
                     disk.check_room(file.parent, len(piece.blob) + piece.remaining, "save the snapshot")

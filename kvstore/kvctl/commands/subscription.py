@@ -36,8 +36,7 @@ async def subscription_list(session: Session) -> None:
 
     kvctl subscription list -w table
     """
-    async with session.client() as client:
-        found = await client.tasks.subscriptions()
+    found = await session.client.tasks.subscriptions()
     if session.write_out is WriteOut.TABLE:
         write_table(TITLES, [_row(one) for one in found])
         return
@@ -129,22 +128,21 @@ async def subscription_set(
     if from_ and only_new:
         raise usage("subscription set: give either --from or --only-new")
     begin: dict[str, Any] = point("from_", from_)
-    async with session.client() as client:
-        try:
-            await client.set_subscription(
-                name,
-                os.fsencode(key),
-                ordered=ordered,
-                prefix=prefix,
-                topic=topic,
-                **begin,
-                only_new=only_new,
-                retries=math.inf if unlimited_retries else retries,
-                backoff=backoff,
-                run_timeout=run_timeout,
-            )
-        except NotFound:
-            raise usage(f"subscription set: give either a KEY or --topic, since {name!r} has none yet") from None
+    try:
+        await session.client.set_subscription(
+            name,
+            os.fsencode(key),
+            ordered=ordered,
+            prefix=prefix,
+            topic=topic,
+            **begin,
+            only_new=only_new,
+            retries=math.inf if unlimited_retries else retries,
+            backoff=backoff,
+            run_timeout=run_timeout,
+        )
+    except NotFound:
+        raise usage(f"subscription set: give either a KEY or --topic, since {name!r} has none yet") from None
 
 
 async def subscription_dead_letters(
@@ -168,23 +166,21 @@ async def subscription_dead_letters(
     """
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
-    async with session.client() as client:
-        async for one in client.dead_letters(name):
-            if ids and one.id not in ids:
-                continue
-            if session.is_json:
-                message = message_json(one.message) if one.message else {}
-                write_json(present(id=one.id, error=one.error, attempts=one.attempts) | message)
-            else:
-                content = message_line(one.message) if one.message else text_of(one.key)
-                write(f"{escaped(one.id)}\t{content}\t{escaped(one.error.strip().rpartition(chr(10))[2])}")
-            if retry:
-                await client.tasks.retry(one.id)
-            elif discard:
-                await client.tasks.cancel(one.id)
+    async for one in session.client.dead_letters(name):
+        if ids and one.id not in ids:
+            continue
+        if session.is_json:
+            message = message_json(one.message) if one.message else {}
+            write_json(present(id=one.id, error=one.error, attempts=one.attempts) | message)
+        else:
+            content = message_line(one.message) if one.message else text_of(one.key)
+            write(f"{escaped(one.id)}\t{content}\t{escaped(one.error.strip().rpartition(chr(10))[2])}")
+        if retry:
+            await session.client.tasks.retry(one.id)
+        elif discard:
+            await session.client.tasks.cancel(one.id)
 
 
 async def subscription_delete(session: SimpleOrJson, name: Name) -> None:
     """Delete a subscription with its offset and dead letters. The messages remain in their topic."""
-    async with session.client() as client:
-        await client.tasks.delete_subscription(name)
+    await session.client.tasks.delete_subscription(name)

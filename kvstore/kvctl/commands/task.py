@@ -205,18 +205,17 @@ async def task_submit(
         options["keep"] = seconds(keep, "--keep")
     task = make_task(name, positional, named, options)
     task.id = id_ or task.id
-    async with session.client() as client:
-        submitted = await client.tasks.submit([task])
-        made = submitted.ids[0]
-        # If the client retried the request and the ID was generated, the "duplicate" is the task from the first try, so
-        # it is not reported.
-        duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
-        if duplicate:
-            print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
-        if wait:
-            await _print_result(session, client, made)
-        else:
-            session.show(present(id=made, duplicate=duplicate), made)
+    submitted = await session.client.tasks.submit([task])
+    made = submitted.ids[0]
+    # If the client retried the request and the ID was generated, the "duplicate" is the task from the first try, so
+    # it is not reported.
+    duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
+    if duplicate:
+        print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
+    if wait:
+        await _print_result(session, session.client, made)
+    else:
+        session.show(present(id=made, duplicate=duplicate), made)
 
 
 async def _print_result(session: Session, client: "Client", id_: str) -> None:
@@ -253,15 +252,14 @@ async def task_list(
     """
     rows: list[tuple[str, ...]] = []
     count = 0
-    async with session.client() as client:
-        async for task in find(client, queue, state or "", min(limit + 1 if limit else PAGE_TASKS, PAGE_TASKS)):
-            if limit and count == limit:
-                print("there are more tasks; see --limit", file=sys.stderr)
-                break
-            count += 1
-            show_record(session, task, "\t".join(task_row(task)))
-            if session.write_out is WriteOut.TABLE:
-                rows.append(task_row(task))
+    async for task in find(session.client, queue, state or "", min(limit + 1 if limit else PAGE_TASKS, PAGE_TASKS)):
+        if limit and count == limit:
+            print("there are more tasks; see --limit", file=sys.stderr)
+            break
+        count += 1
+        show_record(session, task, "\t".join(task_row(task)))
+        if session.write_out is WriteOut.TABLE:
+            rows.append(task_row(task))
     if session.write_out is WriteOut.TABLE:
         write_table(TASK_TITLES, rows)
 
@@ -273,8 +271,7 @@ async def task_show(session: Session, id_: TaskId) -> None:
 
     kvctl task show 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
-    async with session.client() as client:
-        task = await client.tasks.get(id_)
+    task = await session.client.tasks.get(id_)
     show_record(session, task, *_details(task))
     if session.write_out is WriteOut.TABLE:
         write_table(TASK_TITLES, [task_row(task)])
@@ -327,20 +324,19 @@ async def task_watch(
     kvctl task watch 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
     unsuccessful = 0
-    async with session.client() as client:
-        if ids:
-            tasks: Sequence[TaskInfo] = await asyncio.gather(*[client.tasks.get(id_) for id_ in ids])
-        else:
-            tasks = [task async for task in find(client, "", State.RUNNING)][:WATCHED_MAX]
-        with _bars() if session.write_out is WriteOut.SIMPLE and sys.stdout.isatty() else _lines(session) as show:
-            while tasks:
-                for task in tasks:
-                    show(task)
-                unsuccessful += sum(task.state in (State.FAILED, State.CANCELLED) for task in tasks)
-                tasks = [task for task in tasks if task.state not in COMPLETED]
-                if tasks:
-                    await asyncio.sleep(POLL_SECONDS)
-                    tasks = await asyncio.gather(*[client.tasks.get(task.id) for task in tasks])
+    if ids:
+        tasks: Sequence[TaskInfo] = await asyncio.gather(*[session.client.tasks.get(id_) for id_ in ids])
+    else:
+        tasks = [task async for task in find(session.client, "", State.RUNNING)][:WATCHED_MAX]
+    with _bars() if session.write_out is WriteOut.SIMPLE and sys.stdout.isatty() else _lines(session) as show:
+        while tasks:
+            for task in tasks:
+                show(task)
+            unsuccessful += sum(task.state in (State.FAILED, State.CANCELLED) for task in tasks)
+            tasks = [task for task in tasks if task.state not in COMPLETED]
+            if tasks:
+                await asyncio.sleep(POLL_SECONDS)
+                tasks = await asyncio.gather(*[session.client.tasks.get(task.id) for task in tasks])
     if unsuccessful:
         raise Failure(f"tasks that failed or were cancelled: {unsuccessful}; see `kvctl task show ID`")
 
@@ -397,8 +393,7 @@ async def task_cancel(session: SimpleOrJson, id_: TaskId) -> None:
 
     kvctl task cancel 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
-    async with session.client() as client:
-        state = await client.tasks.cancel(id_)
+    state = await session.client.tasks.cancel(id_)
     session.show({"id": id_, "state": state}, "running; its worker has been told" if state == "running" else state)
 
 
@@ -445,25 +440,24 @@ async def task_dismiss(
 async def _handle_dead_letters(session: Session, action: str, title: str, id_: str, queue: str, every: bool) -> None:
     if bool(id_) == every or bool(queue) != every:
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
-    async with session.client() as client:
-        call = client.tasks.retry if action == "retry" else client.tasks.dismiss
+    call = session.client.tasks.retry if action == "retry" else session.client.tasks.dismiss
 
-        async def handle(one: str) -> bool:
-            """Retry or dismiss one task. Return False if the task is no longer in the failed state."""
-            try:
-                await call(one)
-            except UpgradeRequired:
-                raise
-            except (NotFound, PreconditionFailed):
-                return False
-            return True
+    async def handle(one: str) -> bool:
+        """Retry or dismiss one task. Return False if the task is no longer in the failed state."""
+        try:
+            await call(one)
+        except UpgradeRequired:
+            raise
+        except (NotFound, PreconditionFailed):
+            return False
+        return True
 
-        if every:
-            failed = [task.id async for task in find(client, queue, State.FAILED)]
-            count = 0
-            for at in range(0, len(failed), RETRY_CONCURRENCY):
-                count += sum(await asyncio.gather(*[handle(one) for one in failed[at : at + RETRY_CONCURRENCY]]))
-        else:
-            await call(id_)
-            count = 1
+    if every:
+        failed = [task.id async for task in find(session.client, queue, State.FAILED)]
+        count = 0
+        for at in range(0, len(failed), RETRY_CONCURRENCY):
+            count += sum(await asyncio.gather(*[handle(one) for one in failed[at : at + RETRY_CONCURRENCY]]))
+    else:
+        await call(id_)
+        count = 1
     session.show({title: count}, str(count))

@@ -49,10 +49,9 @@ async def task_queue(
     has_limits = not (paused is None and concurrency is None and rate is None)
     if has_limits and not name:
         raise usage("task queue: name the queue whose limits you want to change")
-    async with session.client() as client:
-        if has_limits:
-            await client.tasks.set_queue(name, paused=paused, concurrency=concurrency, rate=rate)
-        queues = [queue for queue in await client.tasks.queues() if name in ("", queue.name)]
+    if has_limits:
+        await session.client.tasks.set_queue(name, paused=paused, concurrency=concurrency, rate=rate)
+    queues = [queue for queue in await session.client.tasks.queues() if name in ("", queue.name)]
     if name and not queues and not has_limits:
         raise Failure(f"there is no queue {name!r}: it has no tasks and no workers")
     for queue in queues:
@@ -126,26 +125,26 @@ async def task_schedule(
         raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
     if not name and (paused or resume or delete):
         raise usage("task schedule: name the schedule")
-    async with session.client() as client:
-        if delete:
-            await client.tasks.delete_schedule(name)
-            return
-        if task:
-            from kvstore.tasks.function import make_task
+    client = session.client
+    if delete:
+        await client.tasks.delete_schedule(name)
+        return
+    if task:
+        from kvstore.tasks.function import make_task
 
-            made = make_task(task, *parse_arguments("task schedule", arguments or []), {"queue": queue})
-            await client.tasks.set_schedule(
-                name,
-                made,
-                cron=cron,
-                every=seconds(every, "--every") if every else 0,
-                time_zone=time_zone,
-                paused=paused,
-                may_overlap=overlap,
-            )
-        elif paused or resume:
-            await client.tasks.pause_schedule(name, paused)
-        found = await client.tasks.schedules(name=name)
+        made = make_task(task, *parse_arguments("task schedule", arguments or []), {"queue": queue})
+        await client.tasks.set_schedule(
+            name,
+            made,
+            cron=cron,
+            every=seconds(every, "--every") if every else 0,
+            time_zone=time_zone,
+            paused=paused,
+            may_overlap=overlap,
+        )
+    elif paused or resume:
+        await client.tasks.pause_schedule(name, paused)
+    found = await client.tasks.schedules(name=name)
     for schedule in found:
         show_record(session, schedule, "\t".join(_schedule_row(schedule)))
     if session.write_out is WriteOut.TABLE:

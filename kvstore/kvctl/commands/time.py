@@ -31,12 +31,11 @@ async def time(
 
     kvctl time --correct
     """
-    async with session.client() as client:
-        try:
-            corrected = await client.correct_time() if correct else None
-            found = await client.cluster_time()
-        except Unimplemented:
-            raise Failure("this member is too old for `kvctl time`: upgrade it") from None
+    try:
+        corrected = await session.client.correct_time() if correct else None
+        found = await session.client.cluster_time()
+    except Unimplemented:
+        raise Failure("this member is too old for `kvctl time`: upgrade it") from None
     if session.is_json:
         write_json(_json(found) | ({} if corrected is None else {"corrected_seconds": corrected}))
         return

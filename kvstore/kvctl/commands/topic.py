@@ -19,8 +19,7 @@ from kvstore.kvctl.session import SimpleOrJson
 
 async def topic_list(session: SimpleOrJson) -> None:
     """List all topics that have messages."""
-    async with session.client() as client:
-        names = await client.topics()
+    names = await session.client.topics()
     session.show(names, *map(escaped, names))
 
 
@@ -55,9 +54,8 @@ async def topic_publish(
         raise usage("topic publish: --header must be NAME=TEXT")
     name, _, key = topic.partition("/")
     try:
-        async with session.client() as client:
-            data = value_bytes(value)
-            done = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
+        client, data = session.client, value_bytes(value)
+        done = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
     except ValueError as error:
         raise usage(f"topic publish: {error}") from None
     session.show({"revision": done.revision, "repeated": done.repeated}, str(done.revision))
@@ -80,17 +78,16 @@ async def topic_follow(
         key = topic_key(topic)
     except ValueError as error:
         raise usage(f"topic follow: {error}") from None
-    async with session.client() as client:
-        if foreign_syntax(topic) and not (await client.get(key, prefix=True, limit=1, keys_only=True)).kvs:
-            raise usage(f"topic follow: there is no topic {topic!r}, and this command does not take patterns")
-        begin = point("from_", from_)
-        if not begin:
-            begin = {"from_revision": (await client.get(key)).header.revision + 1}
-        async for item in client.follow(key, prefix=True, **begin, only="PUT"):
-            if isinstance(item, Change):
-                message = Message.of(item)
-                session.show(message_json(message), message_line(message))
-                flush()
+    if foreign_syntax(topic) and not (await session.client.get(key, prefix=True, limit=1, keys_only=True)).kvs:
+        raise usage(f"topic follow: there is no topic {topic!r}, and this command does not take patterns")
+    begin = point("from_", from_)
+    if not begin:
+        begin = {"from_revision": (await session.client.get(key)).header.revision + 1}
+    async for item in session.client.follow(key, prefix=True, **begin, only="PUT"):
+        if isinstance(item, Change):
+            message = Message.of(item)
+            session.show(message_json(message), message_line(message))
+            flush()
 
 
 async def topic_limit(
@@ -115,11 +112,10 @@ async def topic_limit(
         age = None if max_age is None else parse_duration("0s" if max_age == "0" else max_age)
     except ValueError:
         raise usage(f"topic limit: --max-age must be a duration such as 12h or 7d, not {max_age!r}") from None
-    async with session.client() as client:
-        if (age, limit, max_messages) == (None, None, None):
-            found = [one for one in (await client.quotas()).topics if topic in ("", one.topic)]
-        else:
-            found = [await client.set_topic_limits(topic, max_age=age, max_bytes=limit, max_messages=max_messages)]
+    if (age, limit, max_messages) == (None, None, None):
+        found = [one for one in (await session.client.quotas()).topics if topic in ("", one.topic)]
+    else:
+        found = [await session.client.set_topic_limits(topic, max_age=age, max_bytes=limit, max_messages=max_messages)]
     if session.is_json:
         write_json(list(map(asdict, found)))
         return

@@ -37,8 +37,7 @@ def new_ttl(text: str | None, persist: bool) -> float | None:
 
 async def _run(session: Session, operation: "AnyRequest", key: str) -> None:
     """Run the operation in a txn, because a txn's result has the header that the JSON output needs."""
-    async with session.client() as client:
-        done = await client.txn(then=[operation])
+    done = await session.client.txn(then=[operation])
     result = replace(done.responses[0], header=done.header)
     if isinstance(result, ExpireResult | TtlResult) and not result.exists:
         raise Failure(f"there is no key {key}")
@@ -98,6 +97,5 @@ async def increment(
     ttl_seconds = parse_ttl(ttl, "increment: --ttl")
     operation = txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds)
     # Not sent as a txn, so that another client's increment with the same idempotency key counts as a repeat.
-    async with session.client() as client:
-        response = await client._increment(operation, idempotency_key)
+    response = await session.client._increment(operation, idempotency_key)
     write_result(IncrementResult.of(response), session.write_out)
