@@ -8,12 +8,13 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import typer
 
 from kvstore.client.types import Change
+from kvstore.common import times
+from kvstore.common.times import EXAMPLES, last_nanosecond, shown_ns
 from kvstore.kvctl import printers
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, say, text_of, write, write_fields, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
-from kvstore.kvctl.times import EXAMPLES, last_nanosecond, parse_point, shown_ns
 
 TITLES: Final = ("REVISION", "TIME", "MEMBER", "TYPE", "KEY", "VALUE")
 
@@ -32,6 +33,14 @@ def range_of(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
     if prefix and not key:
         raise usage(f"{subcommand}: --prefix requires a KEY; omit both to select all keys")
     return {"key": os.fsencode(key), "prefix": prefix}
+
+
+def parse_point(text: str, now: datetime) -> int | datetime:
+    """Parse a revision or a time relative to `now`, which needs a time zone. Raises Failure."""
+    try:
+        return times.parse_point(text, now)
+    except ValueError as error:
+        raise usage(str(error)) from None
 
 
 def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvstore.client.types import prefix_end
-from kvstore.common.durations import parse_duration
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.arguments import Prefix, Yes
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, counted, flush, quote, say, write, write_json
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
+from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -52,7 +52,7 @@ async def history_erase(
     """
     if not key:
         raise usage("history erase: KEY must not be empty")
-    seconds = _seconds(wait)
+    wait_seconds = seconds(wait, "--wait")
     if not (yes or dry_run or sys.stdin.isatty()):
         raise usage("history erase prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(key)
@@ -68,7 +68,7 @@ async def history_erase(
     result = await session.client.erase_history(raw, prefix=prefix, revision=plan.erasure.revision)
     number = result.erasure.number
     say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
-    found = await _wait(session.client, number, seconds, PROBLEM_SECONDS)
+    found = await _wait(session.client, number, wait_seconds, PROBLEM_SECONDS)
     if session.is_json:
         write_json(_result_json(result) | _members_json(found, number))
     _report(session, found, number)
@@ -87,14 +87,14 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
 
     kvctl history erasures --wait 10m
     """
-    seconds = _seconds(wait)
+    wait_seconds = seconds(wait, "--wait")
     found = await session.client.erasures()
     erasures = list(found.erasures)
     while erasures and erasures[-1].number > 1:
         erasures += (await session.client.erasures(before=erasures[-1].number)).erasures
     number = len(erasures)
-    if seconds and found.pending(number):
-        found = await _wait(session.client, number, seconds, seconds)
+    if wait_seconds and found.pending(number):
+        found = await _wait(session.client, number, wait_seconds, wait_seconds)
     if session.is_json:
         write_json({"erasures": [_erasure_json(one) for one in reversed(erasures)]} | _members_json(found, number))
     else:
@@ -105,13 +105,6 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
         _report(session, found, number)
     else:
         say("Nothing has been erased")
-
-
-def _seconds(text: str) -> float:
-    try:
-        return parse_duration(text)
-    except ValueError:
-        raise usage(f"--wait must be a duration such as 30s or 10m, not {text!r}") from None
 
 
 def _plan_lines(plan: "EraseResult") -> list[str]:
@@ -142,8 +135,8 @@ def _keys_text(erasure: "Erasure") -> str:
     return f"the keys from {quote(erasure.key)} to {quote(erasure.range_end)}"
 
 
-async def _wait(client: "Client", number: int, seconds: float, problem_seconds: float) -> "Erasures":
-    """Poll until erasure `number` is finished, `seconds` have passed, or the unfinished members are stuck.
+async def _wait(client: "Client", number: int, timeout: float, problem_seconds: float) -> "Erasures":
+    """Poll until erasure `number` is finished, `timeout` seconds have passed, or the unfinished members are stuck.
 
     problem_seconds: the unfinished members count as stuck once all of them have reported a problem for this long.
     """
@@ -154,7 +147,7 @@ async def _wait(client: "Client", number: int, seconds: float, problem_seconds: 
         now, pending = time.monotonic(), found.pending(number)
         if any(not one.problem for one in pending):
             working_at = now
-        if not pending or now - began >= seconds or now - working_at >= problem_seconds:
+        if not pending or now - began >= timeout or now - working_at >= problem_seconds:
             return found
         lines = [f"  {_state(one)}" for one in pending]
         for line in lines:

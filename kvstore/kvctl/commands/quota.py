@@ -12,7 +12,7 @@ from kvstore.client.errors import Unimplemented
 from kvstore.common.sizes import parse_bytes
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, quote, size, write, write_json, write_table
-from kvstore.kvctl.session import Session
+from kvstore.kvctl.session import NoFields, Session
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ User: TypeAlias = Annotated[
 
 
 async def quota_set(
-    session: Session,
+    session: NoFields,
     prefix: Prefix = None,
     for_user: User = None,
     max_bytes: Annotated[str | None, typer.Option(help="Size of the prefix's keys and values, such as 500MB.")] = None,
@@ -77,7 +77,7 @@ async def quota_set(
     _write(session, [], [user])
 
 
-async def quota_list(session: Session) -> None:
+async def quota_list(session: NoFields) -> None:
     """List the quotas with their usage.
 
     The watches and the rate-limited requests of a user are those of the member that responds.
@@ -91,7 +91,7 @@ async def quota_list(session: Session) -> None:
     _write(session, found.prefixes, found.users)
 
 
-async def quota_remove(session: Session, prefix: Prefix = None, for_user: User = None) -> None:
+async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User = None) -> None:
     """Remove the quota of a prefix or a user. Requires root.
 
     Examples:
@@ -130,8 +130,6 @@ def byte_limit(subcommand: str, text: str) -> int:
 
 @asynccontextmanager
 async def _client(session: Session) -> "AsyncIterator[Client]":
-    if session.write_out is WriteOut.FIELDS:
-        raise usage("quota: the output formats are simple, json and table")
     try:
         yield session.client
     except Unimplemented:
