@@ -70,11 +70,6 @@ def _role_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None
     return table.refuse_root(who)
 
 
-def _range_stream(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
-    wanted = RangeRequest.FromString(request)
-    return table.refuse_read(who, wanted.key, wanted.range_end)
-
-
 def _budget(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
     wanted = HistoryBudgetRequest.FromString(request)
     changes = wanted.HasField("budget") or wanted.HasField("unread_bytes")
@@ -85,10 +80,10 @@ def _every_key(table: AuthTable, who: Identity, request: bytes) -> KvError | Non
     return table.refuse_read(who, b"\0", b"\0")
 
 
-def _history(
-    message: type[ReadHistoryRequest | StateAtRequest | DiffRequest | FollowRequest],
+def _reads(
+    message: type[RangeRequest | ReadHistoryRequest | StateAtRequest | DiffRequest | FollowRequest],
 ) -> Rule:
-    """Return the rule for a history request: the caller must currently have permission to read the keys."""
+    """Return the rule for a request that streams a range: the caller must currently be allowed to read its keys."""
 
     def rule(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
         wanted = message.FromString(request)
@@ -99,7 +94,7 @@ def _history(
 
 METHODS: Final[dict[str, Rule]] = {
     "/etcdserverpb.KV/Range": keys,
-    "/etcdserverpb.KV/RangeStream": _range_stream,
+    "/etcdserverpb.KV/RangeStream": _reads(RangeRequest),
     "/etcdserverpb.KV/Put": keys,
     "/etcdserverpb.KV/DeleteRange": keys,
     "/etcdserverpb.KV/Txn": keys,
@@ -153,10 +148,10 @@ METHODS: Final[dict[str, Rule]] = {
     "/v3electionpb.Election/Leader": inside,
     "/v3electionpb.Election/Observe": inside,
     "/v3electionpb.Election/Resign": inside,
-    "/kvstore.v1.History/Read": _history(ReadHistoryRequest),
-    "/kvstore.v1.History/StateAt": _history(StateAtRequest),
-    "/kvstore.v1.History/Diff": _history(DiffRequest),
-    "/kvstore.v1.History/Follow": _history(FollowRequest),
+    "/kvstore.v1.History/Read": _reads(ReadHistoryRequest),
+    "/kvstore.v1.History/StateAt": _reads(StateAtRequest),
+    "/kvstore.v1.History/Diff": _reads(DiffRequest),
+    "/kvstore.v1.History/Follow": _reads(FollowRequest),
     "/kvstore.v1.History/Budget": _budget,
     "/kvstore.v1.History/Digest": _every_key,
     "/kvstore.v1.History/Erase": root,
