@@ -69,27 +69,10 @@ class StateMachine(ABC):
         raise ConfigError(f"{type(self).__name__} accepts no snapshots, but this member needs one")
 
 
-class SmallStateMachine(StateMachine):
-    """A state machine whose whole state can be serialized to bytes, with snapshot support.
+class FileStateMachine(StateMachine):
+    """Keeps a state that fits in memory in one file, and takes and installs its snapshots.
 
-        class Counter(SmallStateMachine):
-            value = 0
-
-            def command(self, data: bytes) -> None:
-                self.value += int(data)
-
-            def dump(self) -> bytes:
-                return b"%d" % self.value
-
-            def restore(self, state: bytes) -> None:
-                self.value = int(state)
-
-    The state lives in memory. `save` writes it atomically to the file `path` and returns the index up to which the log
-    is no longer needed, so an occasional `await node.compact(machine.save())` keeps the log short. At startup the file
-    is read and the rest of the log is applied.
-
-    Implement StateMachine yourself for a state of many megabytes, because `save` and each snapshot block the event loop
-    while they write all of it. The directory of `path` must exist. Raises StorageError.
+    A subclass implements `apply`, which must set `_applied` and `_term` after each entry.
     """
 
     def __init__(self, path: Path, *, state_bytes_max: int = 64 * 1024 * 1024, file_system: FileSystem | None = None):
@@ -100,10 +83,6 @@ class SmallStateMachine(StateMachine):
         self._term: Term = 0  # the term of the entry at _applied
         self._installed: SnapshotMeta | None = None
         self._load()
-
-    @abstractmethod
-    def command(self, data: bytes) -> None:
-        """Apply one proposal. Must be deterministic; an exception stops the node."""
 
     @abstractmethod
     def dump(self) -> bytes:
@@ -123,12 +102,6 @@ class SmallStateMachine(StateMachine):
     @property
     def applied_index(self) -> Index:
         return self._applied
-
-    async def apply(self, entries: list[Entry]) -> None:
-        for entry in entries:
-            if entry.kind is EntryKind.COMMAND:
-                self.command(entry.data)
-            self._applied, self._term = entry.index, entry.term
 
     @property
     def installed(self) -> SnapshotMeta | None:
@@ -176,3 +149,37 @@ class SmallStateMachine(StateMachine):
                 raise Corrupt(f"{self._path}: {error}") from error
             self._installed = SnapshotMeta(index, term, configuration, context)
         self.restore(data[begin:end])
+
+
+class SmallStateMachine(FileStateMachine):
+    """A state machine whose whole state can be serialized to bytes, with snapshot support.
+
+        class Counter(SmallStateMachine):
+            value = 0
+
+            def command(self, data: bytes) -> None:
+                self.value += int(data)
+
+            def dump(self) -> bytes:
+                return b"%d" % self.value
+
+            def restore(self, state: bytes) -> None:
+                self.value = int(state)
+
+    The state lives in memory. `save` writes it atomically to the file `path` and returns the index up to which the log
+    is no longer needed, so an occasional `await node.compact(machine.save())` keeps the log short. At startup the file
+    is read and the rest of the log is applied.
+
+    Implement StateMachine yourself for a state of many megabytes, because `save` and each snapshot block the event loop
+    while they write all of it. The directory of `path` must exist. Raises StorageError.
+    """
+
+    @abstractmethod
+    def command(self, data: bytes) -> None:
+        """Apply one proposal. Must be deterministic; an exception stops the node."""
+
+    async def apply(self, entries: list[Entry]) -> None:
+        for entry in entries:
+            if entry.kind is EntryKind.COMMAND:
+                self.command(entry.data)
+            self._applied, self._term = entry.index, entry.term

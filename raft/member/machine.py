@@ -21,7 +21,7 @@ from raft.member.outbox import BATCH, CHECKPOINT, COMMANDS, Outbox, record, reco
 from raft.member.state import State, decode, encode, encode_error
 from raft.runtime import Runtime
 from raft.snapshot import SnapshotReader
-from raft.state_machine import SmallStateMachine
+from raft.state_machine import FileStateMachine
 from raft.storage.file_system import FileSystem
 from raft.types import Entry, EntryKind, NodeId
 
@@ -44,7 +44,7 @@ class Session:
 
 
 @final
-class Machine(SmallStateMachine):
+class Machine(FileStateMachine):
     def __init__(self, state: State, outbox: Outbox, path: Path, files: FileSystem, runtime: Runtime) -> None:
         self.sessions: dict[NodeId, Session] = {}  # one for each member, so the table needs no expiry
         self.digests: list[tuple[int, str]] = []  # the index and digest of the latest checkpoints
@@ -96,9 +96,6 @@ class Machine(SmallStateMachine):
             session.floor = floor
             session.outcomes = {sequence: one for sequence, one in session.outcomes.items() if sequence >= floor}
         return session
-
-    def command(self, data: bytes) -> None:
-        raise AssertionError("`apply` handles the entries itself")
 
     def _run(self, command: bytes) -> tuple[bytes, Exception | None]:
         """Apply a command. Return its encoded outcome, and the exception if it has raised one."""
