@@ -82,7 +82,7 @@ def test_member_that_catches_up_by_a_snapshot_gets_the_outcome_of_its_command(ra
         cluster.execute(leader, 0)
     cluster.heal()
     cluster.run(asyncio.wait([call]))
-    assert cluster.members[follower]._machine.installed is not None
+    assert cluster.members[follower]._life.machine.installed is not None
     if amount > 0:
         assert call.result() == cluster.read(follower, balance) == 7
     else:
@@ -116,7 +116,7 @@ def test_sessions_keep_only_the_results_that_callers_may_still_need(raft_cluster
     cluster = raft_cluster(Account)
     for address in (A, B, C) * 20:
         cluster.execute(address, 1)
-    assert [len(session.outcomes) for session in cluster.members[C]._machine.sessions.values()] == [1, 1, 1]
+    assert [len(session.outcomes) for session in cluster.members[C]._life.machine.sessions.values()] == [1, 1, 1]
 
 
 async def test_backlog_is_resent_only_if_it_makes_no_progress():
@@ -399,3 +399,23 @@ def test_sqlite_example_has_atomic_and_deterministic_transactions(raft_cluster):
     cluster.execute(B, [[insert, [2]]])
     cluster.sleep(5)
     assert [cluster.read(at, lambda db: db.select("select n from t")) for at in (A, B, C)] == [[[1], [2]]] * 3
+
+
+def test_stopping_a_member_ends_its_leadership_and_its_wait_for_it(raft_cluster):
+    cluster, errors = raft_cluster(Account), {}
+
+    async def lead(member):
+        try:
+            async with member.leadership():
+                await asyncio.Event().wait()
+        except raft.RaftError as error:
+            errors[member.address] = type(error)
+
+    leader = cluster.leader()
+    for address, member in cluster.members.items():
+        cluster.processes[address].spawn(lead(member))
+    cluster.sleep(1)
+    for address in sorted(cluster.members, key=lambda address: address == leader):
+        cluster.run(cluster.at(address, cluster.members[address].stop()))
+    cluster.sleep(1)
+    assert errors == dict.fromkeys([A, B, C], raft.Stopped) | {leader: NotLeader}

@@ -47,7 +47,7 @@ async def test_directory_that_lacks_a_part_is_refused(tmp_path, lost, error):
     async with Member(
         Account(), tmp_path, address, election_seconds=0.1, checkpoint_seconds=0.01, environment=small
     ) as member:
-        while member._directory.log.first_index == 1:
+        while member._life.directory.log.first_index == 1:
             await member.execute(1, timeout=60)
     shutil.rmtree(tmp_path / lost) if lost == "log" else (tmp_path / lost).unlink()
     with pytest.raises(error, match="call remove"):
