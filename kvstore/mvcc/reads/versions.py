@@ -4,7 +4,7 @@ A key can have any number of old versions. The scan seeks past them, so its cost
 returns, not on the length of their history.
 """
 
-from typing import Final, NamedTuple, final
+from typing import Final, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import Reader
@@ -13,12 +13,18 @@ _ROWS_MIN: Final = 32
 _ROWS_MAX: Final = 256
 
 
-class Version(NamedTuple):
-    row: bytes
-    prefix: bytes  # schema.version_prefix of its key
-    revision: int
-    sub: int
-    gone: bool  # whether this version is a deletion
+@final
+class Version:
+    """One row of `versions`. It is no NamedTuple, whose constructor would stay interpreted in the compiled build."""
+
+    __slots__ = ("gone", "prefix", "revision", "row", "sub")
+
+    def __init__(self, row: bytes, prefix: bytes, revision: int, sub: int, gone: bool) -> None:
+        self.row = row
+        self.prefix = prefix  # schema.version_prefix of its key
+        self.revision = revision
+        self.sub = sub
+        self.gone = gone  # whether this version is a deletion
 
 
 @final

@@ -67,12 +67,19 @@ def encode_events(store: MvccStore, revision: int, events: list[AppliedEvent], v
         ]
     skipped_puts, skipped_deletes = variant & NO_PUT, variant & NO_DELETE
     return [
-        field(b"\x5a", event.event + field(b"\x1a", event.prev))
+        _with_prev(event.event, event.prev)
         if variant & PREV_KV and event.prev is not None
         else field(b"\x5a", event.event)
         for event in events
         if not (skipped_deletes if event.is_delete else skipped_puts)
     ]
+
+
+def _with_prev(event: bytes, prev: bytes) -> bytes:
+    """Encode an event with its prev_kv as a field. A single join copies each of the two values only once."""
+    prev_size = varint(len(prev))
+    size = varint(len(event) + 1 + len(prev_size) + len(prev))
+    return b"".join((b"\x5a", size, event, b"\x1a", prev_size, prev))
 
 
 def encode_revisions(store: MvccStore, revisions: list[RevisionEvents], variant: int) -> list[Encoded]:
