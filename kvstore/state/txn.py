@@ -284,7 +284,7 @@ async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: M
 
 
 def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | None:
-    """The fast path for a typical compare-and-set: compares of single keys, then one put without options.
+    """The fast path for a typical compare-and-set: compares of single keys, then one plain put or delete of a key.
 
     Returns None for any other txn, and raises KvError for an invalid one. In both cases nothing has been changed.
     """
@@ -305,7 +305,8 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
             succeeded = holds_for_none(compare) if parsed is None else compares(compare, parsed)
     taken, other = (success, failure) if succeeded else (failure, success)
     wants = taken[0].request_put if taken else None  # an empty PutRequest if the operation is not a put
-    if wants is not None and (not is_plain(wants) or (group.quotas is not None and group.quotas.covering(wants.key))):
+    deleted = b"" if wants is None or wants.key else _plainly_deleted(taken[0].request_delete_range)
+    if wants is not None and not deleted and not _is_plain_without_quota(group, wants):
         return None
     if other:
         if other[0].HasField("request_txn"):
@@ -314,11 +315,33 @@ def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) ->
     group.txns += 1
     group.txn_succeeded = succeeded
     body = b"\x10\x01" if succeeded else b""
-    if wants is None:
-        return AppliedResult(group.current_revision, body)
-    written = wants.key
-    revision = group.put_plain(written, wants.value, parsed if written == key else None)
-    return AppliedResult(revision, body + _put_response(revision) if answer else body)
+    if deleted:
+        response = _delete_plain(group, deleted)
+        body += response if answer else b""
+    elif wants is not None:
+        written = wants.key
+        revision = group.put_plain(written, wants.value, parsed if written == key else None)
+        body += _put_response(revision) if answer else b""
+    return AppliedResult(group.current_revision, body)
+
+
+def _is_plain_without_quota(group: WriteGroup, request: AnyPut) -> bool:
+    return is_plain(request) and (group.quotas is None or not group.quotas.covering(request.key))
+
+
+def _plainly_deleted(request: DeleteRangeRequest) -> bytes:
+    """Return the key of a delete that has no range and no options, or b"" for any other."""
+    return b"" if request.range_end or request.prev_kv else request.key
+
+
+def _delete_plain(group: WriteGroup, key: bytes) -> bytes:
+    """Delete a key in a revision of its own, if it exists. Returns the response as a field of a TxnResponse."""
+    group.deletes += 1
+    prev = group.get_unexpired(key)
+    if prev is not None:
+        group.delete(key, prev)
+    count = b"\x10\x01" if group.end_request() else b""
+    return field(RESPONSES_TAG, field(_RESPONSE_DELETE, _nested_header(group.current_revision) + count))
 
 
 def try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:

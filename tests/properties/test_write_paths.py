@@ -35,6 +35,8 @@ def operation(rng):
             *[txn.put(key, value)] * 3,
             *[txn.txn(unchanged, [txn.put(key, value)], [txn.get(key)])] * 2,
             txn.txn([txn.value(key).equals("1")], [txn.put(rng.choice(KEYS), value)]),
+            txn.txn([txn.value(key).equals("1")], [txn.delete(key, prev_kv=rng.random() < 0.2)], [txn.get(key)]),
+            txn.txn(unchanged, [txn.delete(rng.choice(["", *KEYS]))], [txn.delete(key, from_key=rng.random() < 0.2)]),
             txn.put(key, value, ttl=ttl, prev_kv=rng.random() < 0.2),
             txn.put(key, value, keep_ttl=True),
             txn.put(key, value, lease=rng.choice([LEASE, 2])),
