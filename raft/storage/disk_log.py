@@ -243,6 +243,8 @@ class DiskLog(Copyable):
         if self._batch < segment.end:
             # Sync this segment first, so that the existence of the next one proves that this one is durable.
             segment.file.fdatasync()
+        # A full segment is rarely read. The next one reuses its pages, and so displaces nothing from the page cache.
+        segment.file.drop_cache()
         base = (self._last_index, self.term_at(self._last_index))
         # Replace the list instead of appending: compiled code in another thread may rely on the old list's length.
         self._segments = [*self._segments, self._start_segment(is_reset=False, base=base)]

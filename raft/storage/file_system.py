@@ -55,6 +55,9 @@ class File(ABC):
     @abstractmethod
     def close(self) -> None: ...
 
+    def drop_cache(self) -> None:  # noqa: B027  # optional
+        """Advise the system that the file will not be read soon. This changes no content and never fails."""
+
 
 class FileSystem(ABC):
     @abstractmethod
@@ -137,6 +140,11 @@ class OsFile(File):
 
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
+
+    def drop_cache(self) -> None:
+        if sys.platform == "linux":
+            with contextlib.suppress(OSError):
+                os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def close(self) -> None:
         descriptor, self._descriptor = self._descriptor, -1

@@ -1,5 +1,7 @@
 """Tests that compacted segments are kept as spares and reused. test_segmented_crash.py covers crashes during reuse."""
 
+import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -38,6 +40,25 @@ def test_compacted_segments_are_kept_as_spares_and_reused(tmp_path: Path) -> Non
     assert len(spares) == SPARES_MAX
     save(storage, 3 * SPARES_MAX)
     assert spares < {file.stat().st_ino for file in tmp_path.glob("*.log")}
+    storage.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux gets this advice")
+def test_only_full_segments_leave_the_page_cache_and_a_refusal_is_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dropped = []
+
+    def refuse(descriptor: int, *arguments: int) -> None:
+        dropped.append((os.fstat(descriptor).st_ino, *arguments))
+        raise OSError("not supported")
+
+    monkeypatch.setattr(os, "posix_fadvise", refuse)
+    storage = opened(tmp_path)
+    save(storage, 7)
+    first, second, _ = sorted(tmp_path.glob("*.log"))
+    assert dropped == [(file.stat().st_ino, 0, 0, os.POSIX_FADV_DONTNEED) for file in (first, second)]
+    assert [entry.data for entry in storage.entries(1, 7, 8 * SEGMENT)] == [LARGE] * 7
     storage.close()
 
 
