@@ -42,7 +42,7 @@ MODULES: Final = {
     "kvstore/state/topics": "dispatch",
     "kvstore/server": "leases lessor",
     "kvstore/server/members": "traffic",
-    "kvstore/server/requests": "batcher entry_clock headers idempotency_tags linger pacing proposal reads",
+    "kvstore/server/requests": "batcher entry_clock headers idempotency_tags linger proposal reads",
     "kvstore/services": "calls kv lease writes",
     "kvstore/services/tasks": "attempt_encoder checks completions service workers",
     "kvstore/rpc/http2": "connection frames headers hpack outbox",

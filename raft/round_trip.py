@@ -19,6 +19,11 @@ IN_FLIGHT_MAX: Final = 64  # limits the batches in flight, which pile up while t
 PERIOD_NS: Final = 15_000_000_000
 
 
+def in_flight_max(round_trip: float) -> int:
+    """Return how many batches (entries or read rounds) may be in flight at once, given the round trip in seconds."""
+    return IN_FLIGHT_MAX if round_trip >= LONG_SECONDS else 1
+
+
 @final
 class RoundTrip:
     def __init__(self, clock: Clock) -> None:

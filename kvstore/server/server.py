@@ -71,7 +71,6 @@ from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.linger import BatchLinger
-from kvstore.server.requests.pacing import Pacer
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
@@ -207,7 +206,7 @@ class KvServer:
             loaded=member.loaded,
         )
         self._listen()
-        self.reads = ReadBarrier(self.node, config.request_timeout, self._timeout_error, self.now, self._spawn)
+        self.reads = ReadBarrier(self.node, config.request_timeout, self._timeout_error, self._spawn)
         self.raft_term = member.loaded.hard_state.term
         self._background = Background()
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -225,7 +224,7 @@ class KvServer:
             knows_time=self.clocks.is_ready,
             timeout_error=self._timeout_error,
             linger=BatchLinger(later, self._wake_node),
-            pacer=Pacer(lambda: self.node.round_trip, self.now, later, self._wake_node),
+            round_trip=lambda: self.node.round_trip,
         )
         if bootstraps_with_features and not self.store.seen:
             batcher.first_request = self.features.first_request
@@ -509,7 +508,7 @@ class KvServer:
         self.on_results()
 
     def applied(self, index: int, term: int) -> None:
-        self._batcher.applied(index, term)
+        self._batcher.applied(term)
         self.leases.applied_term = term
         self.housekeeper.visible()
         self.quota.applied()
@@ -520,7 +519,7 @@ class KvServer:
         """Catch up with a snapshot that has replaced the state. The skipped entries may have held requests of ours."""
         self.members()
         self._batcher.jumped(self.store.seen.get(self.member_id, (0, 0)))
-        self._batcher.applied(self.store.applied_index, self.store.applied_term)
+        self._batcher.applied(self.store.applied_term)
 
     # Called by the node
 

@@ -50,7 +50,7 @@ MODELS = {
     "disk": Model(max_term=2, max_log=2, slow_disks=1),
     "network": Model(max_term=2, max_log=1, delayed=1),
     "reads": Model(max_term=2, max_log=2, max_reads=1),
-    "learner-reads": Model(nodes=4, learners=1, max_term=2, max_log=2, max_reads=1, crashes=False),
+    "learner-reads": Model(nodes=4, learners=1, max_term=2, max_log=2, max_reads=1),
     "late-reads": Model(nodes=2, voters=2, max_term=1, max_log=2, commands=True, max_reads=2, delayed=1),
     "echoes": Model(
         max_term=2, max_log=2, max_reads=1, follower_reads=False, delayed=1, delays_any_kind=False, crashes=False

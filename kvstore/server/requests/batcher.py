@@ -1,7 +1,7 @@
 """The batcher puts requests into log entries and returns the results of applied entries to the callers.
 
-Requests queue here while the previous entry is in flight. When that entry has been applied, or earlier if the round
-trip is long (pacing.py), the node takes all queued requests as one entry: those of our own clients and those that
+Requests queue here while the previous entry is in flight. When that entry has been applied, or at once if the round
+trip is long (raft/round_trip.py), the node takes all queued requests as one entry: those of our own clients and those that
 followers have forwarded. So batches grow with the load, and neither a single request nor a full entry waits.
 
                  add()                    take(leading)                            results()
@@ -30,13 +30,13 @@ from kvstore.common.failpoints import fail
 from kvstore.common.histogram import REQUESTS, Histogram
 from kvstore.errors import LEADER_CHANGED, REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.server.requests.linger import BatchLinger
-from kvstore.server.requests.pacing import Pacer
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
 from kvstore.state.command import CommandError, Op, decode_batch, encode_batch, encode_head, encode_tail, is_readable
 from raft.errors import RaftError
 from raft.proposals import ProposalSource
-from raft.types import Index, NodeId, Term
+from raft.round_trip import in_flight_max
+from raft.types import NodeId, Term
 
 log = structlog.get_logger(__name__)
 
@@ -100,13 +100,13 @@ class Batcher(ProposalSource):
         knows_time: Callable[[], bool],
         timeout_error: Callable[[float], KvError],
         linger: BatchLinger,
-        pacer: Pacer,
+        round_trip: Callable[[], float],
     ) -> None:
         """unapplied: how many entries of the log have not been applied yet. stamp: the time of the next entry.
 
         knows_time: whether `stamp` can be called yet; until then a leader makes no entry. timeout_error(since): the
         error for a caller that has waited since then. linger: decides whether an entry waits for more requests.
-        pacer: decides whether it waits for the entries in flight.
+        round_trip: in seconds; it decides how many entries may be in flight.
         """
         self._member_id = member_id
         self._boot = boot
@@ -119,7 +119,7 @@ class Batcher(ProposalSource):
         self._knows_time = knows_time
         self._timeout_error = timeout_error
         self._linger = linger
-        self._pacer = pacer
+        self._round_trip = round_trip
         self._sequence = 0
         self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence, oldest first
         self._queue: deque[_Waiting] = deque()  # requests that the node has not taken yet; some may have timed out
@@ -130,7 +130,6 @@ class Batcher(ProposalSource):
         self._taken: list[_Waiting] = []  # the requests that the last `take` returned
         self._taken_forwarded: list[bytes] = []
         self._gathers = False  # whether the last `take` held the requests back to wait for more
-        self._applied_index = 0
         self._applied_term = 0
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
@@ -198,7 +197,7 @@ class Batcher(ProposalSource):
         It waits for the leader's unapplied entries, or while clients that have just received a response are about to
         send their next request.
         """
-        if leading and self._pacer.should_wait(self._unapplied()):
+        if leading and self._unapplied() >= in_flight_max(self._round_trip()):
             return True
         return self._linger.should_wait(self._queued)
 
@@ -224,8 +223,6 @@ class Batcher(ProposalSource):
             self._fail([one for one in self._taken if not is_readable(encode_batch(0, [one.data]))], TOO_DEEP)
             self._put_back()
             taken = self._take(bytes_max, leading)
-        if taken and leading:
-            self._pacer.started(self._applied_index + self._unapplied() + 1)
         return taken
 
     def _take(self, bytes_max: int, leading: bool) -> list[bytes]:
@@ -348,15 +345,13 @@ class Batcher(ProposalSource):
                 together += 1
         _measure(arrival, True, together)
         if results:
-            self._linger.answered(len(results), self._queued, self._pacer.is_pipelining)
+            self._linger.answered(len(results), self._queued, in_flight_max(self._round_trip()) > 1)
 
-    def applied(self, index: Index, term: Term) -> None:
-        """Record that this entry has been applied, and fail the requests that were taken in an earlier term.
+    def applied(self, term: Term) -> None:
+        """Record that an entry of `term` has been applied, and fail the requests that were taken in an earlier term.
 
         The results of all earlier entries must have been reported.
         """
-        self._applied_index = index
-        self._pacer.finished(index)
         if term <= self._applied_term:
             return
         self._applied_term = term

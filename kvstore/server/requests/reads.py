@@ -2,9 +2,9 @@
 
 A read waits for one round: the leader reports its commit index, a quorum confirms its leadership by responding to
 messages sent after the query, and this member applies up to that index. A round is valid only for reads that arrived
-before it began. All reads that arrive meanwhile share the next round, so the number of rounds does not depend on the
-number of clients. The next round begins when the last is complete, or earlier if the round trip is long (pacing.py). It
-also lingers for clients that are about to read again (linger.py).
+before it began. On a fast network, all reads that arrive meanwhile share the next round, which begins when the last is
+complete. If the round trip is long, the next round begins at once (raft/round_trip.py). In both cases it lingers for
+clients that are about to read again (linger.py).
 
 Without a quorum a round stays in flight. Its callers get an error at their deadline; later callers queue behind it and
 are served as soon as there is a quorum again.
@@ -22,8 +22,8 @@ from typing import Any, Final, Protocol, final
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, KvError
 from kvstore.server.requests.linger import BatchLinger
-from kvstore.server.requests.pacing import Pacer
 from raft.errors import Stopped
+from raft.round_trip import in_flight_max
 from raft.types import Index
 
 SLOW_SECONDS: Final = 0.5  # a round that takes longer is counted as slow; etcd retries after this time
@@ -49,10 +49,9 @@ class ReadBarrier:
         node: IndexReader,
         timeout: float,
         timeout_error: Callable[[float], KvError],
-        now: Callable[[], float],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
-        """Create it on the event loop. now: monotonic seconds. spawn: runs a round as a background task."""
+        """Create it on the event loop. spawn: runs a round as a background task."""
         self._node = node
         self._spawn = spawn
         self._timeout = timeout  # in seconds; the same for all callers, so the oldest times out first
@@ -64,7 +63,6 @@ class ReadBarrier:
         self._complete = float("-inf")  # the local state has everything that was acknowledged before this time
         self._reads = 0  # how many reads wait for the next round
         self._linger = BatchLinger(get_running_loop().call_later, self._wake)
-        self._pacer = Pacer(lambda: node.round_trip, now, get_running_loop().call_later, self._wake)
         self._wakeup: Future[None] | None = None
         self._stopped = False
         self.failed = 0  # callers that timed out
@@ -94,16 +92,16 @@ class ReadBarrier:
     async def run(self) -> None:
         """Begin one round after another until the barrier or the node stops."""
         while not self._stopped:
-            if not self._waiting or self._pacer.should_wait(len(self._rounds)) or self._linger.should_wait(self._reads):
+            rounds_max = in_flight_max(self._node.round_trip)
+            if not self._waiting or len(self._rounds) >= rounds_max or self._linger.should_wait(self._reads):
                 self._wakeup = get_running_loop().create_future()
                 await self._wakeup
                 continue
             self._begun += 1
             self._rounds[self._begun], self._waiting = self._waiting, deque()
             reads, self._reads = self._reads, 0
-            self._pacer.started(self._begun)
             round_ = self._round(self._begun, reads, self._rounds[self._begun][-1][0])
-            if self._pacer.is_pipelining:
+            if rounds_max > 1:
                 self._spawn(round_)
             else:
                 await round_  # a task would delay the reads by one iteration of the event loop
@@ -122,10 +120,9 @@ class ReadBarrier:
         self.slow += get_running_loop().time() - began >= SLOW_SECONDS
         confirmed = self._rounds.pop(number)
         self._callers -= len(confirmed)
-        self._pacer.finished(number)
         for _, done in confirmed:
             done(None)
-        self._linger.answered(reads, self._reads, self._pacer.is_pipelining)
+        self._linger.answered(reads, self._reads, in_flight_max(self._node.round_trip) > 1)
         if self._waiting:
             self._wake()
 

@@ -14,11 +14,11 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server.requests import batcher as batching
 from kvstore.server.requests.batcher import Batcher
 from kvstore.server.requests.linger import BatchLinger
-from kvstore.server.requests.pacing import Pacer
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import Op, decode_batch, encode_batch, encode_request
 from raft.errors import NotLeader
+from raft.round_trip import IN_FLIGHT_MAX
 
 ME, OTHER, BOOT = 7, 8, 3
 LIMIT = 512 * 1024
@@ -49,7 +49,6 @@ class World:
         self.unapplied = 0
         self.time = 100
         self.round_trip = 0.0
-        self.now = 0.0
         self.caller = Caller()
         self.batcher = Batcher(
             ME,
@@ -62,7 +61,7 @@ class World:
             knows_time=lambda: True,
             timeout_error=lambda since: errors.TIMEOUT,
             linger=BatchLinger(self._later, self._wake),
-            pacer=Pacer(lambda: self.round_trip, lambda: self.now, self._later, self._wake),
+            round_trip=lambda: self.round_trip,
         )
         self.wait_is_over: Callable[[], None] | None = None  # the callback of the newest timer
         self.woken = 0
@@ -177,14 +176,14 @@ def test_requests_returned_by_raft_are_resent_first_and_in_order(world: World) -
     world.batcher.returned(data, NotLeader("lost it"))
     world.term = 2
     assert keys(world.take(leading=False)) == [b"a", b"b", b"c"]
-    world.batcher.applied(1, 2)  # the requests were last sent in term 2, so they do not fail with term 1
+    world.batcher.applied(2)  # the requests were last sent in term 2, so they do not fail with term 1
     assert world.caller.answers == {}
 
 
 def test_requests_returned_by_raft_survive_a_term_change(world: World) -> None:
     world.add(b"a")
     world.batcher.returned(world.batcher.take(LIMIT, True), NotLeader("lost it"))
-    world.batcher.applied(1, 2)
+    world.batcher.applied(2)
     assert world.caller.answers == {}
     assert keys(world.take()) == [b"a"]
 
@@ -223,42 +222,13 @@ def test_leader_waits_for_the_entry_in_flight_unless_the_next_entry_is_full() ->
     assert keys(world.take()) == [b"more"]
 
 
-def test_leader_paces_its_entries_if_the_round_trip_is_long(world: World) -> None:
-    world.round_trip = 0.030
-    for index in range(1, 20):  # each entry takes the round trip and 10 ms of work
-        world.add(b"%d" % index)
-        world.take()
-        world.now += 0.040
-        world.batcher.applied(index, 1)
-    world.add(b"a")
-    world.take()
-    world.unapplied = 1
-    world.add(b"b")
-    assert world.take() is None
-    assert not world.add(b"c"), "the timer wakes the node"
-    assert world.wait_is_over is not None
-    world.wait_is_over()
-    assert (world.woken, keys(world.take())) == (1, [b"b", b"c"])
-    world.unapplied = 2
-    world.now += 0.010
-    world.add(b"d")
-    assert keys(world.take()) == [b"d"]
-
-
-@pytest.mark.parametrize(("round_trip", "duration"), [(0.001, 0.001), (0.002, 0.010)])
-def test_leader_keeps_one_entry_in_flight_if_the_round_trip_is_short_or_the_work_dominates(
-    world: World, round_trip: float, duration: float
-) -> None:
+@pytest.mark.parametrize(("round_trip", "most"), [(0.001, 1), (0.002, IN_FLIGHT_MAX)])
+def test_round_trip_decides_how_many_entries_are_in_flight(world: World, round_trip: float, most: int) -> None:
     world.round_trip = round_trip
-    for index in range(1, 20):
-        world.add(b"%d" % index)
-        world.take()
-        world.now += duration
-        world.batcher.applied(index, 1)
+    world.unapplied = most - 1
     world.add(b"a")
     assert keys(world.take()) == [b"a"]
-    world.unapplied = 1
-    world.now += duration
+    world.unapplied = most
     world.add(b"b")
     assert world.take() is None
 
@@ -398,9 +368,9 @@ def test_requests_of_an_older_term_fail_once_an_entry_of_a_newer_term_is_applied
     world.add(b"waiting")
     world.term = 2
     world.add(b"new")
-    world.batcher.applied(1, 1)
+    world.batcher.applied(1)
     assert world.caller.answers == {}
-    world.batcher.applied(1, 2)
+    world.batcher.applied(2)
     assert world.caller.answers == {b"old": errors.LEADER_CHANGED}
     assert keys(world.take()) == [b"waiting", b"new"]
 

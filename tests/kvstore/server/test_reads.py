@@ -37,7 +37,7 @@ class World:
         self.node = FakeNode()
         self.node.round_trip = round_trip
         self.background = Background()
-        self.barrier = ReadBarrier(self.node, 7.0, lambda since: errors.TIMEOUT, lambda: 0.0, self.background.start)
+        self.barrier = ReadBarrier(self.node, 7.0, lambda since: errors.TIMEOUT, self.background.start)
         self.answers: dict[str, KvError | None] = {}
         self.task = asyncio.create_task(self.barrier.run())
 
