@@ -1,8 +1,8 @@
 """The batcher puts requests into log entries and returns the results of applied entries to the callers.
 
 Requests queue here while the previous entry is in flight. When that entry has been applied, or at once if the round
-trip is long (raft/round_trip.py), the node takes all queued requests as one entry: those of our own clients and those that
-followers have forwarded. So batches grow with the load, and neither a single request nor a full entry waits.
+trip is long (raft/round_trip.py), the node takes all queued requests as one entry: those of our own clients and those
+that followers have forwarded. So batches grow with the load, and neither a single request nor a full entry waits.
 
                  add()                    take(leading)                            results()
     client  ---------------> [ queue ] -----------------> one entry --- raft ---> apply ---> Proposal.done
