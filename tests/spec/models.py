@@ -50,7 +50,6 @@ MODELS = {
     "disk": Model(max_term=2, max_log=2, slow_disks=1),
     "network": Model(max_term=2, max_log=1, delayed=1),
     "reads": Model(max_term=2, max_log=2, max_reads=1),
-    "learner-reads": Model(nodes=4, learners=1, max_term=2, max_log=2, max_reads=1),
     "late-reads": Model(nodes=2, voters=2, max_term=1, max_log=2, commands=True, max_reads=2, delayed=1),
     "echoes": Model(
         max_term=2, max_log=2, max_reads=1, follower_reads=False, delayed=1, delays_any_kind=False, crashes=False
@@ -74,7 +73,6 @@ REQUIRED = {
     "disk": ["SendUnsavedEntries", "SaveReplacedEntries", "TearSave"],
     "network": ["ReceiveOldTerm", "AnswerLateAppend"],
     "reads": ["ReadOnLeader", "ReadOnFollower", "ReadWithoutRound"],
-    "learner-reads": ["ReadOnFollower", "ReadWithoutRound"],
     "late-reads": ["ReadOnFollower", "DropMessage"],
     "echoes": ["CountEcho", "ReadOnLeader", "ReceiveOldTerm"],
     "members": ["EnterJoint", "LeaveJoint", "ForgetPeer"],
@@ -121,9 +119,7 @@ BUGS = {
     "read-without-confirmation": Bug(
         "reads", "NoStaleRead", "me.reads.round[0] == 0 || !QUORUM(me.config, agreeing)", "me.reads.round[0] == 0"
     ),
-    "any-request-confirms-a-read": Bug(
-        "learner-reads", "NoStaleRead", " && QUORUM(me.config, ONLY(n) | ONLY(msg.sender))", ""
-    ),
+    "follower-read-before-first-commit": Bug("reads", "NoStaleRead", ":: COMMITTED_IN_TERM && QUORUM(", ":: QUORUM("),
     "old-echo-confirms-a-read": Bug(
         "echoes",
         "NoStaleRead",
