@@ -393,13 +393,15 @@ class Node(Copyable):
         self._transfers.clear()
         self._changes.propose(raw)
         self._router.route(raw, ticker.count)
-        round_trip = self._round_trip
-        wants_probe = raw.raft.heartbeat_due and not round_trip.is_measuring
-        if wants_probe or self._reads.wants_round(ticker.count, self._read_retry_ticks, round_trip.allows_another):
+        wants_probe = raw.raft.heartbeat_due and not self._round_trip.is_measuring
+        if wants_probe or self._wants_read_round():
             context = raw.read_index()
             if context is not None:
                 self._reads.began(context, ticker.count)
-                round_trip.began(context)
+                self._round_trip.began(context)
+
+    def _wants_read_round(self) -> bool:
+        return self._reads.wants_round(self._ticker.count, self._read_retry_ticks, self._round_trip.allows_another)
 
     def _feed_messages(self, raw: RawNode) -> None:
         """Pass the received messages to the core. Raises LostEntries before any response to them can be sent."""
@@ -439,6 +441,8 @@ class Node(Copyable):
             if self._reads:
                 await fail_async("raftBeforeReads")
             self._reads.resolve(ready.reads)
+            if self._wants_read_round():
+                self.wake()  # callers have waited for the confirmed round to end
         if ready.snapshot is not None:
             await self._receiving.install(ready.snapshot, self._storage)
             self._unsaved = None

@@ -263,6 +263,22 @@ async def test_read_that_arrives_during_a_round_waits_for_the_next_round() -> No
         assert len([m for m in sent if isinstance(m, ReadIndex)]) == 2
 
 
+async def test_read_that_arrives_during_a_round_begins_its_own_without_waiting_for_a_tick() -> None:
+    async with Cluster(3, clock=True) as cluster:
+        leader = await cluster.leader()
+        follower = cluster.followers()[0]
+        await turns()
+        cluster.network.hold(leader.node.status().node_id, follower.node.status().node_id)
+        first = asyncio.create_task(follower.node.read_index())
+        await turns()
+        second = asyncio.create_task(follower.node.read_index())
+        await turns()
+        cluster.network.heal()
+        await turns()
+        assert first.done()
+        assert second.done()
+
+
 async def test_read_does_not_wait_for_the_round_in_flight_if_the_round_trip_is_long() -> None:
     async with Cluster(3, clock=True) as cluster:
         leader = await cluster.leader()
