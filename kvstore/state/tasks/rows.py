@@ -49,6 +49,7 @@ class TaskRows:
 
     def drop(self, row: bytes) -> None:
         """Delete a row that was written only once. If this write group wrote it, no tombstone is needed."""
+        self._cached.pop(row, None)
         if self.changes.pop(row, None) is None:
             self.put(row, None)
 

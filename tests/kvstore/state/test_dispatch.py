@@ -32,9 +32,11 @@ def test_cached_definition_is_forgotten_after_a_deletion_or_a_snapshot(tmp_path:
     rows = TaskRows(cluster.state.store)  # nothing is written to this store, so only the cache has the rows
     rows.put_large(b"ia", b"1")
     rows.put_large(b"ib", b"2")
+    rows.put_large(b"ic", b"3")
     rows.delete_large(b"ia")
+    rows.drop(b"ic")
     rows.committed()
-    assert (rows.get(b"ia"), rows.get(b"ib")) == (None, b"2")
+    assert (rows.get(b"ia"), rows.get(b"ib"), rows.get(b"ic")) == (None, b"2", None)
     rows.reload()
     assert rows.get(b"ib") is None
     cluster.state.close()
