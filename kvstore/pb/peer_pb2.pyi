@@ -486,6 +486,7 @@ class MemberView(_message.Message):
     IS_STOPPING_FIELD_NUMBER: _builtins.int
     CHOSEN_TERM_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
+    LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.int
     index: _builtins.int
     """The applied log index."""
@@ -523,6 +524,8 @@ class MemberView(_message.Message):
     """The last term that began with a MoveLeader call to this member. 0: none since its start."""
     member: _builtins.int
     """This member's id. Older members send 0."""
+    lacks_majority: _builtins.bool
+    """This member is connected to no majority of the voters, and so cannot win an election."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberRow]: ...
     @_builtins.property
@@ -563,10 +566,11 @@ class MemberView(_message.Message):
         is_stopping: _builtins.bool = ...,
         chosen_term: _builtins.int = ...,
         member: _builtins.int = ...,
+        lacks_majority: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "founder", b"founder", "learner_forwards", b"learner_forwards"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "index", b"index", "is_stopping", b"is_stopping", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "index", b"index", "is_stopping", b"is_stopping", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__learner_forwards: _TypeAlias = _typing.Literal["learner_forwards"]  # noqa: Y015
     _WhichOneofArgType__learner_forwards: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards"]  # noqa: Y015

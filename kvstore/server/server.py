@@ -409,7 +409,7 @@ class KvServer:
         self.peers.is_stopping = True
         if self.leads and self.transport.connected():
             log.info("transferring leadership")
-            if not await self.node.transfer_leadership():
+            if not await self.node.transfer_leadership(self.autopilot.successor()):
                 log.warning("leadership transfer failed")
 
     async def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""Tests leader priorities with whole members on simulated time. m3 is the preferred member."""
+"""Tests leader priorities with whole members on simulated time. The last member is the preferred one."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -7,7 +7,9 @@ from pathlib import Path
 
 from structlog.testing import capture_logs
 
-from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
+from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest, PutRequest
+from kvstore.state.command import Op
+from raft.messages import AppendEntries
 from tests.sim.member.member import Member
 from tests.sim.member.options import draw
 from tests.sim.member.world import World
@@ -27,11 +29,11 @@ def plan_for(member: Member, leader: Member) -> str:
     return "".join([plan.text for plan in leader.server.autopilot.plans if plan.member == member.id])
 
 
-def simulate(path: Path, script: Script, *, autopilot: bool = True) -> int:
-    """Run the script once m3 has joined a leader of priority 0. Return the number of handovers that were logged."""
+def simulate(path: Path, script: Script, *, autopilot: bool = True, size: int = 3) -> int:
+    """Run the script once the preferred member has joined a leader of priority 0. Return the number of handovers."""
     calm = {"message_faults": {}, "fault_rates": {}, "clock_error": 0.0, "wrong_clock": 0, "voters": 0}
     timing = {"heartbeat_ms": 100, "election_ms": 1000, "sync_delay": 1000, "network_delay": 1000}
-    world = World(replace(draw(1, 0), members=3, pre_vote=True, **calm, **timing), path)
+    world = World(replace(draw(1, 0), members=size, pre_vote=True, **calm, **timing), path)
     *others, preferred = world.members
     preferred.config = replace(preferred.config, leader_priority=5)
 
@@ -78,6 +80,30 @@ def test_member_that_has_an_alarm_or_is_stopping_is_passed_over(tmp_path: Path) 
         preferred.spawn(preferred.server.hand_over())
         await asyncio.sleep(15)
         assert plan_for(preferred, leader).endswith("it is stopping")
+
+    assert simulate(tmp_path, script) == 0
+
+
+def test_member_that_reaches_no_majority_is_passed_over(tmp_path: Path) -> None:
+    async def script(world: World, leader: Member, preferred: Member) -> None:
+        others = [member.id for member in world.members if member not in (leader, preferred)]
+        world.network.cut([link for other in others for link in ((other, preferred.id), (preferred.id, other))])
+        await asyncio.sleep(15)
+        assert plan_for(preferred, leader).endswith("it reaches no majority")
+
+    assert simulate(tmp_path, script, size=5) == 0
+
+
+def test_stopping_leader_hands_over_to_the_preferred_member_without_the_wait(tmp_path: Path) -> None:
+    async def script(world: World, leader: Member, preferred: Member) -> None:
+        await until(lambda: "if it keeps up" in plan_for(preferred, leader))
+        # The preferred member is briefly behind, so the longest log alone would not choose it.
+        behind = world.network.hold(preferred.id, (AppendEntries,))
+        await leader.spawn(leader.server.propose_one(Op.PUT, PutRequest(key=b"k").SerializeToString()))
+        leader.spawn(leader.server.hand_over())
+        await asyncio.sleep(0.01)
+        world.network.release(behind)
+        await until(lambda: preferred.leads, seconds=2)
 
     assert simulate(tmp_path, script) == 0
 

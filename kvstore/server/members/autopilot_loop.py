@@ -18,6 +18,7 @@ from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.state.cluster.alarms import read_alarms
+from raft.types import NO_NODE, NodeId
 
 log = structlog.get_logger(__name__)
 
@@ -45,6 +46,10 @@ class AutopilotLoop:
         self._term = 0
         self.plans: list[Plan] = []  # the plans of the last poll; empty while another member leads
 
+    def successor(self) -> NodeId:
+        """Return the voter that should take over from a stopping leader, or NO_NODE if none is preferred."""
+        return next((one for one in self._priority.preferred if self._peers.answers(one)), NO_NODE)
+
     def _new_autopilot(self) -> Autopilot:
         return Autopilot(self._replica.config.voters_max, self._replica.config.replace_after)
 
@@ -54,15 +59,15 @@ class AutopilotLoop:
             if self._replica.leads:
                 await self._look()
             else:
-                self.plans = []
+                self.plans, self._priority.preferred = [], []
 
     async def _look(self) -> None:
         replica = self._replica
         members = self._peers.table()
         wanted = replica.cluster.voters_wanted()
-        outranked = any(self._peers.priority_of(one.id) > replica.config.leader_priority for one in members)
+        has_priorities = any(self._peers.priority_of(one.id) for one in members)
         # Query the voters only if one of them may be demoted or become the leader.
-        asked = members if wanted or outranked else [one for one in members if one.is_learner]
+        asked = members if wanted or has_priorities else [one for one in members if one.is_learner]
         connected = [one.id for one in asked if one.name and self._peers.connected_since(one.id) is not None]
         # A member of an older release does not report `vote_after_ms`, and so is never promoted automatically.
         found = await query_members(self._calls, self._peers, connected)
@@ -105,6 +110,8 @@ class AutopilotLoop:
             return "it does not respond"
         if view.is_stopping:
             return "it is stopping"
+        if view.lacks_majority:
+            return "it reaches no majority"
         if any(alarm.memberID == member for alarm in read_alarms(self._replica.store)):
             return "it has an alarm"
         # A member that has the log but has not applied it could not serve as the leader.

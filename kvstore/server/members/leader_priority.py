@@ -23,6 +23,7 @@ class LeaderPriority:
         self._handovers: list[tuple[int, float]] = []  # the target and the time of each recent handover
         self._ready_since: dict[int, float] = {}  # keyed by voter
         self._term, self._leads_since, self._held_until = 0, 0.0, float("-inf")
+        self.preferred: list[int] = []  # the other voters that have a priority and could lead, the highest first
 
     def look(self, now: float, term: int, members: list[Seen], keeps_up: dict[int, float]) -> list[Plan]:
         """Return a plan for each reachable voter with a higher priority. At most one of them hands over.
@@ -34,16 +35,14 @@ class LeaderPriority:
         if any(one.chosen_term == term for one in members):
             self._held_until = self._leads_since + CHOSEN_SECONDS
         self._handovers = [(to, at) for to, at in self._handovers if now - at < RECENT_SECONDS]
-        higher = [one for one in members if one.priority > self._own and one.answers and not one.is_learner]
-        self._ready_since = {
-            one.id: max(self._ready_since.get(one.id, now), keeps_up[one.id])
-            for one in higher
-            if one.id in keeps_up and not one.unfit
-        }
+        voters = [one for one in members if one.priority and one.answers and not (one.is_learner or one.leads)]
+        voters.sort(key=lambda one: (-one.priority, one.id))
+        self.preferred = [one.id for one in voters if one.id in keeps_up and not one.unfit]
+        self._ready_since = {one: max(self._ready_since.get(one, now), keeps_up[one]) for one in self.preferred}
         plans = [
             Plan(member=one.id, text=f"leads with priority {self._own}") for one in members if one.leads and self._own
         ]
-        for one in sorted(higher, key=lambda one: (-one.priority, one.id)):
+        for one in [one for one in voters if one.priority > self._own]:
             waits = self._not_ready(now, one) or ("stays a follower" if any(plan.lead for plan in plans) else "")
             text = f"has priority {one.priority} and {waits or 'becomes the leader'}"
             plans.append(Plan(member=one.id, lead=not waits, text=text))

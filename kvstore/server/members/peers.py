@@ -435,6 +435,7 @@ class Peers:
             learner_forwards=self.forwards_as_learner,
             leader_priority=self._replica.config.leader_priority,
             is_stopping=self.is_stopping,
+            lacks_majority=2 * sum([self.answers(one.id) for one in self.voters()]) <= len(self.voters()),
             chosen_term=self.chosen_term,
             member=self._replica.member_id,
         )
