@@ -39,8 +39,8 @@ Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # the
 OPEN_SECONDS: Final = 600.0  # a source may need this long to compute the checksums of a large state
 COMPARE_SECONDS: Final = 5.0
 READ_SECONDS: Final = 60.0  # the timeout of a read; long, because the source may limit its sending rate
-CONCURRENT_FILES: Final = 4  # files fetched in parallel from each member, to hide the network's latency
-WRITE_BYTES: Final = 1 << 20  # bytes per write; each write costs two round trips and a thread switch
+CONCURRENT_FILES: Final = 8  # files fetched in parallel from each member, to hide the network's latency
+WRITE_BYTES: Final = 256 << 10  # bytes per write, since each write costs a thread switch
 TRIES: Final = 5  # attempts, a second apart, to read a piece from the first source
 
 NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
