@@ -39,8 +39,8 @@ Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # the
 OPEN_SECONDS: Final = 600.0  # a source may need this long to compute the checksums of a large state
 COMPARE_SECONDS: Final = 5.0
 READ_SECONDS: Final = 60.0  # the timeout of a read; long, because the source may limit its sending rate
-CONCURRENT_FILES: Final = 8  # files fetched in parallel from each member, to hide the network's latency
-WRITE_BYTES: Final = 256 << 10  # bytes per write, since each write costs a thread switch
+CONCURRENT_FILES: Final = 4  # files fetched in parallel from each member, to hide the network's latency
+AHEAD_BYTES: Final = 512 << 10  # bytes of one file that are requested at once, for the same reason
 TRIES: Final = 5  # attempts, a second apart, to read a piece from the first source
 
 NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
@@ -138,28 +138,26 @@ class _Transfer:
                     self._common[member].clear()
 
     async def _take(self, at: int, member: int) -> None:
-        file, began = self._files[at], self._here[at]
+        file, began, size = self._files[at], self._here[at], 0
         try:
             while self._here[at] < file.size:
-                data = await self._read_some(at, member)
-                await self._arrival.write(at, self._here[at], data)
-                self._here[at] += len(data)
-                self._given[member] = self._given.get(member, 0) + len(data)
+                # The source's release decides the piece size, so the first piece shows the offsets of the others.
+                offsets = range(self._here[at], min(self._here[at] + AHEAD_BYTES, file.size), size or file.size)
+                reads = [self._read(at, offset, member) for offset in offsets]
+                pieces = await asyncio.gather(*reads, return_exceptions=True)
+                for piece in pieces:  # the pieces before a failure are kept
+                    if isinstance(piece, BaseException):
+                        raise piece
+                    await self._arrival.write(at, self._here[at], piece)
+                    self._here[at] += len(piece)
+                    self._given[member] = self._given.get(member, 0) + len(piece)
+                    size = size or len(piece)
         except CorruptFile:
             self._here[at] = 0
             if not began:
                 raise
             # The corrupt bytes may come from an earlier, interrupted transfer, so fetch the whole file again.
             await self._take(at, member)
-
-    async def _read_some(self, at: int, member: int) -> bytes:
-        """Read about WRITE_BYTES more of a file, requesting the pieces in parallel."""
-        here = self._here[at]
-        # The source's release decides the piece size, so read one piece first to learn the other pieces' offsets.
-        first = await self._read(at, here, member)
-        end = min(here + WRITE_BYTES, self._files[at].size)
-        rest = range(here + len(first), end, len(first))
-        return first + b"".join(await asyncio.gather(*[self._read(at, offset, member) for offset in rest]))
 
     async def _read(self, at: int, offset: int, member: int) -> bytes:
         file = self._files[at]
