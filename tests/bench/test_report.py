@@ -174,7 +174,6 @@ def test_compiled_copy_is_current_only_with_the_same_sources_and_the_released_wh
         (tmp_path / name).write_text("same")
 
 
-@pytest.mark.skipif(not publish.RUN.exists(), reason="the page still shows the runs in plain.jsonl and compiled.jsonl")
 def test_the_manual_shows_the_published_results() -> None:
     found = report.read(publish.RUN)
     assert publish.headline(found) in publish.README.read_text()
