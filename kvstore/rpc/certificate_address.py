@@ -1,4 +1,4 @@
-"""Check that a certificate matches the address that it is presented from. Like etcd, members do this for peers.
+"""Check that a client's certificate matches its network address. As in etcd, members check this for their peers.
 
 A certificate matches if any of the following is true:
 

@@ -69,7 +69,7 @@ class Admission:
     """Admits the connections of one listener or channel, and closes those that are no longer trusted."""
 
     def __init__(self, allowed: Allowed, *, of_its_address: bool = False) -> None:
-        """With `of_its_address`, a connection must pass `admits_address` after `admits`."""
+        """If `of_its_address` is set, the caller must also check each connection with `admits_address`."""
         self._allowed = allowed
         self.of_its_address = of_its_address
         self._revoked: frozenset[int] = frozenset()
@@ -113,7 +113,7 @@ class Admission:
         certificate = _certificate(transport)
         if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
             return f"its certificate {certificate['serialNumber']} is revoked"
-        # A relayed connection has no real SSLObject, so the check below skips it. Its relay checks the CA.
+        # The next check skips a connection that comes through a relay process, which checks the CA itself.
         secure = transport.get_extra_info("ssl_object")
         if certificate and isinstance(secure, ssl.SSLObject) and secure.context not in self._contexts:
             return "a CA has been removed since its certificate was verified"

@@ -40,7 +40,7 @@ def _unlimited_budget() -> "ResponseBudget":
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    # The limit on one request in the log; its gRPC message may be REQUEST_OVERHEAD_BYTES larger
+    # The size limit of a request in the Raft log. The gRPC message may be REQUEST_OVERHEAD_BYTES larger.
     max_request_bytes: int = 1536 * 1024
     max_concurrent_streams: int = 2**31 - 1  # concurrent calls per connection; etcd's default is unlimited
     metadata_bytes_max: int = 64 * 1024  # large, since tokens can be long; exceeding it gives RESOURCE_EXHAUSTED
@@ -78,7 +78,7 @@ class ServerOptions:
         message = dict(arguments).get(_GRPC_NAMES["receive_bytes_max"], _GRPC_RECEIVE_BYTES_MAX)
         found = {
             "max_request_bytes": message - REQUEST_OVERHEAD_BYTES,
-            # One stream carries all entries, and a smaller window would limit a link with a long round trip.
+            # One stream carries all Raft entries, so a smaller window would limit throughput when latency is high.
             "stream_window_bytes": cls().connection_window_bytes,
             "stream_unread_bytes_max": max(cls().stream_unread_bytes_max, 2 * message),
             "ping_interval_min_ms": _GRPC_PING_INTERVAL_MS,

@@ -1,7 +1,7 @@
 """Unary calls between members, as raw bytes, over any server and channel with the interface of grpc.aio.
 
-A KvError that the remote member raises arrives unchanged, marked by trailing metadata. A status without that mark comes
-from gRPC itself: it describes the connection and says nothing about what the remote member did.
+A KvError that the remote member raises arrives unchanged, and is marked as such in the trailing metadata. An unmarked
+error comes from gRPC itself, so it does not tell whether the remote member has carried out the request.
 """
 
 from collections.abc import Awaitable, Callable, Mapping

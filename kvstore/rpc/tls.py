@@ -46,7 +46,7 @@ def reload_all() -> str:
 
 
 def client_context(cafile: Path | None = None) -> ssl.SSLContext:
-    """Return a context that verifies servers the same way on every Python version. The default is the system's CAs."""
+    """Return a context that verifies servers alike on every Python version. Without `cafile`, use the system's CAs."""
     context = ssl.create_default_context(cafile=cafile)
     # Clear two flags that Python 3.13 sets. STRICT refuses certificates that etcd accepts, such as those that `openssl
     # req` makes by default. PARTIAL_CHAIN accepts chains that do not end at a root CA.
@@ -211,10 +211,10 @@ class ChannelTls:
 
 @final
 class _ReplaceableContext(ssl.SSLContext):
-    """Delegates each connection to the newest context, because the event loop keeps one context for a listener.
+    """Passes each new connection to the newest SSL context, since a listener's own context cannot be replaced.
 
-    Reloading into a single context would not work: OpenSSL cannot remove a CA from it, and would resume its old
-    sessions.
+    Reloading the files into one context would not work: OpenSSL cannot remove a CA from a context, and would resume old
+    TLS sessions.
     """
 
     current: ssl.SSLContext

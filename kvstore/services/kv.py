@@ -46,15 +46,15 @@ from kvstore.state.txn import read_txn
 log = structlog.get_logger(__name__)
 
 LONG_READS_MAX: Final = 64  # concurrent long reads; each holds a view and its response in memory
-FIRST_READS: Final = 10  # the first batch of a list of reads is this small, so that its clients continue sooner
-# After a list of reads has produced this many bytes of large responses, the rest wait for a later event loop turn.
+FIRST_READS: Final = 10  # the first reads of a list are fetched in a batch this small, so that they are answered sooner
+# Once the large responses to one list of reads exceed this size, the remaining reads wait for a later loop iteration.
 TURN_BYTES_MAX: Final = 4 << 20
-# How long a read waits for memory. That is long enough for stalled clients to be dropped, which frees theirs.
+# How long a read waits for memory. Within this time, stalled clients are dropped and their memory is freed.
 MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS
 MEMORY_POLL_SECONDS: Final = 0.1
 COMPACTION_POLL_SECONDS: Final = 0.02
 
-# The metadata key for how stale a read's result may be. A server without support for it reads linearizably.
+# The metadata key with which a client sets how stale a read may be. Servers that ignore it read linearizably.
 MAX_STALENESS: Final = "max-staleness-ms"
 MAX_STALENESS_DIGITS: Final = 12
 BAD_STALENESS: Final = KvError(
@@ -65,7 +65,7 @@ TOO_STALE: Final = KvError(
 )
 
 Query = RangeRequest | TxnRequest
-Read = Query | bytes  # `bytes` is a plain get of that key, which is the most common read
+Read = Query | bytes  # `bytes` is the key of a plain get, the most common read
 
 _KEY_TAG: Final = 0x0A
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
@@ -158,8 +158,7 @@ class KvService:
         others: list[Call] = []
         for call in calls:
             raw = call.request
-            # Recognise a plain get from its bytes, since parsing it and checking its options takes longer than the
-            # read.
+            # Recognise a plain get from its raw bytes. Parsing the request would take longer than reading the key.
             end = 2 + raw[1] if len(raw) > 2 and raw[0] == _KEY_TAG and 0 < raw[1] < 128 else -1
             if end == len(raw):
                 newest.append((call, raw[2:]))
@@ -216,12 +215,12 @@ class KvService:
         REQUESTS["RANGE", False].observe(Histogram.now() - began, ranges)
 
     def _read_now(self, reads: list[tuple[Call, Read]], began: float, may_wait: bool = True) -> None:
-        """Serve reads from the current state. `began` is their arrival time; `may_wait` allows waiting for the disk."""
+        """Serve reads from the current state. They arrived at `began`. With `may_wait`, threads load uncached rows."""
         store = self._server.store
         header = self._server.header(store.current_revision)
         guarded = store.auth.enabled
         since = Histogram.now()
-        together = len(reads)  # how many reads are served right here; their latency is recorded together
+        together = len(reads)  # the number of reads answered in this call, whose latency is recorded in one step
         ahead: dict[bytes, bytes | None] = {}
         upto = large_bytes = 0
         later: list[tuple[Call, Read]] = []
@@ -300,7 +299,7 @@ class KvService:
         try:
             await self._server.store.engine.cold.warm(rows)
             self._read_now(reads, began, False)
-        except Exception:  # this task has no caller that would fail the calls
+        except Exception:  # in a background task, nothing else would fail the calls
             log.exception("read failed")
             for call, _ in reads:
                 call.fail(UNEXPECTED)
@@ -314,7 +313,7 @@ class KvService:
                 await asyncio.sleep(0)
 
     def _check_read(self, call: Call, request: Read, table: AuthTable) -> None:
-        """Check that the caller may read these keys. `table` belongs to the state that is read. Raises KvError."""
+        """Raise KvError if the caller may not read these keys. `table` must come from the state that is being read."""
         check(refuse_read(table, self._server.auth.identify(call), request))
 
     async def _read_long(self, call: Call, request: Query, began: float) -> None:

@@ -128,7 +128,7 @@ class _Writing(Call[S]):
 
     @property
     def is_writable(self) -> bool:
-        """Whether `write_nowait` would send."""
+        """Whether the stream is open and has room, so that `write_nowait` can be called."""
         stream = self._stream
         session = stream.session
         if session is None or stream.is_over or stream.is_half_closed:
@@ -164,7 +164,7 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
     except (Exception, asyncio.CancelledError) as error:
         stream.poller = None
         if not stream.is_over:
-            if isinstance(error, Exception):  # cancellation is not logged: an exiting program cancels all of its tasks
+            if isinstance(error, Exception):  # Do not log a cancellation, which is normal when a program exits.
                 log.debug("request iterator failed", method=stream.method.path, exc_info=True)
             stream.cancel()
     else:

@@ -103,7 +103,7 @@ class UnaryUnary(UnaryRequest):
     __slots__ = ()
 
     def begin(self, request: Any, timeout: float, wake_seconds: float, metadata: Metadata, key: str) -> UnaryResponse:
-        """Start a call on a ready channel, and return its bare stream. This is an extension of grpc.aio.
+        """Start a call on a connected channel, and return its stream without a call object. grpc.aio lacks this.
 
         wake_seconds: at most `timeout`. The stream's waiters are woken after this time even if the call goes on.
         key: a valid idempotency key, or "".
@@ -118,7 +118,7 @@ class UnaryUnary(UnaryRequest):
 
     @staticmethod
     def call_of(stream: UnaryResponse) -> UnaryUnaryCall:
-        """Return the call for a stream from `begin`."""
+        """Wrap a stream that `begin` returned in a call object."""
         return UnaryUnaryCall(stream)
 
 

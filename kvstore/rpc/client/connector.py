@@ -193,7 +193,7 @@ class Connector:
             async with asyncio.timeout(self._options.connect_timeout_ms / 1000):
                 session = await self._connected()
                 await session.ready
-        except Exception as error:  # waiting calls must learn of any error
+        except Exception as error:  # any error must be reported to the waiting calls
             self._failed(began, error, session)
             return
         except asyncio.CancelledError:
@@ -253,7 +253,7 @@ class Connector:
         return self._live
 
     def _reload(self, live: LiveTls) -> None:
-        """Close the connections to a server that is no longer trusted."""
+        """Reload changed TLS files periodically. This closes the connections to a server that is no longer trusted."""
         is_in_use = self._sessions or self._dialing is not None
         self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live) if is_in_use else None
         with suppress(OSError, ValueError):

@@ -1,9 +1,8 @@
 """A blocking connection, on which a thread makes unary calls without the event loop.
 
-It follows one HTTP/2 session of the channel: it goes to the same address, accepts only the certificate that the session
-has accepted, and is shut down when the session stops taking calls. So name resolution, revocation and shutdown need no
-code here. Errors need none either: anything but a plain success raises OSError, and the caller repeats its call on the
-channel.
+It is tied to one HTTP/2 session of the channel: it uses the same address, accepts only the same certificate, and is
+shut down when that session stops taking calls. So name resolution, revocation and shutdown need no code here. Any
+result other than a plain success raises OSError, and the caller then repeats its call on the channel.
 """
 
 import socket

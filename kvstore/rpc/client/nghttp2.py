@@ -60,12 +60,12 @@ __all__ = [
 # The errors that mean that the stream or the connection is closed or closing.
 _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingError, ValueError)
 
-# This header's value differs in every call, so it is kept out of HPACK's table. There it would displace the other
-# headers and change their encoding.
+# The idempotency key differs in every call, so its header is kept out of HPACK's dynamic table, where it would evict
+# the headers that do repeat.
 _UNIQUE_HEADER: Final = IDEMPOTENCY_KEY.encode()
 
-# The header size at which libnghttp2 closes the whole connection, without an error message. It is set far above the
-# per-call limit to avoid that.
+# When headers exceed this size, libnghttp2 closes the whole connection without an error message. So it is set far above
+# the limit that fails a single call.
 _HEADER_BYTES_FATAL: Final = 1024 * 1024
 
 

@@ -14,7 +14,8 @@ from kvstore.rpc.wire.session import Flusher, Session
 
 S = TypeVar("S")
 
-QUEUED_BYTES_MAX: Final = 64 * 1024  # a write waits while flow control holds back more bytes than this on its stream
+# A write waits while more than this many bytes of its stream are blocked by flow control.
+QUEUED_BYTES_MAX: Final = 64 * 1024
 
 
 class ClientSending(Session, Generic[S]):
@@ -28,11 +29,11 @@ class ClientSending(Session, Generic[S]):
             connection_window=options.connection_window_bytes,
         )
         self.streams: dict[int, S] = {}
-        # By stream ID: a callback that wakes the stream's writers when there is room
+        # Maps the ID of a stream whose send queue is full to the callback that wakes its writers.
         self.blocked: dict[int, Callable[[], None]] = {}
         self.outstanding = 0  # bytes received but not yet acknowledged
         self._has_reset = False  # whether any stream has been reset
-        self._started: set[int] = set()  # streams that have sent messages that cannot be replayed
+        self._started: set[int] = set()  # streams that have sent part of a request stream, and so cannot be retried
 
     def send(self, stream_id: int, body: bytes) -> bool:
         self._started.add(stream_id)

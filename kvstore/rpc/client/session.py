@@ -36,7 +36,7 @@ from kvstore.rpc.wire.session import Flusher
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
 HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connection
 WRITE_BYTES: Final = 256 * 1024  # the most bytes that are taken from the Connection for one write
-# A partly received frame has used up to this much of the flow-control window before the library reports it.
+# The library reports only complete frames, so up to this much of the flow-control window may be used unnoticed.
 FRAME_BYTES: Final = 16 * 1024
 
 
@@ -54,7 +54,7 @@ class ClientSession(ClientSending[Stream]):
         # Resolves when the server's settings arrive, or fails with OSError
         self.ready: asyncio.Future[None] = self._loop.create_future()
         self.is_draining = False  # the connection accepts no new calls
-        self.is_worn_out = False  # the connection's flow-control window has shrunk for good (see sending.py)
+        self.is_worn_out = False  # stream resets have permanently shrunk the flow-control window (see sending.py)
         # The keepalive interval for the connection that replaces this one
         self.next_keepalive_seconds = keepalive_seconds
         self.on_retire: Callable[[], None] | None = None  # shuts down this session's direct connection (direct.py)
@@ -63,7 +63,7 @@ class ClientSession(ClientSending[Stream]):
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
         self._peer_header_bytes_max = HEADER_BYTES_MAX
         self._goaway_text = ""  # the text of the peer's GOAWAY
-        # The last valid response headers and trailers. Most responses repeat them, and then need no new check.
+        # The last valid response headers and trailers. Most responses repeat them, so their validation can be skipped.
         self._plain_head: Headers = ()
         self._plain_end: Headers = ()
         self._plain_ending: Ending = NO_TRAILERS
@@ -140,7 +140,7 @@ class ClientSession(ClientSending[Stream]):
             self.fail(str(error))
             return
         if not connection.want_read and not connection.want_write and self._transport is not None:
-            self._transport.close()  # HTTP/2 is over here: nothing is left to send or to receive
+            self._transport.close()  # the library has nothing left to send or to receive
         # Handle the events that sending has caused, such as a stream closed by its last frame. Waiting for the next
         # read is not enough, because none may come.
         self._dispatch()
@@ -314,7 +314,7 @@ class ClientSession(ClientSending[Stream]):
         for stream_id in [stream_id for stream_id in self.streams if stream_id > event.last_stream_id]:
             stream = self.streams.pop(stream_id, None)
             if stream is None:
-                continue  # the callback of another stream has cancelled this stream
+                continue  # another stream's callback has cancelled this stream in the meantime
             nghttp2.reset(self.connection, stream_id, ErrorCode.CANCEL)
             is_retried = stream.may_retry
             self._forget(stream_id)

@@ -100,11 +100,11 @@ class Stream(ABC):
         self.body: bytes | None = None  # the framed request, if the call has a single request
         self.session: ClientSending[Stream] | None = None
         self.stream_id = 0
-        self.grain = 0  # the bucket of the call's deadline (wire/deadlines.py), or 0 if it has none
+        self.grain = 0  # the number of the call's timer bucket (wire/deadlines.py), or 0 without a deadline
         self.deadline = 0.0
         self.head: Headers | None = None  # the response headers
         self.trailers: Headers = ()
-        self.code: grpc.StatusCode | None = None  # set when the call has finished for its caller
+        self.code: grpc.StatusCode | None = None  # the final status code; None until the caller can see it
         self.details = ""
         self.is_over = False  # nothing more is sent or received
         self.is_half_closed = False
@@ -229,7 +229,7 @@ class Stream(ABC):
         return [*self.method.head, (b"grpc-timeout", encoded), *self.extra]
 
     def exceeds(self, bytes_max: int) -> bool:
-        """Return whether the request headers exceed `bytes_max`. A cheap estimate nearly always shows that they fit."""
+        """Return whether the request headers exceed `bytes_max`. They are built only if a cheap estimate does."""
         estimate = self.method.head_bytes + TIMEOUT_BYTES_MAX
         for name, value in self.extra:
             estimate += len(name) + len(value) + ENTRY_BYTES
@@ -402,8 +402,8 @@ class UnaryResponse(Stream):
 class ResponseStream(Stream):
     """A stream of response messages, which count against the flow-control window until the caller reads them.
 
-    The bytes of an incomplete message count too, but only while there are unread messages. With none, they are
-    acknowledged immediately, so that a message larger than the window can arrive.
+    If no complete message is waiting to be read, the bytes of an incomplete message are acknowledged immediately.
+    Otherwise a message larger than the window could never arrive.
     """
 
     __slots__ = ("held", "inbox", "last", "taken")

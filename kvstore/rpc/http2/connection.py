@@ -42,13 +42,13 @@ from kvstore.rpc.http2.headers import ANY_LENGTH, Head, Heads
 from kvstore.rpc.http2.outbox import Outbox
 from kvstore.rpc.options import ServerOptions
 
-# How many useless frames, such as resets, a client may send in a burst and per second. The allowance is large because
-# every missed deadline causes a reset.
+# The rate limit on frames that do no useful work, such as resets: the burst size, and the rate per second. Both are
+# large because every missed deadline causes a reset.
 WASTE_MAX: Final = 20_000.0
 WASTE_PER_SECOND: Final = 2_000.0
 CONTINUATIONS_MAX: Final = 64
 SETTINGS_MAX: Final = 32  # the most settings in one frame
-UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # the limit on unsent frames that flow control does not hold back
+UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # the most bytes of finished frames that may wait for the socket
 
 PROBE: Final = bytes([2, 4, 16, 16, 9, 14, 7, 7])  # the payload of the pings with which grpc-go estimates the bandwidth
 
@@ -81,7 +81,7 @@ class Connection:
         """`touch` schedules a write. It is called when the memory budget resets a stream, which can happen any time."""
         self.outbox = Outbox(options.responses, self._abort)
         self._touch = touch
-        self.owes_probe = False  # a PROBE ping awaits its acknowledgement; the session must call `answer_probe` soon
+        self.owes_probe = False  # a PROBE ping is unacknowledged; the session must call `answer_probe` soon
         self.closed: list[int] = []  # closed streams, each listed once; the session empties the list
         self._now = now
         self._streams_max = options.max_concurrent_streams
@@ -99,7 +99,7 @@ class Connection:
         self._cancelled = 0  # the stream that the client reset most recently
         self._is_ending = False
         self._received = 0  # bytes received since the connection's window was last reopened
-        # For each stream that is not half-closed, the bytes since its window was last reopened
+        # Maps each stream on which the client may still send to the bytes received since its last WINDOW_UPDATE.
         self._receiving: dict[int, int] = {}
         self._missing: dict[int, int] = {}  # bytes still expected on streams with a content-length
         self._waste = 0.0
@@ -160,7 +160,7 @@ class Connection:
             if self._receiving:
                 for stream_id in outbox.ended:
                     if stream_id in self._receiving:
-                        self.reset(stream_id, Reason.NO_ERROR)  # the client need not send the rest
+                        self.reset(stream_id, Reason.NO_ERROR)  # the response is complete, so stop the request
             self.closed.extend(outbox.ended)
             outbox.ended = []
         return data
@@ -231,8 +231,8 @@ class Connection:
         head = self._heads.read(block)  # always decode, since the block may change the HPACK table
         fields, outbox = head.fields, self.outbox
         if fields.size > _USUAL_BYTES and fields.size > min(self._header_bytes_max, _USUAL_BYTES + 4 * len(block)):
-            # Count headers as waste if they are too large, or if a small block expands to them by repeating a large
-            # HPACK table entry.
+            # Penalise the client if its headers are too large, or if a small block expands to large headers by
+            # repeating an HPACK table entry.
             self._wasted(fields.size // 128)
         if stream_id <= self._last_id:
             if fields.is_trailer and flags & END_STREAM:
@@ -269,8 +269,8 @@ class Connection:
             self._check_begun(stream_id)
             if stream_id in self.outbox.windows:
                 self._refuse(stream_id, Reason.STREAM_CLOSED)
-            # Data on a closed stream is an error unless we may have reset the stream, which the client may not know
-            # yet.
+            # Data on a closed stream is an error. It is tolerated if we may have reset the stream, because the client
+            # may have sent it before seeing the reset.
             elif stream_id > self._last_reset or stream_id == self._cancelled:
                 self._cancelled = 0
                 self._wasted(1)
@@ -382,7 +382,7 @@ class Connection:
         self.outbox.send(SETTINGS, ACK, 0, b"")
 
     def _wasted(self, frames: int) -> None:
-        """Charge the client for useless frames. Raises Violation when its allowance is used up."""
+        """Count useless frames against the client's rate limit. Raises Violation if that limit is exceeded."""
         now = self._now()
         self._waste = max(0.0, self._waste - (now - self._wasted_at) * WASTE_PER_SECOND) + frames
         self._wasted_at = now

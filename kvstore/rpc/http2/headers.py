@@ -130,7 +130,7 @@ class Heads:
             at = self._timeout_at = [*[name for name, _ in headers], _TIMEOUT].index(_TIMEOUT)
         if at < len(headers):
             timeout = headers[at][1]
-            # A longer timeout is invalid; it stays in the list, so that it counts towards the size limit
+            # An overlong timeout is invalid. It is left in the list, so that it counts towards the size limit.
             if len(timeout) < ENTRY_BYTES:
                 del headers[at]
         key = b""

@@ -15,7 +15,7 @@ from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers
 TABLE_BYTES_MAX: Final = 4096  # the default size of the dynamic table, which we do not change
 
 HEADERS_MAX: Final = 1024  # the most headers in one block
-NO_TABLE: Final = b"\x20"  # begins a block to say that its sender uses no dynamic table
+NO_TABLE: Final = b"\x20"  # the instruction that sets the size of the dynamic table to 0
 
 _LONG_BYTES: Final = 32
 _STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # indexed from 1
@@ -82,7 +82,7 @@ class Decoder:
     """Decodes the header blocks of one connection, which must be passed in order."""
 
     def __init__(self) -> None:
-        self.changes = 0  # counts table changes; while it is constant, the same block decodes to the same headers
+        self.changes = 0  # counts table changes; a decoded block may be cached until the next change
         self._table = list(_STATIC)  # the static table, followed by the dynamic table
         self._bytes = 0
         self._bytes_max = TABLE_BYTES_MAX
@@ -103,7 +103,7 @@ class Decoder:
                     at += 1
                 elif len(headers) > HEADERS_MAX:
                     break
-                elif 0x40 < first < 0x7F and 0x80 < block[at + 1] < 0x90:  # a short new value, such as a timeout
+                elif 0x40 < first < 0x7F and 0x80 < block[at + 1] < 0x90:  # a short literal, such as a timeout
                     start = at + 2
                     at = start + block[at + 1] - 0x80
                     self._insert((table[first - 0x40][0], decode_huffman(block[start:at])), headers)

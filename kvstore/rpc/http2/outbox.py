@@ -56,7 +56,7 @@ class _Queue:
     __slots__ = ("at", "backlog", "bodies", "is_whole", "size", "trailers")
 
     def __init__(self, backlog: Backlog) -> None:
-        self.backlog = backlog  # counts whole bodies, since a body stays in memory until its last byte is sent
+        self.backlog = backlog  # the memory in use; a body counts in full until its last byte is sent
         self.bodies: deque[bytes] = deque()
         self.at = 0  # bytes of the first body that have been sent
         self.size = 0
@@ -86,7 +86,7 @@ class Outbox:
         self._abort = abort
         self.windows: dict[int, int] = {}  # the send window of every stream that is still open
         self.first_window = FIRST_WINDOW  # the send window of a new stream
-        self.ended: list[int] = []  # streams whose last frame is built; the connection empties the list
+        self.ended: list[int] = []  # streams whose last frame has been built; the connection empties this list
         self.framed_bytes = 0
         self.queued_bytes = 0
         self.owes_table_size = False  # the next header block must confirm the client's new HPACK table size
@@ -170,7 +170,7 @@ class Outbox:
         return self.windows.pop(stream_id, None) is not None
 
     def discard(self) -> None:
-        """Drop all queues after the connection has closed. Releasing `abort` breaks a reference cycle."""
+        """Drop all queues after the connection has closed, and the `abort` callback, which forms a reference cycle."""
         self._abort = _ignore
         for stream_id in list(self._queues):
             self.drop(stream_id)

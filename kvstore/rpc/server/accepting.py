@@ -1,7 +1,7 @@
 """Accept connections, but refuse those that would use up the reserved file descriptors (common/descriptors.py).
 
-This replaces `loop.create_server`, which shows a TLS connection to its protocol only after the handshake. Clients that
-never begin a handshake could then hold every descriptor unnoticed.
+`loop.create_server` is not used, because it reports a TLS connection only after the handshake. Clients that never begin
+a handshake could then hold every descriptor unnoticed.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ class Listener:
             self._loop.remove_reader(self.socket.fileno())
             self.socket.close()
         for task in self._opening:
-            # Cancel only after the task has started, so that a transport owns its socket
+            # Defer the cancellation until the task has started. Before that, no transport would close its socket.
             self._loop.call_soon(task.cancel)
 
     def _resume(self) -> None:

@@ -95,7 +95,7 @@ class AsgiStream(ServerStream):
         self._reset(Reason.CANCEL)
 
     def _hold(self) -> None:
-        """Charge the unread part of the body to the upload budget. The application itself charges what it has read."""
+        """Count the unread part of the body against the upload memory budget. The application counts the rest."""
         if self._session is not None:
             self._session.hold(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
 
@@ -143,7 +143,7 @@ class AsgiStream(ServerStream):
         if session is None or self._is_ended:
             return
         if message["type"] == "http.response.start":
-            from email.utils import formatdate  # a late import is free here: the application has already loaded it
+            from email.utils import formatdate  # cheap, since the application has already imported it
 
             date = formatdate(usegmt=True).encode()
             self._start = ((b":status", b"%d" % message["status"]), *message["headers"], (b"date", date))

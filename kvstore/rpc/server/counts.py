@@ -25,8 +25,8 @@ class MethodCounts:
         """`kind` is unary, client_stream, server_stream or bidi_stream."""
         self.path = path
         self.kind = kind
-        # Returns the number of calls in progress. It is set only for methods that do not count successful calls, so
-        # that `add` can compute their number.
+        # A callback that returns the number of calls in progress. Methods that do not count their successful calls set
+        # it, and `add` uses it to derive that count.
         self.open: Callable[[], int] | None = None
         self.started = 0
         self.received = 0
@@ -38,7 +38,7 @@ class MethodCounts:
         self.codes[code] += 1
 
     def add(self, counts: "MethodCounts") -> None:
-        """Add `counts` to this total. If its method does not count successful calls, compute their number first."""
+        """Add `counts` to this total. If `counts` omits successful calls, derive their number from the other counts."""
         codes = Counter(counts.codes)
         received, sent = counts.received, counts.sent
         if counts.open is not None:

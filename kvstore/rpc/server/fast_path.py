@@ -106,7 +106,7 @@ class UnaryCall(_FastPathRpc):
                 self._reject(SECOND_MESSAGE)
                 return
             self.request = messages[0]
-        if not is_last:  # until the stream ends, even a complete message is charged to the upload budget
+        if not is_last:  # until the stream ends, even a complete message counts as an upload in progress
             session.hold(
                 self._stream_id, deframer.memory_bytes + (len(self.request) if hasattr(self, "request") else 0)
             )
@@ -140,7 +140,7 @@ class UnaryCall(_FastPathRpc):
         self.fail(error)
 
     def _count_if_early(self) -> None:
-        """Count a failed call as started if its request was incomplete. `deliver` counts only the complete ones."""
+        """Count a call as started if it fails before its request is complete. `deliver` counts all other calls."""
         if not self._half_closed:
             self._method.counts.started += 1
 
@@ -235,9 +235,7 @@ class CallsMethod(Method):
         deliver(calls, self._handler, self._gate, self.counts)
 
     def _under_way(self) -> int:
-        """Count the calls in progress by scanning all streams. That is cheaper than a counter, as metrics are rarely
-        scraped.
-        """
+        """Count the calls in progress. Metrics are rarely scraped, so a scan is cheaper than keeping a counter."""
         return sum(
             isinstance(stream, UnaryCall) and stream.is_under_way and stream.is_of(self)
             for session in self._shared.sessions
@@ -323,7 +321,7 @@ class FastPathStream(_FastPathRpc):
         if not self._is_ended:
             self._counts.ended(Code.CANCELLED)
         self._is_ended = True
-        # Free the buffer now: this object is in a reference cycle with its handler, so it may be freed only late.
+        # Free the buffer now. This object and its handler form a reference cycle, which may be collected much later.
         self._deframer.discard()
         self._forget_deadline(session)
         try:

@@ -45,8 +45,8 @@ class Rules:
     # Returns why the method with this full path is currently unavailable, or None.
     refusal: Callable[[str], KvError | None] = staticmethod(lambda method: None)
 
-    # Returns whether the member has no leader. If so, callers that require one are refused. Fast-path streams make this
-    # check themselves.
+    # Returns whether the member has no leader, in which case calls that require a leader are refused. Fast-path streams
+    # do their own check instead.
     is_leaderless: Callable[[], bool] = staticmethod(lambda: False)
 
     # Returns whether the permissions that a method needs are declared. Set this before adding any method.
@@ -55,7 +55,7 @@ class Rules:
     # None means that every caller has every permission. Set this before the server starts.
     guard: Guard | None = None
 
-    # None while no client has a limited rate. It may change at any time.
+    # The rate limiter, or None while no client has a rate limit. It may be replaced at any time.
     limiter: RateLimiter | None = None
 
     # Given a method and a caller, returns a context manager that stays entered while the caller's stream is open. It
@@ -134,7 +134,7 @@ class _Refused:
 
 
 def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts, is_inner: bool = False) -> None:
-    """Pass a batch of calls through a method's gate to its handler. For `is_inner`, see `Origin`."""
+    """Run a batch of calls through the admission checks and the handler. `is_inner` skips the rate limit."""
     counts.started += len(calls)
     limiter = gate.rules.limiter
     if limiter is not None and not is_inner:

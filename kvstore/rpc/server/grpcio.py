@@ -71,16 +71,16 @@ def server_arguments(options: ServerOptions) -> list[tuple[str, int]]:
         ("grpc.http2.min_recv_ping_interval_without_data_ms", options.ping_interval_min_ms),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.server.max_pending_requests_hard_limit", 2 * options.pending_calls_max),
-        ("grpc.so_reuseport", 0),  # a second member on the port must fail and not share it
+        ("grpc.so_reuseport", 0),  # a second member on the same port must fail to start
     ]
 
 
 @final
 class Unread:
-    """Charges each large unary response to the memory budget until grpc-core has sent it and the call's task ends.
+    """Counts each large unary response against the memory budget until grpc-core has sent it.
 
-    grpc.aio cannot drop a response. So unlike data in a Backlog, a response stays in memory until the client reads it
-    or disconnects.
+    grpc.aio cannot drop a response, so the budget cannot reclaim this memory. It stays in use until the client reads
+    the response or disconnects.
     """
 
     def __init__(self, budget: ResponseBudget) -> None:
@@ -104,7 +104,7 @@ class Unread:
 
 @final
 class GrpcioCall(Call):
-    """A fast-path unary call. Using grpcio's context after `end` would crash, as its memory is freed."""
+    """A fast-path unary call. `end` drops grpcio's context, because using that after the call would crash."""
 
     __slots__ = ("_context", "_future", "_task", "_unread", "request")
 

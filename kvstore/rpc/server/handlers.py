@@ -105,7 +105,7 @@ class HandlerStream(ServerStream):
             self._reader.set_result(None)
 
     def _is_taken_at_once(self, message: bytes) -> bool:
-        """Offer a message to `taker`, but only while the handler is waiting, so that messages stay in order."""
+        """Offer a message to the `taker` callback. To keep the order, do so only if the handler is waiting to read."""
         return self.taker is not None and self._reader is not None and not self._reader.done() and self.taker(message)
 
     def _take(self, messages: list[bytes]) -> None:
@@ -162,7 +162,7 @@ class HandlerStream(ServerStream):
         serializer = self.method.handler.response_serializer
         body = message if serializer is None else serializer(message)
         self.send_head()
-        # Do not copy a large message: the waiting handler still holds it, so it would be in memory twice.
+        # Send a large message separately from its length prefix, because joining them would double its memory.
         for part in (head_of(body), body) if len(body) > WRITE_AHEAD_BYTES else (frame(body),):
             self.session.outbox.data(self._stream_id, part)
         self.session.touch()
@@ -273,9 +273,9 @@ class ServicerContext:
         self._is_aborted = False
 
     def offer_to(self, taker: Callable[[bytes], bool]) -> None:
-        """Offer each message to `taker` first, which avoids waking a task. This is an extension of grpc.aio.
+        """Pass each message directly to the callback `taker`, so that no task has to wake up. grpc.aio lacks this.
 
-        If `taker` returns False, the message is read as usual.
+        If `taker` returns False, the handler reads the message as usual.
         """
         self._stream.taker = taker
 

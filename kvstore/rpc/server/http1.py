@@ -177,8 +177,8 @@ class _Stall:
 class _CoalescingTransport:
     """A transport that joins the small writes of one event loop iteration.
 
-    uvicorn writes headers and body separately. A client whose timeout expires right after the headers would miss the
-    body. etcd's small responses arrive in one piece, and so do ours.
+    uvicorn writes the headers and the body separately, so a client could time out between the two. Joined, a small
+    response arrives in one piece, as it does from etcd.
     """
 
     def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
@@ -259,7 +259,7 @@ class _Connection(H11Protocol):
     def send_400_response(self, msg: str) -> None:
         """Respond with 400, unless a response has already begun.
 
-        uvicorn's own method lacks that check, although a request's body can turn out to be invalid that late.
+        A request's body can turn out to be invalid after its response has begun. uvicorn's own method misses that case.
         """
         if self.cycle is not None:
             self.cycle.disconnected = True
@@ -272,13 +272,13 @@ class _Connection(H11Protocol):
         super().handle_websocket_upgrade(event)
 
     def waits_for(self) -> object:
-        """Return the progress indicator for `_Stall.poll`."""
+        """Return a value that changes when the client makes progress, or None if the server is not waiting for it."""
         if self.transport.is_closing() or self.flow.write_paused:
             return "a reader", self.transport.get_write_buffer_size()
         if self.timeout_keep_alive_task is not None:
             return None  # the connection is idle, and uvicorn's timer will close it
         if self.conn.their_state is IDLE or (
-            # A pause in the body is no stall once the response has begun: the body is then a stream of requests.
+            # Once the response has begun, the body is a stream of requests, and the client may pause it.
             self.conn.their_state is SEND_BODY and not self.cycle.response_started
         ):
             return "a request", self._received
@@ -296,7 +296,7 @@ class _WebSocket(WSProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         super().connection_made(transport)
-        # Set the protocol now, so that a failed handshake frees the connection's slot. uvicorn sets it only on success.
+        # uvicorn sets the protocol only after a successful handshake. Set it now, so that a failed one frees the slot.
         transport.set_protocol(self)
         if not self._handover.opened(self):
             transport.write(BUSY)
@@ -309,8 +309,8 @@ class _WebSocket(WSProtocol):
             except UnicodeError:  # wsproto decodes some headers of the handshake without checking them
                 self.transport.write(INVALID)
                 self.transport.close()
-            # Charge the incomplete message to the upload budget. Skip that if its length is unchanged, so that a pong
-            # does not count as progress of the upload. Older versions of uvicorn have no `buffer`.
+            # Count the incomplete message against the upload memory budget, but only if its length has changed: a pong
+            # must not count as upload progress. Older versions of uvicorn have no `buffer`.
             if hasattr(self, "buffer") and self.buffer.length != self._upload.size:
                 self._upload.hold(self.buffer.length)
 
@@ -324,7 +324,7 @@ class _WebSocket(WSProtocol):
         super().connection_lost(exc)
 
     def waits_for(self) -> object:
-        """Return the progress indicator for `_Stall.poll`. WebSocket pings detect dead clients."""
+        """Return a value that changes when the client reads, or None if the server is not waiting for it to read."""
         if self.writable.is_set() and not self.transport.is_closing():
             return None
         return "a reader", self.transport.get_write_buffer_size()

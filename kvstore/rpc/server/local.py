@@ -35,10 +35,10 @@ class Origin:
     metadata: Mapping[str, str | bytes] = field(default_factory=dict, repr=False)
     peer: str = ""
     seconds: float | None = None  # the timeout, or None
-    # The common name in a gRPC client's certificate. The gateway sets none, since the certificate may be that of a
-    # proxy (CVE-2018-16886).
+    # The common name in a gRPC client's certificate. The gateway leaves it empty, since the certificate that it sees
+    # may belong to a proxy (CVE-2018-16886).
     common_name: str = ""
-    # True if the member makes this call while serving another one. The rate limit is then not applied again.
+    # True if the member makes this call while serving another call, which has already passed the rate limit.
     is_inner: bool = False
 
 
@@ -129,7 +129,7 @@ class LocalStream(_FromOrigin, Stream):
             self._budget.enforce_ceiling()
 
     def _abort(self) -> None:
-        """Drop the queued messages. A message that the caller has already taken stays with the caller."""
+        """Drop the queued messages and fail the stream."""
         self._queue.clear()
         self.close()
         self._error = STREAM_DROPPED

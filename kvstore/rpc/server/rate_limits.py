@@ -29,10 +29,10 @@ DELAYED_MAX: Final = 2_000  # the most delayed refusals of one client
 # The most delayed refusals of all clients together. They count towards the server's limit on calls in progress.
 ALL_DELAYED_MAX: Final = 8_000
 RETRY_SECONDS_MAX: Final = 1.0
-FLOOD_SECONDS: Final = 2.0  # a flood is over after this time without a delayed refusal
-# How long an admitted call of a flooding client is held at most, to be batched with another client's call.
+FLOOD_SECONDS: Final = 2.0  # a client stops counting as flooding after this long without a delayed refusal
+# The longest time that a flooding client's admitted call is held back in order to batch it with another client's call.
 HOLD_SECONDS: Final = 0.1
-HELD_MAX: Final = 16  # the most held calls of one method; more would slow down the call that they are batched with
+HELD_MAX: Final = 16  # the most calls held back per method; a larger batch would slow down the other client's call
 
 _CLIENTS_MIN: Final = 1024  # idle clients are pruned only when there are at least this many clients
 _GOLDEN_RATIO: Final = 0.6180339887  # its multiples modulo 1 are evenly spread, which spreads the delays
@@ -91,12 +91,13 @@ class _Client:
         self.messages = _Bucket()
         self.refusals = _Bucket()
         self.delayed = 0
-        self.retry_at = 0.0  # the earliest retry time that has not been given to a refused call yet
+        self.retry_at = 0.0  # the retry time to give to the next refused call, at the earliest
         self.floods_until = 0.0
 
     def is_flooding(self, limit: Limit) -> bool:
-        """Whether to hold the client's admitted calls: it has delayed refusals, and is nearly out of tokens, so that
-        waiting costs it none of its rate.
+        """Whether the client is flooding: it has delayed refusals, and its token bucket is nearly empty.
+
+        The calls of such a client can be held back briefly without lowering its rate.
         """
         return self.delayed > 0 and self.calls.tokens < limit.per_second * HOLD_SECONDS
 
@@ -124,9 +125,7 @@ class RateLimiter:
         self._held: dict[str, tuple[list[Call], asyncio.TimerHandle]] = {}
 
     def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
-        """Return the calls that may proceed now. Each other call is either refused, perhaps after a delay, or held and
-        passed on later.
-        """
+        """Return the calls that may proceed now. The others are refused, or are passed to `proceed` later."""
         admitted = []
         for call in calls:
             limit = self._policy.of_calls(method, call)

@@ -85,6 +85,6 @@ def refusal(fields: Fields, bytes_max: int) -> Headers | None:
         return (*failure(KvError(Code.UNIMPLEMENTED, text)), (b"grpc-accept-encoding", ACCEPTED))
     try:
         found.get(API_VERSION, b"").decode()
-    except UnicodeDecodeError:  # older versions of etcd crash on this
+    except UnicodeDecodeError:  # older versions of etcd crash on a version that is not UTF-8
         return failure(INVALID_CLIENT_API_VERSION)
     return None

@@ -33,12 +33,12 @@ UNKNOWN: Final = "unknown"
 VERSIONS_MAX: Final = 100  # the most API versions that are counted separately, since clients may send anything
 PING_STRIKES_MAX: Final = 2  # how many too-early pings in a row are tolerated, as in gRPC's servers
 PONG_BYTES: Final = 17  # the size of a ping acknowledgement
-# How long the acknowledgement of grpc-go's bandwidth probe is delayed. grpc-go sends such a ping after every response
-# unless its last one is unacknowledged, so a prompt acknowledgement would double the system calls of both sides. The
-# probes only size its receive window, which does not matter until flow control holds back a response.
+# How long we delay the acknowledgement of a grpc-go bandwidth probe (a ping). grpc-go sends a new probe after every
+# response, unless one is still unacknowledged, so prompt acknowledgements would double the system calls on both sides.
+# The delay is harmless: probes only tune the client's receive window, and are answered at once if data is waiting.
 PROBE_SECONDS: Final = 0.2
 STREAM_BYTES: Final = 4096  # the approximate memory that a stream takes while it is open or its trailers are unread
-QUEUE_CHECK_CALLS: Final = 64  # a connection's queue is checked once in this many calls
+QUEUE_CHECK_CALLS: Final = 64  # a connection's unread responses are checked once per this many calls
 
 
 _VERSION: Final = re.compile(r"\d{1,4}(\.\d{1,4}){1,2}[-+.\w]{0,20}", re.ASCII)
@@ -149,7 +149,7 @@ class ServerSession(Session):
         self._strikes = 0
         self._pinged = 0.0
         self._pings = 0
-        self._probe_grain = 0  # the deadline bucket for acknowledging a probe, or 0
+        self._probe_grain = 0  # the timer bucket of the delayed probe acknowledgement, or 0
         self._said_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
         self._liveness = TcpLiveness()
         self._settled_bytes = -1  # the value of `sent_bytes` when TCP last had no unacknowledged data
@@ -262,8 +262,8 @@ class ServerSession(Session):
             self.connection.answer_probe()
         elif self.connection.owes_probe and not self._probe_grain:
             self._probe_grain = self.shared.deadlines.add(self, now + PROBE_SECONDS)
-        # `said` counts the bytes sent, without ping acknowledgements, which must not look like new data. While an
-        # acknowledgement is still unsent the count is too low, which is harmless.
+        # `said` is the number of bytes sent, not counting ping acknowledgements. If an acknowledgement is still unsent,
+        # the result is too low, which is harmless.
         said = self.sent_bytes - PONG_BYTES * self._pings
         if said > self._said_bytes or now - self._pinged >= self.shared.options.ping_interval_min_ms / 1000:
             self._strikes = 0
@@ -346,7 +346,7 @@ class ServerSession(Session):
             closed = self.connection.closed
             is_all = len(closed) == 1 and closed[0] == stream_id and not self.outbox.has_more
             if is_all and not (self._waiting or self.connection.is_over):
-                self._close_streams()  # skip the flush, which would do nothing but close this stream
+                self._close_streams()  # a flush would only close this stream, so do that directly
                 return
         self.touch()
 
@@ -358,11 +358,11 @@ class ServerSession(Session):
         if not self.is_paused and self.outbox.framed_bytes:
             try:
                 self.write(self.connection.take())
-            except (OSError, RuntimeError) as error:  # our caller may be applying an entry, which must not fail
+            except (OSError, RuntimeError) as error:  # do not raise: the caller may be applying a log entry
                 self._loop.call_soon(self.abort, str(error))
 
     def hold(self, stream_id: int, size: int) -> None:
-        """Charge a stream's incomplete request to the upload budget. This may fail other streams, but not this one."""
+        """Count a stream's incomplete request against the upload memory budget. This may fail other streams."""
         upload = self.uploads.get(stream_id)
         if size and not self.is_closed:
             if upload is None:

@@ -11,8 +11,8 @@ from kvstore.rpc.address import UNIX, host_port, is_unix, split
 
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # errors for an address that this machine lacks
 
-# Our own pings are hours apart, so TCP keepalive detects an unreachable machine on an idle connection. On a connection
-# with unacknowledged data, tcp_liveness.py detects it.
+# TCP keepalive detects an unreachable client on an idle connection, since our HTTP/2 pings are hours apart. For a
+# connection with unacknowledged data, see tcp_liveness.py.
 IDLE_SECONDS: Final = 10  # the idle time before the first keepalive probe
 PROBE_SECONDS: Final = 3  # the time between probes
 PROBES: Final = 4  # unanswered probes before the connection is closed; several, since a packet may get lost
@@ -106,7 +106,7 @@ def port_of(listening: socket.socket) -> int:
 def _bound(family: int, kind: int, protocol: int, address: tuple[str | int, ...]) -> socket.socket:
     listening = socket.socket(family, kind, protocol)
     try:
-        # No SO_REUSEPORT: a second process on the port must fail and not share it.
+        # SO_REUSEPORT is not set, because a second process must not be able to bind the same port.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)

@@ -57,7 +57,7 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
     """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
         return []
-    # Callers also pass each pair as a list instead of a tuple. Without Any, mypyc's type checks would refuse that.
+    # Typed as Any because some callers pass each pair as a list, which mypyc would refuse for a tuple type.
     pairs: Any = metadata.items() if not isinstance(metadata, list) and isinstance(metadata, Mapping) else metadata
     headers = []
     for name, value in pairs:
@@ -112,7 +112,7 @@ def decode_message(raw: bytes) -> str:
 
 def encode_timeout(seconds: float) -> bytes:
     """Encode a grpc-timeout value. It is rounded up, so that the server does not give up before the client."""
-    seconds = min(seconds, 1e12)  # makes an infinite timeout finite; still more than the header can hold
+    seconds = min(seconds, 1e12)  # caps an infinite timeout, at a value above the largest that the header can hold
     for unit in ("n", "u", "m", "S", "M"):
         amount = max(1, -int(-seconds // _UNITS[unit]))
         if amount < 10**_TIMEOUT_DIGITS:

@@ -19,7 +19,7 @@ import structlog
 
 log = structlog.get_logger(__name__)
 
-WRITE_BUFFER_BYTES: Final = 256 * 1024  # the most that the transport may buffer; the rest stays in the Connection
+WRITE_BUFFER_BYTES: Final = 256 * 1024  # the most that the transport may buffer; further data is not framed yet
 KEEPALIVE: Final = b"kvstore\0"  # the payload of our keepalive pings
 TIMER_SECONDS: Final = 0.002  # timers may fire this much early
 

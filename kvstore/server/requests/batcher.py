@@ -41,12 +41,12 @@ from raft.types import NodeId, Term
 log = structlog.get_logger(__name__)
 
 ENTRY_BYTES_MAX: Final = 512 * 1024  # limits an entry, which is the unit that members append and apply
-# Once this many bytes are queued, they become a second entry in flight without waiting. Further entries skip the wait
-# only if they have ENTRY_BYTES_MAX or ENTRY_REQUESTS_MAX.
+# While one entry is in flight, a second is proposed as soon as this many bytes are queued. A third or later entry is
+# proposed early only if it reaches ENTRY_BYTES_MAX or ENTRY_REQUESTS_MAX.
 FULL_BYTES: Final = 128 * 1024
-ENTRY_REQUESTS_MAX: Final = 1_000  # limits an entry's requests; their changes are written in one step of 3 ms
+ENTRY_REQUESTS_MAX: Final = 1_000  # the most requests in one entry; writing their changes blocks for 3 ms
 WAITING_REQUESTS_MAX: Final = 10_000  # limits the requests of our own clients that have no response yet
-WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # limits our queued requests, and separately the forwarded ones
+WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # the limit on queued bytes; own and forwarded requests each get this much
 FORWARDED_REQUESTS_MAX: Final = 20_000  # limits the forwarded requests that the node has not taken yet
 # A request may exceed the size limit by this much, so that its idempotency tag never makes it too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
@@ -133,10 +133,10 @@ class Batcher(ProposalSource):
         self._applied_term = 0
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
-        # A callback that a new cluster has until its first request is applied (members/features.py). It returns an
-        # encoded FeatureLevel to put in front of the leader's entry, b"" for none, or None if the entry has to wait.
+        # Set in a new cluster until its first request is applied (members/features.py). The callback returns an encoded
+        # FeatureLevel to prepend to the leader's entry, b"" to prepend nothing, or None to delay the entry.
         self.first_request: Callable[[], bytes | None] | None = None
-        # A check that is set after a restart. Nothing is proposed until it first returns True (data/rollback.py).
+        # Set after a restart. Nothing is proposed until this callback has returned True once (data/rollback.py).
         self.may_begin: Callable[[], bool] | None = None
 
     @property
@@ -194,8 +194,7 @@ class Batcher(ProposalSource):
     def _should_wait(self, leading: bool) -> bool:
         """Whether the next entry should wait for more requests.
 
-        It waits for the leader's unapplied entries, or while clients that have just received a response are about to
-        send their next request.
+        It waits if the leader has too many entries in flight, or if more requests are expected soon (linger.py).
         """
         if leading and self._unapplied() >= in_flight_max(self._round_trip()):
             return True
@@ -216,9 +215,9 @@ class Batcher(ProposalSource):
                 return []
             self.may_begin = None
         taken = self._take(bytes_max, leading)
-        # Refuse requests that are nested too deeply. A batch adds nesting levels, and protobuf parses only 100. An
-        # unreadable entry would stop every member, even after a restart. Forwarded requests need no check, since they
-        # have already been parsed inside a batch.
+        # Refuse requests that are nested too deeply. Protobuf parses only 100 levels, and the batch adds some. An entry
+        # that cannot be parsed would stop every member, even after a restart. Forwarded requests need no check, since
+        # they have already been parsed inside a batch.
         while taken and self._taken and not is_readable(taken[0]):
             self._fail([one for one in self._taken if not is_readable(encode_batch(0, [one.data]))], TOO_DEEP)
             self._put_back()
@@ -270,7 +269,7 @@ class Batcher(ProposalSource):
             size += len(data)
             requests.append(data)
             self._taken_forwarded.append(data)
-        # The request that sets the feature level gets sequence 0, before all of ours. Nobody waits for its result.
+        # Prepend the request that sets the feature level. It gets sequence 0, since nobody waits for its result.
         if level and requests:
             requests.insert(0, encode_tail(self._head, Op.FEATURE_LEVEL, level, 0, "", 0, ""))
         return [encode_batch(self._stamp(), requests)] if requests else []
@@ -289,7 +288,7 @@ class Batcher(ProposalSource):
                 continue
             for request in batch.requests:
                 identity = (request.boot, request.sequence)
-                # Drop duplicates and foreign requests: a follower forwards only its own requests, once and in order.
+                # A follower forwards only its own requests, once and in order, so drop any request that breaks this.
                 if request.member != sender or identity <= self._seen.get(sender, (0, 0)):
                     continue
                 self._seen[sender] = identity
@@ -331,10 +330,10 @@ class Batcher(ProposalSource):
     def results(self, results: list[tuple[int, Result]]) -> None:
         """Deliver the results of our own requests, by sequence. Requests that have already failed are skipped."""
         if self.may_begin is not None:
-            # This process has proposed nothing yet, so the results belong to an earlier one with the same boot number.
+            # This process has proposed nothing yet, so the results are for an earlier process with our boot number.
             return
         arrival: _Arrival | None = None
-        together = 0  # consecutive results from one `add` call, whose latency is recorded together
+        together = 0  # counts consecutive results of one `add` call, to record their latency in one step
         for sequence, result in results:
             waiting = self._waiting.pop(sequence, None)
             if waiting is not None:
@@ -395,7 +394,7 @@ class Batcher(ProposalSource):
 def _measure(arrival: _Arrival | None, good: bool, count: int = 1) -> None:
     """Record the latency of `count` requests that arrived together and complete now.
 
-    good: whether they were applied. As in etcd, that includes requests that apply has refused.
+    good: whether they reached the state machine. As in etcd, a request that was rejected there still counts as good.
     """
     if arrival is not None:
         REQUESTS[arrival.op.name, good].observe(Histogram.now() - arrival.began, count)

@@ -1,12 +1,12 @@
 """The time that the leader writes into each entry.
 
 The applier never reads a clock but uses the time of the entry, so all members agree on the time. The entry time never
-goes back. It is the time of the previous entry plus what has passed since on a monotonic clock. No single wall clock
-moves it. It only approaches the bounds that a majority of the voters confirms (members/clocks.py), by running at most
-one tenth faster or slower than real time.
+goes back. It is the time of the previous entry plus the time elapsed since on a monotonic clock. No single wall clock
+can change it. It drifts towards the time that a majority of the voters confirms (members/clocks.py), by running at most
+10 % faster or slower than real time.
 
-A new leader may also make the time jump forward, because the cluster may have been down for a night. It may do so until
-a majority has agreed on the time once in its term.
+A new leader may also make the time jump forward, because the cluster may have been down for a night. Jumps end as soon
+as a majority has agreed on the time in that leader's term.
 """
 
 from collections.abc import Callable
@@ -53,7 +53,7 @@ class EntryClock:
         self._steered_at = monotonic()
         self._base = -self._steered_at  # the entry time minus the monotonic time
         self._last = 0  # the last result of `stamp`
-        self._agreed_term = 0  # the last term of our leadership in which a majority has agreed on the time
+        self._agreed_term = 0  # the latest term in which this member led and a majority agreed on the time
 
     def stamp(self, applied_time: int) -> int:
         """Return a time that is later than the previous stamp and than `applied_time`."""

@@ -17,7 +17,7 @@ from kvstore.state.receipts import DIGEST_BYTES, OPAQUE, generation_of
 _TIMED: Final = re.compile(r"@[0-9a-f]{12}\.")
 _TIME_LENGTH: Final = 14
 _hasher: Final = blake2b(digest_size=DIGEST_BYTES).copy
-# The message types of the requests that hold a transaction, by the `method` argument of `idempotency_tag_of`.
+# The message type of each kind of write, keyed by the `method` argument of `idempotency_tag_of`.
 _MESSAGES: Final[dict[bytes, Any]] = {
     bytes([Op.PUT]): PutRequest,
     bytes([Op.DELETE_RANGE]): DeleteRangeRequest,
@@ -33,10 +33,9 @@ _MESSAGES: Final[dict[bytes, Any]] = {
 def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
     """Return the idempotency tag, or b"" if the call has no idempotency key. Raises KvError.
 
-    `method` distinguishes equal request bytes of different methods. No such value may be a prefix of another.
-
-    `request` must be the bytes that the client sent, since what a member fills in differs between attempts. It must not
-    hold a password.
+    `method` identifies the RPC, since two RPCs can have identical request bytes. No `method` may be a prefix of
+    another. `request` must be the bytes that the client sent, because fields that a member fills in differ between
+    attempts. It must not contain a password.
     """
     key = caller.text(IDEMPOTENCY_KEY)
     if not key:
@@ -44,8 +43,8 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise BAD_KEY.fresh()
     digest, generation = _hasher(), _generation(key[:_TIME_LENGTH])
-    # An idempotency key that begins with a time is used only by the client that made it, so a repeat has the same
-    # bytes. Other keys may be repeated by a client that encodes differently, so their requests are normalised.
+    # A key that begins with a timestamp is reused only by the client that generated it, which sends the same bytes
+    # again. Any other key may be reused by a client that encodes requests differently, so the request is normalised.
     digest.update(_canonical(method, request) if generation == OPAQUE and method in _MESSAGES else method + request)
     return digest.digest() + generation + key.encode()
 
@@ -69,7 +68,7 @@ def _canonical(method: bytes, raw: bytes) -> bytes:
 
 @lru_cache(maxsize=256)
 def _generation(start: str) -> bytes:
-    """Return the generation (state/receipts.py) of the idempotency keys that begin with `start`.
+    """Return the generation (a time bucket, see state/receipts.py) of the idempotency keys that begin with `start`.
 
     The result is cached because, under load, many keys begin with the same millisecond.
     """

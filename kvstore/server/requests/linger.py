@@ -18,10 +18,9 @@ from collections.abc import Callable
 from typing import Final, final
 
 WAIT_SECONDS: Final = 0.003  # about as long as an entry takes on a fast disk; uvloop's timers may be 1 ms early
-# With more than FEW clients, WAIT_SECONDS is doubled. Otherwise, on a slow machine, the wait would time out just before
-# their requests arrive.
+# The wait is doubled for more than this many clients, whose requests would just miss it on a slow machine.
 FEW: Final = 4
-ENOUGH: Final = 100  # a batch of this many requests never waits, since its fixed cost per request is small
+ENOUGH: Final = 100  # a batch this large never waits, since more requests would save little
 SKIPPED_WAITS_MAX: Final = 64  # the most batches that are sent without waiting before another wait is tried
 Later = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
@@ -35,7 +34,7 @@ class BatchLinger:
         self._wanted = 0  # how many requests the next batch waits for
         self._timer: asyncio.TimerHandle | None = None
         self._skips = 0  # how many more batches are sent without waiting
-        self._next_skips = 1  # the value of `_skips` after the next wait that times out
+        self._next_skips = 1  # how many batches will skip the wait if the next wait times out
 
     def answered(self, count: int, waiting: int, is_pipelining: bool = False) -> None:
         """Start a wait after `count` responses were sent, with `waiting` new requests already queued."""

@@ -27,7 +27,7 @@ from raft.round_trip import in_flight_max
 from raft.types import Index
 
 SLOW_SECONDS: Final = 0.5  # a round that takes longer is counted as slow; etcd retries after this time
-WAITING_MAX: Final = 20_000  # limits the waiting callers; a list of reads counts as one
+WAITING_MAX: Final = 20_000  # the most waiting callers; a batch of reads counts as one caller
 
 Done = Callable[[KvError | None], None]
 Callers = deque[tuple[float, Done]]  # each with the time of its arrival, oldest first
@@ -60,7 +60,7 @@ class ReadBarrier:
         self._begun = 0  # the number of the newest round
         self._waiting: Callers = deque()  # the callers that wait for the next round
         self._callers = 0  # how many callers wait, for any round
-        self._complete = float("-inf")  # the local state has everything that was acknowledged before this time
+        self._complete = float("-inf")  # the store has every write that was acknowledged before this time
         self._reads = 0  # how many reads wait for the next round
         self._linger = BatchLinger(get_running_loop().call_later, self._wake)
         self._wakeup: Future[None] | None = None

@@ -20,7 +20,7 @@ from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.tls import LiveTls, reload_all
 
-REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # the member gets a WRITTEN note once this many bytes are written
+REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # written bytes are reported to the member in steps of this size
 
 
 @final
@@ -97,7 +97,7 @@ class Member(Link):
             if kind == link.STOP_LISTENING:
                 self._stop_listening()
             elif kind == link.RELOAD:
-                reload_all()  # the member logs the result for the same files
+                reload_all()  # errors are ignored: the member reloads the same files and logs them
             elif (client := self.clients.get(number)) is None:
                 continue
             elif kind == DATA:

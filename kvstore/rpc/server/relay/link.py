@@ -24,7 +24,8 @@ ABORT: Final = 6
 STOP_LISTENING: Final = 7
 RELOAD: Final = 8  # reload the certificates
 
-UNWRITTEN_BYTES_MAX: Final = 512 * 1024  # per connection; the member pauses above this until WRITTEN notes arrive
+# The member stops writing to a connection while the relay has more than this left to forward on it.
+UNWRITTEN_BYTES_MAX: Final = 512 * 1024
 _SIZE_BYTES: Final = 8
 
 
