@@ -22,7 +22,7 @@ GATHERED_BYTES_MAX: Final = 8 * 1024
 
 
 class CommittedQueue:
-    """Committed entries that wait to be applied. The driver adds them, and the apply task takes all at once."""
+    """Committed entries that wait to be applied. The driver adds entries, and the apply task takes them all at once."""
 
     def __init__(self, gather_seconds: float) -> None:
         self._gather_seconds = gather_seconds
@@ -81,7 +81,7 @@ class CommittedQueue:
 
 @final
 class Applier:
-    """Feeds the queue to the state machine and resolves the callers that wait for an index."""
+    """Passes queued entries to the state machine, and wakes the callers that wait for an index to be applied."""
 
     def __init__(self, state_machine: StateMachine, gather_seconds: float) -> None:
         self.queue = CommittedQueue(gather_seconds)

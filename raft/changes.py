@@ -71,7 +71,7 @@ class Changes:
     def _detect_removal(self, configurations: Configurations, applied: Index) -> None:
         """Call the `on_removed` listeners if this node was removed.
 
-        Only a former member counts as removed, since a joining node also sees old configurations that lack it.
+        The node must have been a member before, since a joining node is also missing from old configurations.
         """
         ours = [
             self._node_id in configuration.members() for index, configuration, _ in configurations if index <= applied

@@ -36,7 +36,7 @@ FORMAT: Final = 1  # the version of the peer protocol
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
 MESSAGES_MAX: Final = 65_536  # the most messages in one frame
 ENTRIES_MAX: Final = 1_048_576  # the most entries in one AppendEntries
-MESSAGE_OVERHEAD: Final = 128  # the most bytes that a message takes besides its data
+MESSAGE_OVERHEAD: Final = 128  # the maximum size of an encoded message without its data
 ENTRY_OVERHEAD: Final = 40
 
 KINDS: Final = tuple(EntryKind)

@@ -28,7 +28,7 @@ class CommitNotifier:
         self._forwarded: dict[NodeId, int] = {}  # the tick at which each member last forwarded requests
         self._since = 0  # the tick at which the oldest heartbeat began to wait
         self._is_old = False  # the oldest heartbeat has waited for DELAY_SECONDS
-        self._is_new = False  # the running timer is older than the oldest heartbeat, so it must run once more
+        self._is_new = False  # the timer started before the oldest heartbeat began to wait, so it must run once more
         self._timer: TimerHandle | None = None
 
     def forwarded(self, node_id: NodeId, tick: int) -> None:
@@ -52,7 +52,7 @@ class CommitNotifier:
         return now
 
     def due(self, applied: bool, tick: int) -> list[Message]:
-        """Return the heartbeats that have waited long enough. `applied` says that the state machine is idle."""
+        """Return the heartbeats that have waited long enough. `applied` is true if the state machine is idle."""
         if not self._waiting or not ((applied and self._is_old) or tick > self._since):
             return []
         messages, self._waiting = list(self._waiting.values()), {}

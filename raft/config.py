@@ -20,17 +20,17 @@ class Config:
     """
 
     node_id: NodeId
-    election_ticks: int = 10  # n: a follower without a leader campaigns after n to 2n - 1 ticks
+    election_ticks: int = 10  # with a value of n, a follower campaigns after n to 2n - 1 ticks without a leader
     heartbeat_ticks: int = 1
     pre_vote: bool = True  # check that an election can be won before starting a new term (thesis 9.6)
     check_quorum: bool = True  # a leader without contact to a quorum for an election timeout steps down (6.2)
     lease_reads: bool = False  # serve reads without a quorum round; see raft/core/reads.py (6.4.1)
-    lease_read_drift: float = 0.1  # d: no clock may run faster than 1 / (1 - d) times the leader's
-    append_bytes_max: int = 1024 * 1024  # the limit on the entries in one AppendEntries; a larger entry is sent alone
+    lease_read_drift: float = 0.1  # no member's clock may run faster than 1 / (1 - drift) times the leader's
+    append_bytes_max: int = 1024 * 1024  # the most bytes of entries in one AppendEntries; a larger entry is sent alone
     inflight_appends_max: int = 256  # unacknowledged appends per follower
     inflight_bytes_max: int = 32 * 1024 * 1024  # unacknowledged bytes per follower
     uncommitted_bytes_max: int = 64 * 1024 * 1024  # a leader that cannot commit refuses proposals beyond this
-    apply_bytes_max: int = 4 * 1024 * 1024  # the limit on committed entries that were delivered but not applied yet
+    apply_bytes_max: int = 4 * 1024 * 1024  # the most bytes of entries that were delivered but are not applied yet
 
     def __post_init__(self) -> None:
         convert_fields(self)
@@ -70,9 +70,9 @@ class NodeConfig:
     thrift_seconds: float = 0.0
     # The most proposal bytes that the driver takes in one iteration. A larger proposal is taken alone.
     proposal_bytes_max: int = 512 * 1024
-    inbox_bytes_max: int = 64 * MIB  # the limit on unhandled messages; more are dropped, and Raft sends them again
-    # A compaction keeps the newest entries for members that lag slightly, up to the first of these two limits that is
-    # reached. Sending entries is cheaper than sending a snapshot.
+    inbox_bytes_max: int = 64 * MIB  # the most bytes of unhandled messages; further ones are dropped and sent again
+    # A compaction keeps the newest entries, up to the tighter of these two limits. A member that lags slightly can then
+    # get entries, which are cheaper to send than a snapshot.
     catch_up_bytes: int = 64 * MIB
     catch_up_entries: int = 10_000
     snapshot_pin_bytes: int = 1024 * MIB  # at most this much of the log is kept for a member that gets a snapshot

@@ -83,13 +83,13 @@ _armed: dict[str, _Armed] | None = None  # None while no failpoint is armed
 
 
 def fail(name: str) -> None:
-    """Pass a failpoint. Raises InjectedError if it is armed with `error`."""
+    """Run the failpoint's action, if it is armed. The action `error` raises InjectedError."""
     if _armed is not None:
         _meet(name)
 
 
 async def fail_async(name: str) -> None:
-    """Pass a failpoint in a coroutine, where a sleep delays only this task."""
+    """Like `fail`, but for a coroutine: a sleep delays only the current task."""
     if _armed is not None:
         seconds = _decide(name)
         if seconds:
@@ -108,7 +108,7 @@ def _meet(name: str) -> None:
 
 
 def _decide(name: str) -> float:
-    """Panic, raise, or return how many seconds to sleep."""
+    """Run the failpoint's action: exit the process, raise an error, or return the seconds to sleep."""
     armed = _armed.get(name) if _armed is not None else None
     term = armed.next_term() if armed is not None else None
     if term is None:

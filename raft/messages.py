@@ -31,7 +31,7 @@ class RequestVote:
         self.last_index = last_index
         self.last_term = last_term
         self.pre_vote = pre_vote
-        self.transfer = transfer  # part of a leadership transfer (3.10): vote even if a leader was heard
+        self.transfer = transfer  # a leadership transfer (3.10): vote even if a leader was heard recently
 
 
 @final
@@ -81,7 +81,7 @@ class AppendEntries:
         self.prev_term = prev_term
         self.entries = entries
         self.commit = commit  # the leader's commit index, which may lie beyond the entries
-        self.read_round = read_round  # the newest read round; an echo confirms it and all older ones
+        self.read_round = read_round  # the newest read round; the response confirms it and all older ones
         self.replicated_index = replicated_index  # every member has stored the log up to here, so it may be compacted
 
 

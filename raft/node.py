@@ -169,9 +169,8 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            # Save the commit index, unless this node voted for itself and is not the leader. If a log ends with a vote
-            # for itself and a commit index, recovery takes it for a leader's log and assumes that no later entry was
-            # committed (see `_notify`). Only a leader can know that.
+            # Save the commit index, unless this node voted for itself but is not the leader. Recovery would mistake
+            # such a log for a leader's, and assume that no later entry was committed (see `_notify`).
             is_own_vote = self._unsaved.vote == self._config.core.node_id
             if self._raw.role is Role.LEADER or not is_own_vote:
                 self._storage.save(self._unsaved, [], False)
@@ -315,7 +314,7 @@ class Node(Copyable):
 
     @property
     def round_trip(self) -> float:
-        """The seconds that the network adds to a read round, or 0 if unknown. On a leader, a commit waits as long."""
+        """The network's share of a read round in seconds, or 0 if unknown. On a leader it delays commits equally."""
         return self._round_trip.seconds
 
     def status(self) -> Status:
@@ -442,7 +441,7 @@ class Node(Copyable):
                 await fail_async("raftBeforeReads")
             self._reads.resolve(ready.reads)
             if self._wants_read_round():
-                self.wake()  # callers have waited for the confirmed round to end
+                self.wake()  # other reads were waiting for this round to finish
         if ready.snapshot is not None:
             await self._receiving.install(ready.snapshot, self._storage)
             self._unsaved = None

@@ -23,7 +23,7 @@ class ProposalRouter:
         applier: Applier,
         wake: Callable[[], None],
     ) -> None:
-        self.forwards: list[Message] = []  # the driver sends these after its next save, because they carry a term
+        self.forwards: list[Message] = []  # sent after the next save, since their term must be on disk first
         self._config = config
         self._source = source
         self._transport = transport
@@ -48,7 +48,7 @@ class ProposalRouter:
             try:
                 raw.propose(data)
             except ProposalDropped as error:
-                # Do not wake the driver: only a message or a tick can change the outcome, and both wake it anyway.
+                # Do not wake the driver: a retry can succeed only after a message or a tick, which wake it anyway.
                 self._source.returned(data, error)
                 return
         else:

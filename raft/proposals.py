@@ -35,11 +35,11 @@ class ProposalSource(ABC):
 
     @abstractmethod
     def returned(self, data: list[bytes], error: RaftError) -> None:
-        """Take back the result of the last `take`, which was neither appended nor forwarded."""
+        """Take back the batch from the last `take`, because the node could neither append nor forward it."""
 
 
 class ProposalQueue(ProposalSource):
-    """A FIFO queue, bounded in bytes. Only the state machine shows whether a proposal was committed."""
+    """A FIFO queue, bounded in bytes. It does not report whether a proposal was committed; the state machine does."""
 
     def __init__(self, bytes_max: int = 16 * 1024 * 1024) -> None:
         self._bytes_max = bytes_max

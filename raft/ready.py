@@ -40,7 +40,7 @@ class Ready(Copyable):
         self.hard_state = hard_state  # None when unchanged
         self.entries = entries  # to be appended, after truncating the log before the first of them
         self.messages = messages  # may be sent before the local fsync
-        self.messages_after_save = messages_after_save  # votes and acknowledgements: they promise what is on our disk
+        self.messages_after_save = messages_after_save  # votes and acknowledgements, which need the save first
         self.committed = committed  # to be applied in order; a quorum has stored them, though perhaps not this node
         self.reads = reads  # the confirmed read rounds, which need no fsync
         self.must_sync = must_sync  # term, vote or entries have changed; a new commit index alone needs no fsync

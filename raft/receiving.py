@@ -114,13 +114,13 @@ class SnapshotInstaller(SnapshotReceiver):
                 await fail_async("snapshotBeforeFinish")
                 await self._runtime.run_aside(writer.finish)
             except asyncio.CancelledError:
-                # The thread may still be running `writer.finish`. Discarding is safe, because it runs next in that
-                # thread.
+                # `writer.finish` may still be running in its thread. The discard is safe, since it runs afterwards in
+                # the same thread.
                 await self._discard_unclaimed(writer)
                 raise
             except (OSError, SnapshotFailed) as error:
-                # Discard the snapshot instead of keeping it for a resumed transfer: it may be corrupt, and after a
-                # failed fsync the disk's content is unknown.
+                # Discard the snapshot, so that no later transfer resumes it. It may be corrupt, and after a failed
+                # fsync the disk's content is unknown.
                 await self._runtime.run_aside(writer.discard)
                 raise SnapshotFailed(f"{self._node_id:x} has discarded the snapshot: {error}") from error
             if arrival is not self._arrival:
@@ -135,7 +135,7 @@ class SnapshotInstaller(SnapshotReceiver):
         await asyncio.shield(done)
 
     async def _discard_unclaimed(self, writer: SnapshotWriter) -> None:
-        """Remove a complete snapshot whose transfer was aborted. It would take space and block the next attempt."""
+        """Remove a fully received snapshot after an aborted transfer, or it would take space and block the next one."""
         if not self._stopped:
             await asyncio.shield(self._runtime.run_aside(writer.discard))
 

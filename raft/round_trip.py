@@ -12,10 +12,10 @@ from typing import Final, final
 
 from raft.runtime import Clock
 
-# From this round trip on, waiting for the network costs more than the CPU time that larger batches would save.
+# With a round trip of at least this long, waiting for each batch costs more than the CPU time that larger batches save.
 LONG_SECONDS: Final = 0.0015
 IN_FLIGHT_MAX: Final = 64  # limits the batches in flight, which pile up while there is no quorum
-# A measurement counts for one to two such periods, so that a burst of load is not mistaken for a slower network.
+# A measured minimum is kept for one to two such periods, so that a burst of load is not mistaken for a slower network.
 PERIOD_NS: Final = 15_000_000_000
 
 
@@ -29,25 +29,25 @@ class RoundTrip:
     def __init__(self, clock: Clock) -> None:
         self.seconds = 0.0  # 0 until a round has been measured
         self._clock = clock
-        self._begun: deque[tuple[int, int]] = deque(maxlen=IN_FLIGHT_MAX)  # each unconfirmed round's context and start
+        self._begun: deque[tuple[int, int]] = deque(maxlen=IN_FLIGHT_MAX)  # (context, start time) of unconfirmed rounds
         self._period_end = 0
         self._period_least = 0.0  # the shortest round of the current period
 
     @property
     def is_measuring(self) -> bool:
-        """Whether a round is unconfirmed."""
+        """Whether a read round has begun and is not confirmed yet."""
         return bool(self._begun)
 
     @property
     def allows_another(self) -> bool:
-        """Whether a round should begin without waiting for the unconfirmed ones."""
+        """Whether a new read round may begin while earlier rounds are unconfirmed."""
         return self.seconds >= LONG_SECONDS and len(self._begun) < IN_FLIGHT_MAX
 
     def began(self, context: int) -> None:
         self._begun.append((context, self._clock()))
 
     def confirmed(self, context: int) -> None:
-        """Measure this round, and forget the older ones, whose messages may have been lost."""
+        """Record how long the round `context` took. Forget older rounds, whose messages may have been lost."""
         while self._begun and self._begun[0][0] <= context:
             oldest, began = self._begun.popleft()
             if oldest == context:

@@ -30,12 +30,13 @@ from raft.types import Index, NodeId, Role, SnapshotMeta, Term
 
 logger = logging.getLogger("raft.node")
 
-# A callback that has other members send `peer` a snapshot of everything that is committed now, on behalf of the leader.
-# It returns whether `peer` has installed it; if not, the leader sends its own. It raises SnapshotFailed to retry later.
+# A callback that asks other members to send a peer a snapshot of all committed entries, in the leader's place. It
+# returns True if the peer has installed one, and False to make the leader send its own. It raises SnapshotFailed to
+# retry later.
 Deputy: TypeAlias = Callable[[NodeId, Term], Awaitable[bool]]
 
-# How long an unused snapshot is kept, so that a transfer can resume. The log is kept equally long for a receiver that
-# makes no progress.
+# How long an unused snapshot is kept, so that a transfer can resume. It is also how long log entries are kept for a
+# receiver that has stopped catching up.
 KEEP_SECONDS: Final = 60.0
 RETRY_SECONDS: Final = 0.1  # the wait after a first failure; it doubles with each further failure
 RETRY_SECONDS_MAX: Final = 30.0  # the longest wait; causes such as a full disk do not go away quickly
@@ -65,7 +66,7 @@ class SnapshotSender:
         self._kept: _Kept | None = None
         self._taking: asyncio.Task[_Kept] | None = None
         self._pin: Index | None = None  # while a snapshot is being taken, the log after this index is kept
-        # For each snapshot that another member sends for us, the lowest index that it can have
+        # The lowest possible index of each snapshot that another member is sending in our place
         self._deputed: list[Index] = []
         # For each member that is catching up after a snapshot: its match index, and when it last grew (in ns).
         self._catching_up: dict[NodeId, tuple[Index, int]] = {}
@@ -79,7 +80,7 @@ class SnapshotSender:
         return min(wanted if sent is None else [*wanted, sent], default=None)
 
     def turn(self, raw: RawNode, peers: list[NodeId]) -> None:
-        """Start and clean up transfers. Called once per iteration of the driver; `peers` newly need a snapshot."""
+        """Start and clean up transfers, once per driver iteration. `peers` are the members that now need a snapshot."""
         if raw.role is not Role.LEADER or raw.term != self._term:
             if self._tasks or self._kept is not None:
                 self._give_up()
@@ -176,7 +177,7 @@ class SnapshotSender:
                 del self._tasks[peer]
                 if kept is not None:
                     kept.used_ns = self._runtime.clock()
-                # Back off by delaying `_end`: until it has run, the core requests no other transfer to this peer.
+                # Back off by delaying `_end`, since the core requests no new transfer to this peer before that call.
                 wait = self._retry_seconds.get(peer, 0.0)
                 asyncio.get_running_loop().call_later(wait, self._end, peer, term)
 
@@ -201,8 +202,8 @@ class SnapshotSender:
         self._wake()
 
     async def _take(self, raw: RawNode) -> "_Kept":
-        """Return the shared snapshot, and take it first if necessary. Cancelling a transfer does not cancel
-        taking it.
+        """Return the snapshot that all transfers share, and create it if there is none. The creation continues even if
+        this transfer is cancelled.
         """
         if self._kept is not None:
             return self._kept

@@ -36,7 +36,7 @@ class SnapshotFailed(RaftError):
 class SnapshotFile:
     """One file of a snapshot."""
 
-    name: str  # letters, digits, "-", "_" and "." (not as the first), so it is never a path
+    name: str  # letters, digits, "-", "_" and "."; no leading dot, so it is never a path
     size: int  # bytes
     sha256: str  # the hash of the file's content, in hex
 
@@ -124,7 +124,7 @@ class SnapshotArrival(ABC):
 
     @abstractmethod
     def abandon(self) -> None:
-        """The connection was lost: keep what has arrived for the next attempt. Does nothing after `finish`."""
+        """Give up the transfer, but keep the received bytes for the next attempt. Does nothing after `finish`."""
 
 
 class SnapshotReceiver(ABC):
@@ -190,7 +190,7 @@ class MemoryWriter(SnapshotWriter):
 
 
 def repair_log(storage: LogStorage, loaded: Loaded, installed: SnapshotMeta) -> Loaded:
-    """Reset the log to start after `installed`, if a crash happened between the installation and the log reset.
+    """Reset the log to start after the snapshot `installed`, if a crash has prevented that reset.
 
     In that case the state is ahead of the log or has a different history (scenarios S-22, S-25). `loaded` is the result
     of storage.load(), and the return value replaces it. Raises StorageError.

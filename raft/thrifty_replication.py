@@ -17,13 +17,13 @@ from raft.core.raw_node import RawNode
 from raft.core.state import Raft
 from raft.types import NO_NODE, Index, NodeId, Role
 
-RACE_TICKS: Final = 50  # every this many ticks, all members get entries at once, to measure which are fastest
+RACE_TICKS: Final = 50  # every this many ticks, no member is deferred, to find out which are fastest
 
 
 @final
 class ThriftyReplication:
     def __init__(self, seconds: float, wake: Callable[[], None]) -> None:
-        """`seconds` is the delay on a fast network (0 disables deferring). `wake` is called when it has elapsed."""
+        """`seconds` is the delay on a fast network; 0 disables deferring. `wake` is called when a delay has elapsed."""
         self._seconds = seconds
         self._wake = wake
         self._timer: TimerHandle | None = None

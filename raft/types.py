@@ -17,7 +17,7 @@ Index: TypeAlias = int
 
 NO_NODE: Final = 0  # "no vote", "no leader"
 INDEX_MAX: Final = 2**63 - 1
-MEMBERS_MAX: Final = 100_000  # the most voters, or learners; a larger count indicates corruption
+MEMBERS_MAX: Final = 100_000  # the most voters or learners in a configuration; more indicates corruption
 
 _COUNTS: Final = Struct("<III")  # voters, learners, outgoing voters of a Configuration
 
@@ -40,7 +40,7 @@ class EntryKind(IntEnum):
 
 
 class Copyable:
-    """A base of public classes, so that they are copied and pickled alike whether or not they are compiled."""
+    """A base class that makes `copy` and `pickle` treat a public class the same, whether or not it is compiled."""
 
     __slots__ = ()
 
@@ -185,7 +185,7 @@ class SnapshotMeta(Copyable):
         self.index = index
         self.term = term
         self.configuration = configuration  # in force at `index`
-        self.context = as_bytes(context)  # the context of the entry with that configuration
+        self.context = as_bytes(context)  # the application data that is stored with `configuration`
 
     def __eq__(self, other: object) -> bool:
         return (

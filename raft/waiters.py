@@ -40,13 +40,13 @@ class ReadWaiters:
             self._asked.pop(future, None)
 
     def wants_round(self, tick: int, retry_ticks: int, may_overlap: bool = False) -> bool:
-        """Whether a round should begin now. `may_overlap`: new callers need not wait for the rounds in flight."""
+        """Whether a read round should begin now. With `may_overlap`, it need not wait for the rounds in flight."""
         if self._arrived and (may_overlap or not self._asked):
             return True
         return bool(self._asked) and tick - self._asked_tick >= retry_ticks
 
     def began(self, context: int, tick: int) -> None:
-        """Add all callers that have arrived to the round `context`."""
+        """Record that the round `context` has begun, and add to it all callers that are not in a round yet."""
         for future in self._arrived:
             self._asked[future] = context
         self._arrived = {}

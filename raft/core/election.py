@@ -46,8 +46,8 @@ def promotable(r: Raft) -> bool:
     """Whether this node may campaign. A learner or removed member may not (S-11), nor a node that is installing a
     snapshot (S-09).
 
-    A voter that is not in C_new may have to campaign, since it may be the only electable node that holds C_new. So it
-    may campaign until C_new is committed, and does not count its own vote (4.2.2, Figure 4.6).
+    A voter that the new configuration removes may campaign until that configuration is committed, since it may be the
+    only electable node that has the entry. It does not count its own vote (4.2.2, Figure 4.6).
     """
     if r.role is Role.LEADER or r.snapshot is not None:
         return False
@@ -74,8 +74,7 @@ def protects_leader(r: Raft, m: RequestVote) -> bool:
 
 
 def promised(r: Raft, candidate: NodeId) -> bool:
-    """With lease reads: whether this node must refuse `candidate`, because it has promised a leader to vote for nobody
-    else.
+    """Whether lease reads forbid a vote for `candidate`, because this node has promised another leader not to vote.
 
     The promise lasts until `promised_until`, even if that leader's term ends earlier.
     """
@@ -123,7 +122,7 @@ def handle_request_vote(r: Raft, m: RequestVote) -> None:
 
 
 def refuse(r: Raft, m: RequestVote) -> None:
-    """Refuse a candidate of an older term, which tells it the current term (3.3)."""
+    """Refuse a candidate of an older term. The response tells the candidate the current term (3.3)."""
     send(r, RequestVoteResponse(m.sender, r.node_id, r.term, False, m.pre_vote))
 
 

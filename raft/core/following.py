@@ -21,7 +21,7 @@ def handle_append_entries(r: Raft, m: AppendEntries) -> None:
         trace(r, f"dropped AppendEntries from n{m.sender:x}: a snapshot is being installed")
         return
     if m.prev_index < log.commit_index:
-        # This append is late. Acknowledge our committed entries, which match those of every leader (3.6.3).
+        # This append is outdated. Acknowledge our committed entries, since every leader has them too (3.6.3).
         _answer(r, m, log.commit_index)
         return
     if not log.matches(m.prev_index, m.prev_term):
@@ -30,7 +30,7 @@ def handle_append_entries(r: Raft, m: AppendEntries) -> None:
     verified_index = m.prev_index + len(m.entries)
     fresh = _first_new(r, m)
     if fresh < len(m.entries):
-        index = m.prev_index + fresh  # the last matching index; at least prev_index, so no committed entry is cut
+        index = m.prev_index + fresh  # the logs match up to here; no committed entry comes after it
         if index < log.last_index:
             trace(r, f"truncates {index + 1}..{log.last_index}")
             log.truncate(index)

@@ -191,7 +191,7 @@ class ClusterChecker:
         self._configurations[r.node_id] = r.configuration
 
     def promised(self, message: Message, hard_state: HardState, disk: LogReader) -> None:
-        """Check that what an outgoing message promises is on its sender's disk."""
+        """Check that the term, vote and entries that an outgoing message reports are on its sender's disk."""
         if isinstance(message, RequestVoteResponse) and message.granted and not message.pre_vote:
             self.voted(message.sender, message.term, message.to)
             kept = hard_state.term > message.term or (hard_state.term, hard_state.vote) == (message.term, message.to)
@@ -229,7 +229,7 @@ class ClusterChecker:
     def _check_leader_completeness(self, r: Raft) -> None:
         for index in range(r.log.first_index, self.commit_index + 1):
             if self._committed_in[index] >= r.term:
-                break  # a later term has committed this entry, so this leader need not have it
+                break  # this entry was committed after the leader was elected, so the leader need not have it
             committed = self._committed[index]
             term = r.log.term_at(index) if index <= r.log.last_index else None
             assert term == committed.term, f"Leader Completeness: n{r.node_id:x}@{r.term} lacks {committed}"
@@ -271,9 +271,9 @@ class ClusterChecker:
         self._checked[node_id] = (commit_index, 0, 0)
 
     def _check_quorum(self, r: Raft, disks: dict[NodeId, LogReader]) -> None:
-        """Check that the committed entries are on the disks of a quorum of the configuration from before this step.
+        """Check that a quorum has the committed entries on disk, using the configuration from before this step.
 
-        If the step has completed a joint change, the entries after C_old,new need only a quorum of C_new (4.3).
+        If the step has completed a joint change, later entries need only a quorum of the new voters (4.3).
         """
         before = self._configurations.get(r.node_id, r.configuration)
         newest = self._committed[r.log.commit_index]

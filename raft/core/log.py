@@ -68,7 +68,7 @@ class RaftLog:
         return index <= self.last_index and self.term_at(index) == term
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """Return entries from low..high: at least one, and otherwise at most `bytes_max` of data. Raises Compacted."""
+        """Return the entries low..high, limited to `bytes_max` of data but at least one entry. Raises Compacted."""
         assert low <= high <= self.last_index, f"entries {low}..{high}: the log ends at {self.last_index}"
         stable = self.stable_index
         if low > stable:
@@ -107,7 +107,7 @@ class RaftLog:
     def saved(self, entries: list[Entry]) -> None:
         """Record that `entries` are on disk. Those that are still part of the log become stable (S-10, S-20)."""
         if not entries or entries[0].index != self.stable_index + 1:
-            return  # the log was truncated before these entries during the save
+            return  # during the save, the log was truncated to an index below these entries
         same = min(len(entries), len(self._tail))
         # Find the last saved entry that is still in the log. If its term matches, all earlier entries match too.
         while same and self._tail[same - 1].term != entries[same - 1].term:
@@ -155,11 +155,10 @@ class RaftLog:
             self.applying_bytes -= applying.popleft()[1]
 
     def conflict_hint(self, index: Index, term: Term, floor: Index) -> Index:
-        """Return the highest index in floor..index whose term is at most `term`. The logs are known to match at
-        `floor`.
+        """Return the highest index in floor..index whose term is at most `term`.
 
-        A log that holds index@term cannot match this log beyond the result. So the leader can skip a whole term in one
-        step, instead of a single entry (3.5, last paragraphs).
+        This log is known to match another log at `floor`. If the other log holds index@term, the two cannot match
+        beyond the returned index. So the leader can skip a whole term in one step (3.5, last paragraphs).
         """
         index = min(index, self.last_index)
         while index > floor and self.term_at(index) > term:

@@ -64,8 +64,8 @@ def is_valid(entry: Entry) -> bool:
 
 
 def propose(r: Raft, change: ConfigurationChange) -> Index:
-    """Begin a change and return the index of its first entry. After NotLeader or ChangeRefused, nothing was
-    appended.
+    """Begin a change and return the index of its first entry. Raises NotLeader or ChangeRefused without appending
+    anything.
     """
     if r.role is not Role.LEADER:
         raise NotLeader(f"n{r.node_id:x} is not the leader; leader: n{r.leader_id:x}")
@@ -81,7 +81,7 @@ def propose(r: Raft, change: ConfigurationChange) -> Index:
 
 
 def changed(old: Configuration, change: ConfigurationChange) -> Configuration:
-    """Return the configuration of the first entry of `change`, which is joint if the voters differ. Raises
+    """Return the first configuration that `change` leads to. It is a joint one if the voters change. Raises
     ChangeRefused.
     """
     named = (*change.voters, *change.learners, *change.removed)
@@ -111,7 +111,7 @@ def is_pending(r: Raft) -> bool:
 
 
 def committed(r: Raft) -> None:
-    """Take a change's next step if its previous entry is committed. Called when the leader's commit index moves."""
+    """Continue a membership change once its latest entry is committed. Called when the leader commits entries."""
     index, configuration, context = r.configurations[-1]
     if index > r.log.commit_index:
         return

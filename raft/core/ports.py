@@ -54,7 +54,7 @@ class Rng(ABC):
 
 
 class Tracer(ABC):
-    """Receives one event ("fact") at each state change. It must not influence the core."""
+    """Receives a line of text (`fact`) at each state change of the core. A tracer must not influence the core."""
 
     @abstractmethod
     def emit(self, node_id: NodeId, term: Term, fact: str) -> None: ...

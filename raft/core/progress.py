@@ -59,10 +59,10 @@ class Progress:
         # none since.
         self.overdue = False
         self.recent_active = False  # the member has responded since the last quorum check
-        self.commit_told = 0  # the highest commit index sent to the member, but at most the last entry sent to it
+        self.commit_told = 0  # the highest commit index sent to the member, capped at the last entry sent to it
         self.round_sent = 0  # the newest read round that the member was sent
         self.echoed_round = 0  # the newest read round that the member has echoed
-        self.lease_clock = -INDEX_MAX  # for lease reads: our clock at the start of the newest echoed round
+        self.lease_clock = -INDEX_MAX  # for lease reads: our clock when the round `echoed_round` began
         self.inflight_bytes = 0
         self._inflight: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each unacknowledged append
 

@@ -90,7 +90,7 @@ class RawNode(Copyable):
         return self._raft
 
     def tick(self, passed: int = 1) -> None:
-        """Advance the clock. Elections and heartbeats count one tick, regardless of `passed`.
+        """Advance the clock. The election and heartbeat timers advance by one tick, regardless of `passed`.
 
         `passed` is the number of ticks that have really elapsed, which lease reads need. It is more than 1 after a
         stall, and 0 when the driver only wants to speed up an election.
@@ -114,7 +114,7 @@ class RawNode(Copyable):
         return membership.propose(self._raft, change)
 
     def snapshot_failed(self, peer: NodeId) -> None:
-        """Report that a transfer requested in Ready.snapshots_to_send has finished without `peer` having the snapshot.
+        """Report that a transfer requested in Ready.snapshots_to_send has failed to get the snapshot to `peer`.
 
         Also call this if the transfer seemed to succeed but `peer` is still in SNAPSHOT some time later, since it may
         have crashed before acknowledging. Another transfer is requested once `peer` has responded to a heartbeat.
@@ -126,10 +126,11 @@ class RawNode(Copyable):
         election.leader_unreachable(self._raft)
 
     def read_index(self) -> int | None:
-        """Request the index for a linearizable read. The result appears in Ready.reads under the returned context.
+        """Request the index for a linearizable read. Return a number (the context) that identifies the result in
+        Ready.reads, or None if no leader is known.
 
         All calls before the next Ready get the same context. If the leader changes or a message is lost, no result ever
-        appears, and the caller must retry. Returns None if no leader is known.
+        appears, and the caller must retry.
         """
         return reads.read_index(self._raft)
 

@@ -34,8 +34,8 @@ from raft.types import INDEX_MAX, NO_NODE, Index, NodeId, ReadState, Role
 
 
 def read_index(r: Raft) -> int | None:
-    """Request a read round, which all reads before the next Ready share. Return its context, or None without
-    a leader.
+    """Request a read round, and return the number (context) that identifies it, or None if no leader is known. All
+    reads before the next Ready share the round.
     """
     if r.leader_id == NO_NODE:
         return None
@@ -53,7 +53,7 @@ def handle_read_index(r: Raft, m: ReadIndex) -> None:
     are_quorum = quorum.reached(r.configuration, {r.node_id: 1, m.sender: 1}) == 1
     if are_quorum and r.log.commit_index >= r.noop_index:
         _answer(r, m.sender, m.context, r.log.commit_index)
-        r.send_due = True  # the follower may lack entries or the commit index, which its read waits for
+        r.send_due = True  # the follower's read may be waiting for entries or for the commit index
     else:
         r.reads_waiting.append((m.sender, m.context))
 
@@ -90,7 +90,7 @@ def begin(r: Raft) -> None:
 
 
 def echoed(r: Raft, sender: NodeId, read_round: int) -> None:
-    """Record that `sender` has echoed a round, which shows that it still followed this leader then."""
+    """Record that `sender` has responded to a read round, and so still followed this leader at that time."""
     if read_round > r.progress[sender].echoed_round:
         r.progress[sender].echoed_round = read_round
         for number, clock in r.round_clocks:  # this is empty without lease reads

@@ -18,11 +18,11 @@ from raft.types import NO_NODE, Entry, Index, Role
 
 
 def propose(r: Raft, data: Sequence[bytes]) -> None:
-    """Append one COMMAND entry for each item. After NotLeader or TooManyProposals, nothing was appended."""
+    """Append one COMMAND entry for each item. Raises NotLeader or TooManyProposals without appending anything."""
     if r.role is not Role.LEADER:
         raise NotLeader(f"n{r.node_id:x} is not the leader; leader: n{r.leader_id:x}")
     if r.transfer_target != NO_NODE:
-        # The target must catch up, so the log may not grow (3.10).
+        # Refuse new entries during a leadership transfer, so that its target can catch up (3.10).
         raise NotLeader(f"n{r.node_id:x} is transferring leadership to n{r.transfer_target:x}")
     if not data:
         return
@@ -132,7 +132,9 @@ def _handle_rejection(r: Raft, peer: Progress, m: AppendEntriesResponse) -> None
 
 
 def _maybe_send_append(r: Raft, peer: Progress) -> bool:
-    """Send the entries that the member needs, unless it must respond first. The next flush sends any that are left."""
+    """Send one batch of the entries that the member needs, unless it must respond first. Return whether one
+    was sent.
+    """
     last_index = r.log.last_index
     wanted = peer.next_index <= last_index
     if peer.state is ProgressState.REPLICATE:

@@ -15,7 +15,7 @@ from raft.core.progress import Progress
 from raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
 from raft.types import NO_NODE, Configuration, Entry, HardState, Index, NodeId, ReadState, Role, SnapshotMeta, Term
 
-# The most reads that wait for a round; beyond it the oldest is dropped, and its caller retries
+# The most reads that may wait for a read round. Beyond that, the oldest read is dropped and its caller retries.
 READS_WAITING_MAX = 4096
 READ_ROUNDS_MAX = 1024  # the limit on unconfirmed rounds; beyond it the oldest is dropped
 
@@ -97,8 +97,8 @@ class Raft:
         self.rng = rng
         self.tracer = tracer
         self.log = log
-        # The configurations, each with the index of its entry and its context. The last one is in force, committed or
-        # not (4.1). The older ones are kept for a truncation or a snapshot; the first is in force at first_index - 1.
+        # The configurations as (index, configuration, context), oldest first. The last is in force, even if uncommitted
+        # (4.1). The others, back to first_index - 1, are needed after a truncation or for a snapshot.
         self.configurations = configurations
         self.configuration = configurations[-1][1]
         self.snapshot: SnapshotMeta | None = None  # a received snapshot that is about to replace our log
@@ -124,10 +124,9 @@ class Raft:
 
         # Only a leader uses the following fields, which are reset for each term.
         self.progress: dict[NodeId, Progress] = {}  # by ID, for every member including the leader
-        # The removed members that do not know of their removal yet, and for each the `clock` value at which we give up
-        # sending to it.
+        # For each removed member that does not know of its removal yet: the `clock` at which we stop sending to it.
         self.leaving: dict[NodeId, int] = {}
-        self.snapshots_to_send: list[NodeId] = []  # the members that the next Ready names as needing a snapshot
+        self.snapshots_to_send: list[NodeId] = []  # the members that need a snapshot, for the next Ready
         self.noop_index: Index = 0  # the first entry of our term
         self.uncommitted: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each uncommitted batch
         self.uncommitted_bytes = 0
@@ -135,9 +134,9 @@ class Raft:
         self.transfer_elapsed = 0
         self.handed_over = False  # we have sent TimeoutNow in this term, so lease reads are no longer safe
         self.heartbeat_due = False  # the next flush sends something to every member
-        self.send_due = False  # some member may need a message: flush finds out which
-        self.deferred: list[NodeId] = []  # flush leaves these members out, unless a heartbeat is due
-        self.read_round = 0  # the number of the newest round
+        self.send_due = False  # some member may need a message; `flush` finds out which one
+        self.deferred: list[NodeId] = []  # `flush` sends to these members only when a heartbeat is due
+        self.read_round = 0  # the number of the newest read round
         # For lease reads: a confirmed read round gives a lease until it is `lease_ticks` old. `round_clocks` holds the
         # number and the starting `clock` of each recent round.
         self.lease_ticks = int((config.election_ticks - 1) * (1 - config.lease_read_drift) - 1)

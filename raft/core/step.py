@@ -38,7 +38,7 @@ def step(r: Raft, m: Message) -> None:
     if isinstance(m, RequestVote) and election.protects_leader(r, m):
         trace(r, f"ignored RequestVote from n{m.sender:x}: n{r.leader_id:x} leads")
         return
-    # A pre-vote request or grant carries a term that has not begun yet, so it does not raise our term (9.6).
+    # A pre-vote request, or a response that grants one, carries a future term. Do not adopt that term (9.6).
     if m.term > r.term and not (
         (isinstance(m, RequestVote) and m.pre_vote) or (isinstance(m, RequestVoteResponse) and m.pre_vote and m.granted)
     ):
@@ -72,7 +72,7 @@ def tick(r: Raft, passed: int) -> None:
 
 
 def flush(r: Raft) -> None:
-    """Build the outgoing messages. A read round begins first, so that they carry its number."""
+    """Build the outgoing messages. Begin the read round first, so that the messages carry its number."""
     reads.begin(r)
     if r.send_due or r.heartbeat_due:
         replication.flush(r)
@@ -111,8 +111,8 @@ def _step_leader(r: Raft, m: Message) -> None:
 
 
 def _step_follower(r: Raft, m: Message) -> None:
-    """Handle a message on a follower, pre-candidate or candidate. These differ only in the responses that they wait
-    for.
+    """Handle a message on a follower, pre-candidate or candidate. The three roles differ only in the responses that
+    they wait for.
     """
     if isinstance(m, FROM_LEADER):
         if r.leader_id != m.sender:
@@ -186,7 +186,7 @@ def _fault_in_rare(r: Raft, m: Message) -> str:
     if isinstance(m, RequestVote):
         return "negative index" if m.last_index < 0 or m.last_term < 0 else ""
     if isinstance(m, ReadIndexResponse):
-        # Accept only contexts that this process has issued. One from before a restart must not confirm a current read.
+        # Accept only responses to this process's requests. A response from before a restart must not confirm a read.
         asked = r.first_context <= m.context < r.next_context
         return "" if asked and m.index >= 0 else f"context {m.context} was never asked for"
     if isinstance(m, InstallSnapshot):

@@ -64,8 +64,8 @@ def _maybe_time_out_target(r: Raft) -> bool:
 
 
 def _best_target(r: Raft) -> NodeId:
-    """Return the voter with the longest log. Among equals, prefer one that has responded lately, as others
-    may be down.
+    """Return the voter with the longest log. On a tie, prefer a voter that has responded lately, as the others may be
+    down.
     """
     best = NO_NODE
     best_rank = (-1, False)

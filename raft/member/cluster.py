@@ -30,11 +30,11 @@ CALL_SECONDS_MIN: Final = 2.0
 
 @dataclass
 class Roster:
-    """The node IDs by address. It is replicated as the context of each configuration."""
+    """Maps the members' addresses to their node IDs. It is replicated in the `context` field of each configuration."""
 
     version: int = 0
     members: dict[str, NodeId] = field(default_factory=dict)
-    removed: dict[str, NodeId] = field(default_factory=dict)  # only the latest ones
+    removed: dict[str, NodeId] = field(default_factory=dict)  # only the most recently removed members
 
     def encoded(self) -> bytes:
         return json.dumps(asdict(self)).encode()
@@ -47,12 +47,12 @@ class Report:
     cluster_id: int
     peers: list[str]  # the addresses with which the member would bootstrap a cluster
     roster: Roster
-    removed: list[NodeId]  # unlike those in the roster, these removals are known to be committed
+    removed: list[NodeId]  # the members whose removal is known to be committed; `roster.removed` may list more
     digests: list[tuple[int, str]]
 
 
 def _parse(kind: type[T], fields: dict[str, Any]) -> T:
-    """Ignore the fields that a later version has added."""
+    """Build a `kind` from `fields`, ignoring any fields that a later version has added."""
     return kind(**{name: value for name, value in fields.items() if name in kind.__annotations__})
 
 
@@ -74,7 +74,7 @@ class Cluster:
     ) -> None:
         self.roster = Roster()  # the newest roster in the local log
         self.is_running = False  # whether `node` has started
-        self.unreachable: dict[str, str] = {}  # the reason by address, as of the last `survey`
+        self.unreachable: dict[str, str] = {}  # why each address was unreachable in the last `survey`
         self._own = directory.identity
         self._directory = directory
         self._machine = machine
@@ -120,7 +120,7 @@ class Cluster:
         own = self._own
         if method == "report":
             if cluster_id and not own.cluster_id:
-                self._seeds.add(address)  # a cluster counts this address as a member, so do not bootstrap another
+                self._seeds.add(address)  # the caller's cluster lists us as a member, so do not bootstrap a new one
             removed = [*json.loads(self._machine.context).get("removed", {}).values()]
             digests = self._machine.digests
             return asdict(Report(own.address, own.node_id, own.cluster_id, self._peers, self.roster, removed, digests))
@@ -132,7 +132,7 @@ class Cluster:
             return False
 
     async def _call(self, address: str, *request: Any) -> Any:
-        """Raises ConnectionError."""
+        """Call the member at `address` and return its response. Raises ConnectionError."""
         try:
             async with asyncio.timeout(self._call_seconds):
                 if address == self._own.address:
@@ -172,7 +172,7 @@ class Cluster:
     # Bootstrap
 
     async def discover(self, new_cluster_id: int, may_bootstrap: bool) -> bool:
-        """Adopt the cluster that the peers have, or bootstrap one. Return False if it is too early for both.
+        """Adopt the peers' cluster ID, or bootstrap a new cluster. Return False if neither is possible yet.
 
         Only the member with the lowest address bootstraps, and only after every peer has reported that it has no
         cluster. So members that have lost their disks form no second cluster while one of their peers survives.
@@ -182,7 +182,7 @@ class Cluster:
         if len(clusters) > 1:
             raise ConfigError(f"the members at {', '.join(reports)} belong to different clusters")
         if clusters:
-            # The first members all write the first entry, so that any majority of them can elect a leader.
+            # Each initial member writes the first entry itself, so that any majority of them can elect a leader.
             first = self._reported if self._reported.version == 1 else Roster()
             self._directory.begin(clusters.pop(), list(first.members.values()), first.encoded())
         elif not self._join:
@@ -198,8 +198,8 @@ class Cluster:
     # Membership changes
 
     async def request(self, method: str, address: str, node_id: NodeId = NO_NODE) -> int:
-        """Send a request for `_change` to the leader. Return 0 if it must be repeated. Raises ChangeRefused."""
-        # A member that is not added yet knows no leader, so it asks them all.
+        """Make the leader run `_change`. Return 0 if the request must be repeated. Raises ChangeRefused."""
+        # A member that is not added yet knows no leader, so it tries every member.
         for member in [leader] if (leader := self.leader) else list(self._reported.members):
             try:
                 response: int | str = await self._call(member, method, self._own.cluster_id, address, node_id)
@@ -212,9 +212,10 @@ class Cluster:
         return 0
 
     async def _change(self, method: str, address: str, node_id: NodeId) -> int:  # noqa: PLR0911
-        """On the leader, "find" the node ID at an address, or take one step of "add" or "remove" and say if it is done.
+        """Handle a membership request on the leader. Raises ConfigError to refuse it.
 
-        A removal names the node ID, so that a repetition cannot remove a successor. A refusal is a ConfigError.
+        "find" returns the node ID at `address`. "add" and "remove" take one step and return whether the change is done.
+        "remove" names the node ID, so that a repeated request cannot remove a new member at the same address.
         """
         report = await self._report_of(address) if method == "add" and self.leader == self._own.address else None
         status, roster = self.node.status(), self.roster
@@ -263,7 +264,9 @@ class Cluster:
     # Digests
 
     def compare_digests(self, reports: Iterable[Report]) -> bool:
-        """Set `Machine.divergence` from the latest shared checkpoint. Return whether a majority has another digest."""
+        """Compare the members' state digests at their latest common checkpoint, and set `Machine.divergence`. Return
+        whether a majority agrees on a digest that differs from ours.
+        """
         voters = self.node.status().configuration.voters
         tables = {report.address: dict(report.digests) for report in reports if report.node_id in voters}
         for index, own in reversed(self._machine.digests):

@@ -48,7 +48,7 @@ class Directory:
         except BaseException:
             self.log.close()
             raise
-        # The random half distinguishes this process from one that has started from a copy of the directory.
+        # The random low bits tell this process apart from another that was started from a copy of the directory.
         self.session = self.identity.starts << 32 | rng.below(2**32)
 
     def _read_identity(self) -> Identity | None:

@@ -25,15 +25,15 @@ from raft.types import Role
 logger = logging.getLogger("raft.member")
 
 ELECTION_TICKS: Final = 10
-# A bootstrap waits this long, so that a cluster that already has this address can make itself known.
+# Wait this long before bootstrapping, so that an existing cluster that lists this address can contact us first.
 BOOTSTRAP_TICKS: Final = 25
-CHECKPOINT_BYTES_PER_SECOND: Final = MIB  # a larger state is saved less often, to bound the share of time that it takes
+CHECKPOINT_BYTES_PER_SECOND: Final = MIB  # a larger state is saved less often, to limit the time spent on saving
 
 _used: Final[WeakValueDictionary[int, State]] = WeakValueDictionary()
 
 
 class Environment(NamedTuple):
-    """What a simulation replaces."""
+    """The network, disk and runtime of a member. A simulation replaces them."""
 
     network: Network
     files: FileSystem
@@ -43,7 +43,7 @@ class Environment(NamedTuple):
 
 @final
 class Lifecycle:
-    """Wires a Node to a directory, a network and client sessions. These parts exist once `start` has been called."""
+    """Connects a Node to its directory, network and client sessions. These parts exist only after `start`."""
 
     def __init__(
         self,
@@ -152,7 +152,7 @@ class Lifecycle:
             try:
                 for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
                     task.result()
-            except Exception as error:  # callers get it from `wait_stopped`, and as the cause of Stopped
+            except Exception as error:  # `wait_stopped` raises this error, and other calls chain it to Stopped
                 logger.error("%s stops: %s", self.address, error)
                 self._error = error
             finally:
@@ -205,7 +205,7 @@ class Lifecycle:
             cluster.node.wake()
             if machine.saved_index > saved:  # keep the entries since the previous checkpoint for members that lag
                 previous, saved = saved, machine.saved_index
-                with suppress(Stopped):  # `wait_failed` returns the cause
+                with suppress(Stopped):  # if the node has failed, the next `wait_failed` returns the cause
                     await cluster.node.compact(previous)
 
     async def _survey(self) -> None:
@@ -214,7 +214,7 @@ class Lifecycle:
             reports = await cluster.survey()
             cluster.link()
             if cluster.compare_digests(reports.values()):
-                await cluster.node.transfer_leadership()  # the leader's state is the source of snapshots
+                await cluster.node.transfer_leadership()  # a diverged member must not lead and send snapshots
             is_joining = self.join is not None and own not in cluster.node.status().configuration.voters
             if is_joining and own not in cluster.roster.removed.values():
                 await cluster.request("add", self.address)

@@ -28,7 +28,7 @@ from raft.types import Entry, EntryKind, NodeId
 logger = logging.getLogger("raft.member")
 
 STATE_BYTES_MAX: Final = 1024 * MIB
-KEYS_MAX: Final = 100_000  # this many idempotency keys are remembered, within the following size
+KEYS_MAX: Final = 100_000  # the most idempotency keys to remember; KEYED_BYTES_MAX limits their total size
 KEYED_BYTES_MAX: Final = 32 * MIB
 DIGESTS_MAX: Final = 8
 SLICE_NS: Final = 10_000_000  # applying yields to the event loop this often, so that heartbeats are not delayed
@@ -36,10 +36,10 @@ SLICE_NS: Final = 10_000_000  # applying yields to the event loop this often, so
 
 @dataclass(slots=True)
 class Session:
-    """What has been applied for one process of a member. A member's next process has a higher session number."""
+    """The applied commands of one process of a member. The session number grows with each restart."""
 
     number: int = 0
-    floor: int = 0  # no caller waits for a lower sequence number
+    floor: int = 0  # the lowest sequence number that a caller may still wait for
     outcomes: dict[int, bytes] = field(default_factory=dict)  # by sequence number, from `floor` on
 
 
@@ -48,10 +48,11 @@ class Machine(FileStateMachine):
     def __init__(self, state: State, outbox: Outbox, path: Path, files: FileSystem, runtime: Runtime) -> None:
         self.sessions: dict[NodeId, Session] = {}  # one for each member, so the table needs no expiry
         self.digests: list[tuple[int, str]] = []  # the index and digest of the latest checkpoints
-        self.context = "{}"  # the context of the latest configuration that is applied and not joint
+        self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
         self.dump_bytes = 0
-        self._keyed: OrderedDict[bytes, bytes] = OrderedDict()  # records of the command's CRC, its key and its outcome
+        # By idempotency key: the command's CRC, the key, the outcome
+        self._keyed: OrderedDict[bytes, bytes] = OrderedDict()
         self._keyed_bytes = 0
         self._state = state
         self._outbox = outbox
@@ -75,7 +76,8 @@ class Machine(FileStateMachine):
                         if is_own:
                             self._outbox.resolve(sequence, session.outcomes[sequence] if error is None else error)
                     if clock() > yield_at:
-                        # A snapshot may now contain a part of this entry. Its session keeps that from being repeated.
+                        # A snapshot taken here holds only part of this entry's commands. The session records which
+                        # ones, so they are not applied twice.
                         await asyncio.sleep(0)
                         yield_at = clock() + SLICE_NS
             self._applied, self._term = entry.index, entry.term
@@ -105,7 +107,7 @@ class Machine(FileStateMachine):
                 return encode(result), None
             except (TypeError, ValueError) as error:
                 raise TypeError(f"the command was applied, but its result is not bytes or JSON: {error}") from None
-        except Exception as error:  # every member raises it, so stopping would stop the whole cluster for good
+        except Exception as error:  # every member raises the same error, so stopping here would stop them all
             return encode_error(error), error
         except (SystemExit, asyncio.CancelledError) as error:
             return encode_error(RuntimeError(f"the command raised {error!r}")), None
@@ -148,7 +150,7 @@ class Machine(FileStateMachine):
         return self._with_sessions(encode(self._state.dump()))
 
     def _with_sessions(self, dump: bytes) -> bytes:
-        """Return records of the tables in JSON, of the state, of the idempotency keys, and of each session."""
+        """Serialize the roster and digests, the state's `dump`, the idempotency keys, and the sessions."""
         parts = [record(0, b"", json.dumps([self.context, self.digests]).encode()), record(0, b"", dump)]
         parts.append(record(0, b"", b"".join(self._keyed.values())))
         for node_id, session in self.sessions.items():

@@ -57,7 +57,7 @@ class Outbox(ProposalQueue):
         self._waiting_bytes = 0
         self._unsent: deque[int] = deque()
         self._sequence = 0
-        self._oldest = 0  # the oldest waiting command at the previous `resend_overdue`
+        self._oldest = 0  # the oldest waiting sequence number at the last call of `resend_overdue`
 
     def add(self, command: bytes, key: bytes) -> Call:
         """Queue a command. The caller must `remove` it afterwards. Raises ValueError, TooManyProposals."""
@@ -85,7 +85,7 @@ class Outbox(ProposalQueue):
         self._unsent = deque(self.waiting)
 
     def resend_overdue(self) -> None:
-        """Resend if the oldest command has made no progress since the previous call, because it may have been lost."""
+        """Resend all commands if the oldest is still waiting since the previous call, as it may have been lost."""
         oldest = next(iter(self.waiting), 0)
         if oldest == self._oldest:
             self.resend()
@@ -97,7 +97,7 @@ class Outbox(ProposalQueue):
 
     def take(self, bytes_max: int, leading: bool) -> list[bytes]:
         entries = super().take(bytes_max, leading)
-        if len(self):  # the queue is backed up, so further copies of a command would only make it longer
+        if len(self):  # the queue is backed up, and adding resent commands would only make it longer
             return entries
         batch, size = [], 0
         while self._unsent and size < bytes_max:

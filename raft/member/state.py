@@ -35,7 +35,7 @@ class State(ABC):
         vars(self).update(dump)
 
     def digest(self) -> Any:
-        """Return bytes or a JSON value for members to compare, if equal states can have different dumps."""
+        """Return bytes or JSON to compare instead of the dump. Override this if equal states can dump differently."""
         return None
 
 
@@ -55,7 +55,7 @@ def _check_exact(value: Any, where: str, seen: set[int]) -> None:
 
 def encode(value: Any) -> bytes:
     """Encode bytes or a JSON value. Raises TypeError or ValueError for anything else."""
-    if value is None or type(value) is int:  # the most common results, for which the encoder is ten times slower
+    if value is None or type(value) is int:  # a fast path for the most common results; the encoder is ten times slower
         return b"jnull" if value is None else b"j%d" % value
     return b"b" + value if isinstance(value, bytes | bytearray | memoryview) else b"j" + _to_json(value).encode()
 

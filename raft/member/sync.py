@@ -19,7 +19,7 @@ def _loop(process: int) -> asyncio.AbstractEventLoop:
 
     def run() -> None:
         while True:
-            with suppress(SystemExit):  # a read function has raised it, and its caller gets it too
+            with suppress(SystemExit):  # raised by a function passed to `read`; its caller gets the exception too
                 loop.run_forever()
 
     threading.Thread(target=run, name="raft member", daemon=True).start()
@@ -52,7 +52,7 @@ class SyncMember(Generic[S]):
         try:
             return future.result()
         finally:
-            future.cancel()  # after Ctrl-C
+            future.cancel()  # stops the call if the wait was interrupted by Ctrl-C
 
     def _get(self, name: str) -> Any:
         async def get() -> Any:
@@ -95,7 +95,7 @@ class SyncMember(Generic[S]):
                 async with self._member.leadership() as number:
                     term.set_result(number)
                     await asyncio.Event().wait()
-            except Exception as error:  # the calling thread gets it from `term` or `lost`
+            except Exception as error:  # the calling thread learns of the error through `term` or `lost`
                 if not term.done():
                     term.set_exception(error)
                 lost.set()

@@ -40,10 +40,10 @@ class LogStorage(LogReader):
 
     @abstractmethod
     def reset(self, index: Index, term: Term, configuration: Configuration, context: bytes = b"") -> None:
-        """Durably remove the whole log, which then starts after index@term. Used for bootstrap (0@0) and snapshots.
+        """Durably replace the log with an empty one that starts after index@term, at bootstrap (0@0) or for a snapshot.
 
-        The commit index becomes `index`. The stored term and vote stay, unless that term is older than `term`. In that
-        case the term becomes `term` and the vote is cleared, since a log must not be newer than its node's term.
+        The commit index becomes `index`. If the stored term is older than `term`, it becomes `term` and the vote is
+        cleared, since a log must not be newer than its node's term.
         """
 
     @abstractmethod

@@ -9,7 +9,7 @@ _OVERHEAD: Final = 150  # bytes that an entry takes besides its data
 
 @final
 class EntryCache:
-    """Holds consecutive entries. They may be read while another thread writes, except for those being replaced."""
+    """Holds consecutive entries. A read may overlap another thread's write, unless that replaces the same entries."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -18,8 +18,8 @@ class EntryCache:
         self._entries: dict[Index, Entry] = {}
 
     def run(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """Return consecutive entries from `low` up to `high`. The result ends early at an entry that is not cached, or
-        with the first entry that exceeds `bytes_max` in total.
+        """Return consecutive entries from `low` up to `high`. Stop before an entry that is not cached, or after the
+        entry that takes the total size beyond `bytes_max`.
         """
         entries = self._entries
         found: list[Entry] = []

@@ -8,8 +8,8 @@ from raft.storage.file_system import File, FileSystem
 
 SEGMENT_BYTES: Final = 8 * 1024 * 1024
 
-# Up to this many compacted segments are kept as spares and overwritten later. Overwriting is up to three times as fast
-# as writing a new file, and a disk that is freeing a file may delay every fsync.
+# Up to this many files of compacted segments are kept for reuse ("spares"). Overwriting a file is up to three times as
+# fast as writing a new one, and deleting a file can delay every fsync on the disk.
 SPARES_MAX: Final = 8  # for the default segment size; with larger segments, only as many as fit in the same space
 
 LOG_SUFFIX: Final = ".log"

@@ -40,14 +40,13 @@ from raft.types import NO_NODE, Configuration, Copyable, Entry, HardState, Index
 
 CACHE_BYTES: Final = 16 * 1024 * 1024
 
-# The file is extended by this many zeros at a time, in the same write as the save that needs the room. So only about
-# one small fsync in a thousand also has to store a new file size. That is cheaper than a thread that fills the next
-# segment in advance and competes for the disk (bench/wal_sync.py measures both).
+# A save that reaches the end of the file appends this many zeros in the same write. Later saves overwrite the zeros, so
+# only about one small fsync in a thousand has to store a new file size. That is cheaper than a thread that prefills the
+# next segment and competes for the disk (bench/wal_sync.py measures both).
 _FILL: Final = memoryview(bytes(256 * 1024))
-# After a save of at least this size, only a few zeros are added. For large saves, writing the zeros first would cost
-# more than growing the file.
+# A save of at least this size appends only a few zeros, since prefilling for large saves costs more than it saves.
 _LARGE_BYTES: Final = 64 * 1024
-_PAGE: Final = 4096  # the zeros end at a page boundary, so the kernel need not read the rest of a reused file's page
+_PAGE: Final = 4096  # the zeros end at a page boundary, so the kernel need not read a reused file's page first
 
 
 class DiskLog(Copyable):
@@ -79,7 +78,7 @@ class DiskLog(Copyable):
         self._context = b""
         self._last_index = 0
         self._chain = 0  # the CRC of the last record
-        self._batch = 0  # the offset up to which the last segment is durable, and where the next fsync's records begin
+        self._batch = 0  # the last segment is durable up to this offset; the next fsync batch begins here
         self._sealed_below = 0  # segments with a lower ID are sealed: they are deleted, not reused
         self._cache = EntryCache(cache_bytes)
 
@@ -243,7 +242,7 @@ class DiskLog(Copyable):
         if self._batch < segment.end:
             # Sync this segment first, so that the existence of the next one proves that this one is durable.
             segment.file.fdatasync()
-        # A full segment is rarely read. The next one reuses its pages, and so displaces nothing from the page cache.
+        # A full segment is rarely read. Free its cached pages, so that the next segment need not evict other data.
         segment.file.drop_cache()
         base = (self._last_index, self.term_at(self._last_index))
         # Replace the list instead of appending: compiled code in another thread may rely on the old list's length.
@@ -307,8 +306,7 @@ class DiskLog(Copyable):
                 pairs = pairwise(self._segments)
                 old = [segment.path for segment, following in pairs if following.start <= index + 1]
                 is_sealed = self.sealed_index is not None
-                # Normally `index` must be beyond the previous compaction. To remove sealed segments, it may also be
-                # equal.
+                # `index` must be beyond the previous compaction's index, or may equal it if sealed segments are left.
                 if not old or index < (self._compacted[0] if is_sealed else self.first_index):
                     return
                 assert index <= self._last_index, f"compact to {index}: the log ends at {self._last_index}"

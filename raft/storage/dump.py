@@ -138,7 +138,7 @@ def read_log(path: Path) -> LogImage:
 
 
 def _origins(image: LogImage, files: list[Path]) -> list[tuple[Path, OriginRead]]:
-    """Return the first record of each segment in use, that is, since the last RESET or gap in the segment IDs."""
+    """Return the first record of each segment in use. Segments before a RESET or a gap in the IDs are not in use."""
     found: list[tuple[Path, OriginRead]] = []
     for file in reversed(files):
         try:

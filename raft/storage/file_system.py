@@ -101,8 +101,8 @@ class OsFile(File):
         self._write = write
 
     def __del__(self) -> None:
-        # The file is closed only when its last reference goes, because a reader may still use a segment that a
-        # compaction has removed. Closing it earlier could give its descriptor to another file during a pread.
+        # Close the file only when its last reference is gone, because a reader may still use a segment that a
+        # compaction has removed. After an earlier close, another file could reuse the descriptor during a pread.
         self.close()
 
     def pwritev(self, buffers: list[Buffer], offset: int) -> None:

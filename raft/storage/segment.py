@@ -38,7 +38,7 @@ class Segment:
         self.start = start  # the index of the first entry; in an empty segment, of the next entry to come
         self.begin = end  # the offset of the second record; the first is the segment's header (Origin)
         self.end = end  # the offset for the next record
-        self.filled = filled  # there are zeros from `end` to here; a reused file has its old content after them
+        self.filled = filled  # the end of the zeros after `end`; a reused file has old content beyond it
         self.terms = array("Q")  # item i of each array describes entry start + i
         self.offsets = array("I")
         self.lengths = array("I")
@@ -54,14 +54,14 @@ class Segment:
         self.start = min(self.start, index + 1)
 
     def bytes_after(self, index: Index) -> int:
-        """Return how many bytes of the file follow entry `index`, which is all of them if index < start."""
+        """Return how many bytes of records follow entry `index`. If index < start, all records of entries count."""
         following = index + 1 - self.start
         if following >= len(self.offsets) or not self.offsets:
             return 0
         return self.end - (self.offsets[following] if following > 0 else self.begin)
 
     def read(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """Entries from `low` up to `high`: at least one, and as many as `bytes_max` and a single read allow."""
+        """Return entries from `low` up to `high`: at least one, and as many as fit in `bytes_max` and in one pread."""
         offsets, lengths = self.offsets, self.lengths
         i = low - self.start
         begin = offsets[i]

@@ -59,7 +59,7 @@ class Member:
         self.in_flight: Ready | None = None  # a Ready whose messages are sent, but which is not saved yet
         self.applied: list[Entry] = []  # the state machine: all COMMAND entries since the beginning
         self.applied_index: Index = 0
-        self.flushed_index: Index = 0  # the state up to this index survives a crash
+        self.flushed_index: Index = 0  # the applied state up to this index survives a crash
         self.reads: dict[int, Index] = {}  # confirmed rounds: context -> index
         self.arrived: dict[Index, list[Entry]] = {}  # snapshots that have arrived, by index
         self.moment: Moment | None = None
@@ -180,8 +180,8 @@ class Cluster:
         self._check(node_id)
 
     def compact(self, node_id: NodeId, index: Index | None = None) -> Index:
-        """Flush the state and compact the log to `index`, by default as far as all members have it. Return
-        that index.
+        """Flush the state, compact the log to `index`, and return that index. The default is the highest index that all
+        members have stored.
         """
         member = self.members[node_id]
         raw = self.node(node_id)
@@ -196,7 +196,7 @@ class Cluster:
     # The driver.
 
     def work(self, node_id: NodeId) -> bool:
-        """Carry out one Ready, or the rest of one. Returns whether there was one."""
+        """Handle the node's next Ready, or finish the one that `begin` has started. Return False if there is none."""
         if self.members[node_id].in_flight is None and not self.begin(node_id):
             return False
         self.save(node_id)

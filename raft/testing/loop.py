@@ -46,13 +46,13 @@ class Process:
         self.thread_delay: Callable[[], int] = lambda: 0  # how long work in a thread takes
         self._loop = loop
         self._rate = 1.0
-        self._base = (loop.now, begins_at)  # (true time, this process's clock) at the same moment
+        self._base = (loop.now, begins_at)  # the simulation's time, and this process's clock at that time
         self._held: list[Any] = []  # callbacks that became ready while the process was paused
         self.context = contextvars.copy_context()
         self.context.run(_PROCESS.set, self)
 
     def clock(self) -> int:
-        """Return the process's own clock in nanoseconds. While the process is busy, it shows the end of that period."""
+        """Return the process's own clock in nanoseconds. A busy process sees the time at which it stops being busy."""
         true, own = self._base
         return own + int((max(self._loop.now, self.busy_until) - true) * self._rate)
 
@@ -120,7 +120,7 @@ class SimLoop(BaseEventLoop):
         self.now = 0
         self.turns = 0  # how many callbacks have run
         self._turns_before = 0  # the value of `turns` when time last advanced
-        self.buried: list[Any] = []  # callbacks of dead processes, kept so that they are not finalised during the run
+        self.buried: list[Any] = []  # callbacks of killed processes, kept from the garbage collector until the end
         self.errors: list[tuple[Process, dict[str, Any]]] = []
         self.every_task: list[asyncio.Task[Any]] = []
         self._heap: list[tuple[int, int, Any]] = []
@@ -161,7 +161,7 @@ class SimLoop(BaseEventLoop):
     def at(
         self, time: int, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.TimerHandle:
-        """Schedule a callback at `time`, which is true time in nanoseconds."""
+        """Schedule a callback at `time`, in nanoseconds on the simulation's clock, not on the process's own."""
         process = self.current if context is None else context.get(_PROCESS, self.root)
         handle = _Timer(time / SECOND, callback, args, self, process.context if context is None else context)
         handle.process = process

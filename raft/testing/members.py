@@ -60,7 +60,7 @@ class SimulatedCluster(Generic[S]):
         self.loop.run_until_complete(asyncio.sleep(seconds))
 
     def leader(self) -> str:
-        """Wait until a majority of the running members names one of themselves as the leader, and return it."""
+        """Wait until a majority of the members agrees on a running leader, and return its address."""
 
         async def find() -> str:
             while True:
@@ -91,7 +91,7 @@ class SimulatedCluster(Generic[S]):
         self.members[address] = member
 
     async def at(self, address: str, work: Coroutine[Any, Any, T], caller: str = "") -> T:
-        """Run a coroutine in a member's process, so that it pauses with it. Raises ConnectionError if it is killed."""
+        """Run a coroutine in a member's process, which a test may pause. Raises ConnectionError if it is killed."""
         process = self.processes[address]
         task = self.loop.create_task(work, context=process.context.copy())
         try:
@@ -119,7 +119,7 @@ class SimulatedCluster(Generic[S]):
         self.processes[address].pause()
 
     def partition(self, addresses: Iterable[str], *, one_way: bool = False) -> None:
-        """Separate these members from the others, in place of an earlier partition. With `one_way`, they still send."""
+        """Cut these members off from the others, ending any earlier partition. With `one_way`, they can still send."""
         self._isolated = {addresses} if isinstance(addresses, str) else set(addresses)
         self._is_one_way = one_way
 

@@ -279,7 +279,7 @@ class Runner:
 
 
 def run_script(text: str) -> str:
-    """Run the script. Returns it with new outputs; an output ends at the next empty line."""
+    """Run the script, and return its text with the outputs replaced. Each output ends at an empty line."""
     runner = Runner()
     out: list[str] = []
     commands: list[str] = []

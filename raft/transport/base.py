@@ -21,10 +21,10 @@ Respond = Callable[[bytes], Awaitable[bytes]]
 SPEED_MIN: Final = 8 << 20
 SPEED_MAX: Final = 32 << 20
 LATE_SECONDS: Final = 0.005
-# After a delay, a transfer catches up by at most this many seconds. That keeps it at SPEED_MIN on a busy loop.
+# A delayed transfer may make up for at most this much lost time. That lets it average SPEED_MIN on a busy event loop.
 BEHIND_SECONDS: Final = 0.25
-# The factor by which the speed grows after each piece that is on time. A late piece halves the speed, so the speed
-# levels off when one piece in 70 is late. Clients see that delay in their 99th percentile.
+# The speed grows by this factor after each piece that is sent on time, and halves after a late one. So it levels off
+# when one piece in 70 is late, which clients see in their 99th percentile latency.
 FASTER: Final = 1.01
 
 
@@ -70,7 +70,7 @@ class Network(ABC):
 
     @abstractmethod
     def transport(self, cluster_id: int, node_id: NodeId, address: str, respond: Respond) -> Transport:
-        """Return a transport that listens at `address`, takes addresses in `set_peers`, and also serves calls."""
+        """Return a transport that listens at `address`, serves `call` with `respond`, and names peers by address."""
 
     @abstractmethod
     async def call(self, address: str, request: bytes) -> bytes:

@@ -24,7 +24,7 @@ class _Caller(NamedTuple):
 class CloneDetector:
     def __init__(self) -> None:
         self.own_process = secrets.token_hex(8)
-        # By peer: the ID of its previous process, and its current process
+        # For each peer: the ID of its previous process, and the ID and address of its current one
         self._latest: dict[NodeId, tuple[str, _Caller]] = {}
         self._reported: dict[NodeId, set[str]] = {}
 

@@ -56,7 +56,7 @@ BACKOFF_GRAIN: Final = 1024  # the number of distinct values of the backoff's ji
 SCHEMES: Final = ("http", "https")
 UNIX: Final = "unix://"  # the rest of such a URL is the path of a Unix socket
 
-Arguments: TypeAlias = list[tuple[str, Any]]  # options of gRPC, by its names
+Arguments: TypeAlias = list[tuple[str, Any]]  # gRPC options as (name, value)
 
 CHANNEL_OPTIONS: Final[Arguments] = [
     ("grpc.use_local_subchannel_pool", 1),  # otherwise channels to one target share a connection
@@ -84,8 +84,8 @@ SERVER_OPTIONS: Final[Arguments] = [
 ]
 
 
-# The factories return an object with the interface of an unstarted grpc.aio Server, or of a Channel to a peer's URL.
-# They also supply the certificates that an https:// URL needs. A server uses TLS on all of its ports, or on none.
+# A ServerFactory returns an object like an unstarted grpc.aio.Server, and a ChannelFactory one like a channel to a
+# peer's URL. They supply the certificates for https:// URLs. A server uses TLS on all of its ports, or on none.
 ServerFactory: TypeAlias = Callable[[Arguments], Any]
 ChannelFactory: TypeAlias = Callable[[str, Arguments], Any]
 Traffic: TypeAlias = Callable[[NodeId, list[Message], int], None]  # the peer, the messages of a frame, and its size
@@ -195,7 +195,7 @@ class GrpcTransport(Transport):
                 raise OSError(errno.EADDRINUSE, f"cannot listen on {address}")
             bound = f"{url.partition('://')[0]}://{address.rpartition(':')[0]}:{port}"
             self.listening.append(url if url.startswith(UNIX) else bound)
-        self._server = server  # before it starts, so that `stop` closes the port even if this call is cancelled
+        self._server = server  # set before the start, so that `stop` closes the port even if the start is cancelled
         await server.start()
         self._connect()
 
@@ -300,7 +300,7 @@ class GrpcTransport(Transport):
         return True
 
     def _take_at_once(self, peer: NodeId, stream: object, frame: bytes) -> bool:
-        """Deliver a frame without waking the stream's task. Anything unusual is left to that task."""
+        """Deliver a frame without waking the stream's task. Return False to leave an unusual frame to that task."""
         try:
             return not is_armed("peerAfterRead") and self._take(peer, stream, frame)
         except MalformedMessage:
@@ -348,7 +348,7 @@ class _Link:
         self._trouble = ""  # the last failure that was logged, so that it is not logged again
         self._call: Any = None  # the open stream, or None if this gRPC implementation has no `write_nowait`
         self._closed = False
-        self._lost = False  # the stream has ended, and we have not checked yet whether the process is gone
+        self._lost = False  # the stream has closed, and we have not yet checked whether the peer has exited
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     def send(self, messages: list[Message]) -> None:
@@ -364,8 +364,8 @@ class _Link:
             else:
                 self._transport.unsent[self._node_id] += 1
         if was_empty and self._call is not None and not is_armed("peerBeforeWrite"):
-            # Write here instead of waking the sending task. That would take two loop iterations, and the node's fsync
-            # would block one of them.
+            # Write directly. Waking the sending task would take two event loop iterations, and the node's fsync would
+            # block one of them.
             while self._queue and self._call.is_writable:
                 self._call.write_nowait(self._next_frame())
         if self._queue:
@@ -414,9 +414,9 @@ class _Link:
                 continue
 
     async def _probe_process(self, url: str) -> None:
-        """After a stream has closed, check whether the peer's process has exited: its host then refuses connections.
+        """After a stream has closed, check whether the peer has exited, in which case its host refuses connections.
 
-        This uses a plain connection, because gRPC does not distinguish a refusal from a timeout.
+        This uses a plain socket, because gRPC does not distinguish a refusal from a timeout.
         """
         on_unreachable = self._transport.on_unreachable
         if not self._lost or on_unreachable is None:

@@ -36,7 +36,7 @@ class GrpcNetwork(Network):
         if not isinstance(tls, Tls | None):
             raise TypeError("`tls` must be a raft.Tls")
         if tls is not None:
-            try:  # gRPC would report unusable files only as a port that cannot be bound
+            try:  # check the files here, because gRPC would only report that it cannot bind the port
                 context = SSLContext(PROTOCOL_TLS_SERVER)
                 context.load_cert_chain(tls.certificate, tls.key, password="")
                 context.load_verify_locations(tls.ca)
@@ -75,7 +75,7 @@ class GrpcNetwork(Network):
         if self._pem:
             ca, key, certificate = self._pem
             credentials = grpc.ssl_server_credentials([(key, certificate)], ca, require_client_auth=True)
-            # GrpcTransport binds every port through this method, and leaves TLS to the server.
+            # GrpcTransport binds every port with `add_insecure_port`, so replace that method to add TLS.
             server.add_insecure_port = lambda address: server.add_secure_port(address, credentials)
         return server
 
@@ -98,5 +98,6 @@ class _Transport(GrpcTransport):
 
     async def stop(self) -> None:
         if not self.identity.cluster_id and self._server is not None:
-            await self._server.stop(0.1)  # the port reopens at once, and gRPC would log an abrupt stop at every caller
+            # Stop gracefully, or every caller would log an error about this brief reopening
+            await self._server.stop(0.1)
         await super().stop()

@@ -55,8 +55,8 @@ from raft.types import NodeId
 
 logger = logging.getLogger("raft.transport")
 
-# Given the direction ("send" or "receive") and the peer, returns a context manager that wraps one transfer. It sees the
-# exception if the transfer fails.
+# A callback that takes the direction ("send" or "receive") and the peer, and returns a context manager. The transfer
+# runs inside that context, which therefore sees its exception if it fails.
 Watch: TypeAlias = Callable[[str, NodeId], AbstractContextManager[None]]
 
 METHOD: Final = "/raft.v1.Peer/Snapshot"
@@ -137,7 +137,7 @@ class Sender:
             self._changed.set()
 
     async def _until(self, condition: Callable[[], bool]) -> None:
-        """Wait for the condition. If the call ends first, raises the reason."""
+        """Wait until `condition` holds. If the call ends first, raise the error that ended it."""
         assert self._reading is not None
         while not condition():
             if self._reading.done():

@@ -13,8 +13,8 @@ from raft.codec import FORMAT, decode_hello
 from raft.errors import MalformedMessage
 from raft.types import NodeId
 
-# The start of the refusal that a caller gets if it has reached the wrong node, through an outdated address. It does not
-# mean that the caller itself is rejected.
+# The prefix of the error that a caller gets if an outdated address has led it to the wrong node. This error does not
+# mean that the cluster rejects the caller.
 SOMEBODY_ELSE: Final = "this node is"
 METADATA_KEYS: Final = ("raft-format", "raft-cluster", "raft-from", "raft-to", "raft-instance")
 

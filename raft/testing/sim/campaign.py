@@ -40,7 +40,7 @@ class Totals:
     """The totals over all seeds of a run."""
 
     def __init__(self, marks: Iterable[str], counted: Mapping[str, str]) -> None:
-        """`counted` names further attributes of an outcome to add up, each with its unit for the report."""
+        """`counted` maps the names of further Outcome attributes to add up to their units in the report."""
         self._marks = list(marks)
         self._counted = counted
         self._numbers: Counter[str] = Counter()

@@ -96,7 +96,7 @@ def late_answer(world: World, rng: SimRng) -> Script[None]:
 
 
 def lag(world: World, rng: SimRng) -> Script[None]:
-    """Cut a node off until the others have compacted what it needs, and then disturb the snapshot."""
+    """Cut a node off until the others have compacted the entries that it needs. Then disturb its snapshot transfer."""
     options = world.options
     victim = rng.choice(list(world.processes.values()))
     old = _leader(world)
@@ -115,7 +115,7 @@ def lag(world: World, rng: SimRng) -> Script[None]:
     world.network.reconnect(links)
     new = _leader(world)
     if new is not None and new is not victim and new.machine.applied_index < victim.disk.storage.last_index:
-        # The victim's log is longer than the snapshot. That is rare, so interrupt the victim before its log reset.
+        # The victim's log extends beyond the snapshot. Use this rare case: crash it just before its log is reset.
         yield from _interrupt(world, rng, victim, "between")
     for _ in range(rng.between(0, 3)):
         for _ in range(2 * options.election_ticks):
@@ -241,9 +241,10 @@ def late_handover(world: World, rng: SimRng) -> Script[None]:
 
 
 def _overtake(world: World, rng: SimRng, old: Process, handover: Hold) -> Script[None]:
-    """Deliver the TimeoutNow after the leader has given up the transfer, and hide the election from it.
+    """Deliver the TimeoutNow after the leader has given up the transfer, and hide the resulting election from it.
 
-    The leader must not use its lease (S-40). Nor may it trust a follower that has missed the election too (S-39).
+    The old leader must not serve reads from its lease (S-40), nor rely on a follower that has also missed the election
+    (S-39).
     """
     yield int((world.options.election_ticks + 2) * world.options.tick / old.clock_rate)
     followers = [one for one in world.processes.values() if one.node_id not in {old.node_id, handover.to}]
@@ -291,7 +292,7 @@ def amnesia(world: World, rng: SimRng) -> Script[None]:
 
 
 def _read_of_replaced(world: World, rng: SimRng, old: Process) -> Script[None]:
-    """Send a read to a node of the old term once another leader has committed something."""
+    """Wait until a new leader has committed a write, and then send a read to `old`, which is still in the old term."""
     options = world.options
     term = old.raw.term if old.raw is not None else 0
     for _ in range(4 * options.election_ticks):

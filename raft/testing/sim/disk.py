@@ -39,7 +39,7 @@ class SimDisk(ABC):
         self.incoming: Incoming | None = None  # the part of a snapshot that has arrived
         self.slow_until = 0  # fsyncs are slow until this virtual time
         self.fail_next = False  # the next save fails
-        self.cut_next = False  # the next power cut during a save ends it between two records
+        self.cut_next = False  # the next power cut during a save truncates the write between two records
         self._rng = rng
         self._marks = marks
 
@@ -53,13 +53,13 @@ class SimDisk(ABC):
 
     @abstractmethod
     def crash(self, hard_state: HardState | None, entries: list[Entry], power: bool) -> None:
-        """Crash the process during this save (None and [] if there is none). With `power`, the machine loses
-        power too.
+        """Crash the process while it saves `hard_state` and `entries`, which may be None and []. With `power`, the
+        machine loses power too.
         """
 
     @abstractmethod
     def compact(self, index: Index, configuration: Configuration, context: bytes, crash: bool) -> bool:
-        """Compact the log up to `index`. With `crash`, a crash may interrupt this; then return False."""
+        """Compact the log up to `index`. If `crash` is set, a crash may interrupt this. Return False if one did."""
 
     @abstractmethod
     def reset(self, snapshot: SnapshotMeta) -> None:
@@ -69,7 +69,7 @@ class SimDisk(ABC):
     def crash_in_reset(self, snapshot: SnapshotMeta, power: bool) -> None: ...
 
     def load(self) -> Loaded:
-        """Load the log. Like raft/node.py, reset it if a crash came between a snapshot's installation and the reset."""
+        """Load the log. If a crash came right after a snapshot was installed, reset the log, as raft/node.py does."""
         loaded, installed = self._load(), self.flushed.installed
         if installed is None:
             return loaded
@@ -204,7 +204,7 @@ class SegmentedDisk(SimDisk):
         if parts:
             # With `cut_next`, crash between the save's write and its fsync, which is its second file system call.
             files.crash_at = files.calls + (2 if self.cut_next else self._rng.between(1, 3))
-            # The crash comes in the middle of the save. A StorageError means that an fsync has failed before.
+            # Crash in the middle of the save. The save raises StorageError instead if an earlier fsync has failed.
             with contextlib.suppress(PowerCut, StorageError):
                 self._log.save(hard_state, entries, True)
         self._restart(parts, power)
@@ -324,7 +324,7 @@ def _configuration_at(loaded: Loaded, index: Index) -> tuple[Configuration, byte
 
 
 def make_disk(options: Options, configuration: Configuration, rng: SimRng, marks: Marks) -> SimDisk:
-    """`configuration` is that of a new cluster, or has no voters if the member joins a running one."""
+    """Create a node's disk. `configuration` is the cluster's initial one, or empty for a node that joins later."""
     if options.segmented:
         return SegmentedDisk(configuration, rng, marks, options)
     return MemoryDisk(configuration, rng, marks)

@@ -55,7 +55,7 @@ class Environment:
 
     def apply_time(self) -> int:
         if self.calm:
-            return 0  # during recovery, only the time that Raft itself needs is of interest
+            return 0  # in the final phase without faults, measure only the time that Raft needs
         return int(self.timing.random() * 2 * self.options.apply_delay)
 
     def after_turn(self, before: Moment | None, r: Raft) -> None:

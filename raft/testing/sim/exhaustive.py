@@ -29,7 +29,7 @@ NODES: Final = (1, 2, 3)
 _MAJORITY: Final = 2
 _ELECTION_TICKS: Final = 2
 
-LocalId = int  # identifies a local state of any node
+LocalId = int  # identifies one state of a single node (a "local state")
 MessageId = int
 Position = tuple[Index, Term, bytes]
 
@@ -71,7 +71,7 @@ class Violation(AssertionError):
 
 @dataclass(frozen=True)
 class Local:
-    """What the checks of the whole cluster need to know about a local state."""
+    """The parts of one node's state that the cluster-wide checks need."""
 
     node_id: NodeId
     role: Role
@@ -99,7 +99,7 @@ class _Zero(Rng):
 
 @dataclass
 class _Node:
-    """A node to which events happen."""
+    """A real core with an in-memory disk, on which the search carries out events."""
 
     node_id: NodeId
     config: Config
@@ -319,8 +319,8 @@ class Search:
         return found
 
     def _play(self, state: Global, opening: tuple[tuple[NodeId, str], ...]) -> Global:
-        """Carry out the opening events, which do not count against the bounds. "deliver" delivers all waiting
-        messages.
+        """Carry out the events in `opening`, which set up the search and do not count against its bounds. A "deliver"
+        event delivers all waiting messages.
         """
         for node_id, kind in opening:
             waiting = state.sent & self._to[node_id]
@@ -390,7 +390,7 @@ def _check_logs(nodes: list[Local]) -> None:
                     assert not agree or mine == other, f"Log Matching: {mine} and {other}, but later terms agree"
 
 
-_LED: Final = ((1, "timeout"), (2, "deliver"), (1, "deliver"))  # an opening: n1 leads term 1 with n2's vote
+_LED: Final = ((1, "timeout"), (2, "deliver"), (1, "deliver"))  # initial events: n1 wins term 1 with n2's vote
 _COMMITTED: Final = (*_LED, (2, "deliver"), (1, "deliver"))  # as _LED, and n1 has committed its no-op with n2
 
 SEARCHES: Final[dict[str, tuple[Bounds, bool, tuple[tuple[NodeId, str], ...]]]] = {

@@ -29,8 +29,8 @@ class Operation:
         self.expected = expected
         self.started = 0  # when the call was made, as a sequence number among all calls and responses
         self.returned = _NEVER  # when the response came; _NEVER if the outcome is unknown
-        # The index that the operation must not precede. For a read it is the commit index at its start, and for a write
-        # the index of the last write that was acknowledged by then.
+        # A lower bound for `index`: for a read, the commit index at its start; for a write, the index of the last write
+        # that was acknowledged before its start.
         self.needed: Index = 0
         self.index: Index = 0  # the index at which a write took effect, or a read was confirmed
         self.result = 0  # the register's value before the operation
@@ -100,16 +100,16 @@ class History:
 
 
 def linearizable(operations: list[Operation]) -> bool:
-    """Whether an order exists in which a register that starts at 0 gives these answers."""
+    """Whether the operations can be ordered so that a register that starts at 0 gives their responses."""
     relevant = _relevant(operations)
     relevant.sort(key=_start)
     return _search(relevant, _due(relevant), _observers(relevant))
 
 
 def _relevant(operations: list[Operation]) -> list[Operation]:
-    """Return all operations except unanswered writes whose value was never seen, since no order needs those.
+    """Return the operations that the search must order: all except unanswered writes whose value was never seen.
 
-    A value counts as seen if an answered operation returned it, or if a swap that is kept expects it.
+    A value counts as seen if an answered operation returned it, or if a relevant swap expects it.
     """
     relevant = [operation for operation in operations if operation.returned != _NEVER]
     writers = {o.value: o for o in operations if o.returned == _NEVER and o.kind != READ}
@@ -181,13 +181,13 @@ def _next_states(operations: list[Operation], due: list[int], done: int, value: 
     for i in range(position, len(operations)):
         operation = operations[i]
         if operation.started > deadline:
-            break  # another operation must take effect before this one began
+            break  # this operation began too late: another one must take effect first
         if done >> i & 1:
             continue
         deadline = min(deadline, due[i])
         after = _effect(operation, value)
         if after == value and operation.returned != _NEVER:
-            # The operation only reads the current value. Placing it now rules out no order, so try nothing else.
+            # This operation changes nothing, so ordering it next is always safe. Try no alternatives.
             return [(done | 1 << i, value)]
         if after is not None and after != value:
             found.append((done | 1 << i, after))
@@ -195,7 +195,7 @@ def _next_states(operations: list[Operation], due: list[int], done: int, value: 
 
 
 def _effect(operation: Operation, value: int) -> int | None:
-    """Return the register's value after `operation` on `value`, or None if its response would have been different."""
+    """Return the register's new value after `operation`, or None if the recorded response contradicts `value`."""
     known = operation.returned != _NEVER
     if known and operation.result != value:
         return None

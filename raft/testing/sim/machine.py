@@ -27,7 +27,7 @@ def operation_of(data: bytes) -> int:
 
 @final
 class Registers:
-    """The state machine's state. All fields change together, also on the disk."""
+    """The state of the state machine. All fields are updated together, and flushed to disk together."""
 
     __slots__ = (
         "applied_index",
@@ -49,11 +49,11 @@ class Registers:
         self.installed: SnapshotMeta | None = None  # the last snapshot that was installed
         self.state_hash = 0
         self.values: dict[int, int] = {}  # register -> value; 0 where nothing was written
-        self.results: dict[int, int] = {}  # operation -> what the register held before it
+        self.results: dict[int, int] = {}  # by operation number: the register's previous value
         self.duplicates = 0
 
     def copy(self) -> "Registers":
-        """Return a copy, such as a flush writes to the disk."""
+        """Return a copy, for example to keep as the state on disk."""
         other = Registers(self.configuration)
         other.applied_index = self.applied_index
         other.applied_term = self.applied_term

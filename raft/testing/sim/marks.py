@@ -98,7 +98,7 @@ MARKS: Final = {
     "timeout_now_dropped": "a request to campaign at once was ignored",
 }
 
-# Maps the first two words of a core's trace event to the mark that counts it.
+# Maps the first two words of a trace event to the name of its counter in MARKS.
 _FACTS: Final = {
     "became pre-candidate": "pre_vote",
     "became leader": "became_leader",

@@ -205,9 +205,9 @@ class Nemesis:
         return pairs + [(b, a) for a, b in pairs]
 
     def _clog(self, rng: SimRng, span: int, fault: Fault) -> None:
-        """Some or all links of a node hold their messages, and deliver them later, all at once or link by link.
+        """Delay the messages on some or all links of a node, and deliver them later, all at once or link by link.
 
-        If the others elect a new leader meanwhile, late echoes must not confirm a read.
+        If the other nodes elect a new leader meanwhile, the delayed responses must not confirm a read.
         """
         world = self._world
         victim = self._victim(rng).node_id

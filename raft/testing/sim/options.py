@@ -64,7 +64,7 @@ class Options:
 
     joiners: int  # how many new members may join
     zombies: bool  # removed members go on as if they did not know
-    catch_up_entries: int | None  # entries that a compaction keeps; None: all that any member still needs
+    catch_up_entries: int | None  # how many entries a compaction keeps; None keeps all that a member needs
     pinned: bool  # a compaction keeps the log after a snapshot that is being sent
     snapshot_chunks: int
     chunk_time: int  # the time for each chunk, in addition to the network's delay
@@ -87,8 +87,8 @@ class Options:
     reads: float
     payload: int  # bytes of a command
     safety: int  # the duration of the phase with faults
-    salt: int  # varies the random numbers for messages and delays, but not the schedule
-    eager: bool  # handle messages during a save, and not after it as raft/node.py does
+    salt: int  # changes the random message faults and delays, but not the schedule of faults and requests
+    eager: bool  # handle messages during a save; raft/node.py handles them only afterwards
 
     def stream(self, concern: str) -> SimRng:
         """Return the random numbers for one purpose, which depend on `salt`."""

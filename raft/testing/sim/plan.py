@@ -68,7 +68,7 @@ class Outcome:
 
 
 def run(plan: Plan, trace: Trace | None = None, *, safety_only: bool = False) -> Outcome:
-    """Run to the end or to the first violation. With `safety_only` the end is when faults stop."""
+    """Run the plan to its end or to the first violation. `safety_only` skips the final check of recovery."""
     clock = Runtime().clock
     begin = clock()
     collects = gc.isenabled()

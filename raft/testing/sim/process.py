@@ -64,7 +64,7 @@ class Process:
         configuration: Configuration,
         send_snapshots: "Callable[[Process, RawNode], None]",
     ) -> None:
-        """`configuration` is that of a new cluster, or has no voters if the process joins a running one.
+        """`configuration` is the cluster's initial one, or empty for a process that joins later.
 
         `send_snapshots` is called once in each driver iteration, to start transfers to the members in
         `snapshots_to_send`.
@@ -85,7 +85,7 @@ class Process:
         self.rng = options.stream(f"process {node_id}")
         self._tick = options.tick
         self._read_retry_ticks = max(READ_RETRY_HEARTBEATS * options.heartbeat_ticks, 100_000 // options.tick)
-        self._local = (0, 0)  # virtual time, and the node's own time at that moment
+        self._local = (0, 0)  # the simulation's time, and this node's clock at that time
         self._send_snapshots = send_snapshots
         self._forget()
 
@@ -108,7 +108,7 @@ class Process:
         self.changes: list[ConfigurationChange] = []
         self.unreachable: set[NodeId] = set()  # nodes whose processes are gone
         self.was_member = False
-        self.settled: Index = -1  # the index of the last configuration that was checked for this node's removal
+        self.settled: Index = -1  # the index of the last configuration checked for this node's removal
         self.waiting: dict[int, Operation] = {}  # writes that are not answered yet, by number
         self.reads_arrived: list[Operation] = []
         self.reads_asked: list[tuple[int, Operation]] = []  # context, read
@@ -190,7 +190,7 @@ class Process:
             self.env.clock.after(self.env.apply_time() + self.env.options.round_trip, self.retire, self.boot)
 
     def retire(self, boot: int) -> None:
-        """Stop permanently, unless the process has restarted since `boot` was read from `self.boot`."""
+        """Stop the process for good. Do nothing if it has restarted, so that `boot` no longer equals `self.boot`."""
         if boot == self.boot and self.raw is not None:
             self.crash(power=False)
             self.removed = True
@@ -251,7 +251,7 @@ class Process:
         self.turn()
 
     def stream_reset(self, node_id: NodeId) -> None:
-        """The process of `node_id` is gone: the stream to it was reset, and a new one refused."""
+        """Report that the process `node_id` has exited: its stream was reset, and it refuses new ones."""
         self.unreachable.add(node_id)
         self.turn()
 
@@ -263,8 +263,8 @@ class Process:
     # The loop
 
     def turn(self) -> None:
-        """Run one iteration of the driver. During a save, at most feed the core; the next iteration starts when the
-        save ends.
+        """Run one iteration of the driver. While a save is in progress, only an `eager` driver passes input to the
+        core; the rest waits until the save ends.
         """
         raw = self.raw
         if raw is None or self.paused:
@@ -437,7 +437,7 @@ class Process:
             self.unsaved = ready.hard_state
 
     def _send(self, messages: list[Message]) -> None:
-        """Check that what the messages promise is on our disk, and send them."""
+        """Send the messages, after checking that the term, vote and entries that they report are on our disk."""
         if not messages:
             return
         raw, checker, disk = self.raw, self.env.checker, self.disk.durable

@@ -48,7 +48,9 @@ class Shrinker:
         return len(self.plan.faults) + len(self.plan.requests) - len(self.plan.off)
 
     def _try(self, candidate: Plan) -> bool:
-        """Try a candidate with a few salts, as leaving something out also changes what happens to later messages."""
+        """Return whether the smaller plan still fails. Try it with a few different random seeds (salts), since leaving
+        something out also changes the fate of later messages.
+        """
         salt = self.plan.options.salt
         for other in (salt, salt + 1, salt + 2, salt + 3):
             if self.runs >= self._runs_max:

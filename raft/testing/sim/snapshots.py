@@ -21,8 +21,8 @@ from raft.types import Index, NodeId, Role, SnapshotMeta, Term
 
 @final
 class Sending:
-    """The snapshot transfers of one process until it restarts. They run one at a time, and send the same copy of the
-    state.
+    """The snapshot transfers that one process sends between two restarts. They run one at a time, and share one copy of
+    the state.
     """
 
     def __init__(self, process: Process, processes: dict[NodeId, Process]) -> None:

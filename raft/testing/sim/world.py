@@ -24,8 +24,8 @@ from raft.testing.sim.trace import Trace
 from raft.testing.sim.workload import PERIOD, Request
 from raft.types import NO_NODE, Configuration, Index, NodeId, Role, Term
 
-TIMEOUTS_TO_LEADER: Final = 20  # the election timeouts within which the recovering members must have a leader
-TIMEOUTS_TO_AGREE: Final = 20  # the election timeouts within which they must then respond and have equal states
+TIMEOUTS_TO_LEADER: Final = 20  # after the faults end, a leader must be elected within this many election timeouts
+TIMEOUTS_TO_AGREE: Final = 20  # the members must then respond and reach equal states within this many timeouts
 _OWN_REGISTERS: Final = 2**31
 
 
@@ -172,7 +172,7 @@ class World(Environment):
         return sending
 
     def streams_reset(self, dead: Process) -> None:
-        """Notify all reachable nodes at once that a process has exited while its machine is still running."""
+        """Tell all reachable nodes at once that the process `dead` has exited, as a connection reset would."""
         if not self.options.streams_reset:
             return
         for process in self.processes.values():
@@ -225,7 +225,7 @@ class World(Environment):
     # Liveness
 
     def _recover(self, core: list[NodeId], crash_others: bool) -> None:
-        """End the faults for the members in `core`, keep all others away, and check that `core` makes progress."""
+        """End the faults for the members in `core`, isolate all others, and check that `core` makes progress."""
         self.calm = True
         for process in self.processes.values():
             if process.was_member and process.node_id not in self.checker.configuration[1].members():
@@ -291,7 +291,7 @@ class World(Environment):
 
 @final
 class _HasLeader:
-    """One process leads, and all others that are members follow it."""
+    """The condition that one process leads, and all other members follow it."""
 
     def __init__(self, processes: list[Process]) -> None:
         self._processes = processes
@@ -308,7 +308,7 @@ class _HasLeader:
 
 @final
 class _Agree:
-    """No change of members is under way, all reads are answered, and logs and states are equal."""
+    """The condition that no membership change is pending, all reads are answered, and all logs and states are equal."""
 
     def __init__(self, processes: list[Process]) -> None:
         self._processes = processes
