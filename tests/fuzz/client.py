@@ -45,7 +45,7 @@ class ClientPort:
         assert isinstance(value, tuple)
         name, data = value
         if name == "MemberAdd" and b"http" in data and b"//" in data:
-            return  # the cluster would survive one added voter that never starts, but not two
+            return  # skip a possibly valid MemberAdd: two added voters that never start would end the quorum
         rpc = RPCS[name]
         streams = (rpc.client_streams, rpc.server_streams)
         kind = {(False, False): "unary_unary", (False, True): "unary_stream", (True, True): "stream_stream"}[streams]

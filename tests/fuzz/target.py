@@ -60,7 +60,7 @@ class Target:
     def _hash(self, member: Member) -> tuple[int, int]:
         stub = rpc_pb2_grpc.MaintenanceStub(member.channel)
         revision = self.cluster.kv(self.member).Range(pb.RangeRequest(key=b"alive"), timeout=10).header.revision
-        # Waits until the member has applied that revision
+        # This linearizable read waits until the member has applied that revision.
         self.cluster.kv(member).Range(pb.RangeRequest(key=b"alive"), timeout=10)
         answer = stub.HashKV(pb.HashKVRequest(revision=revision), timeout=10)
         return answer.hash, answer.compact_revision

@@ -28,7 +28,7 @@ VALUES = {
     str: ["a", "a", "a", "b", "b", "c", "\0", "ü" * 64, "x" * 300, "*", "* * * * *", "kvstore/subscription/a"],
     bytes: [b"a", b"a", b"b", b"\0", b"\xff", b"x" * 5000],
 }
-# Set often, because few requests are valid without them
+# These fields are set more often than others, because few requests are valid without them.
 USUAL = {"name", "key", "id", "tasks", "subscription", "schedule"}
 
 

@@ -27,7 +27,7 @@ class Breaking:
     writer: Writer
     alive: Callable[[], None]  # raises if the clients have exited
     seconds: tuple[float, float] = FAULT_SECONDS
-    turns: int = 0  # the minimum number of times that each fault is injected, even after the time is over
+    turns: int = 0  # the minimum number of injections of each fault, even if that takes extra time
 
     def __post_init__(self) -> None:
         self.told: list[Told] = []
@@ -62,7 +62,8 @@ class Breaking:
             fault.end()
             told.ended = time.monotonic_ns()
             self.writer.line("nemesis", "info", f"end {told.name}", "", told.what)
-        for fault, told in begun:  # check after both have ended: a partitioned member cannot recover sooner
+        # Check only after both faults have ended, since a member cannot recover while it is still partitioned.
+        for fault, told in begun:
             if sick := fault.healed():
                 raise NotHealedError(f"{told.name} does not heal: {sick}")
             self.told.append(told)

@@ -107,7 +107,7 @@ class ContainerMember(Member):
             *("run", "--rm", "--name", self._container, "--label", f"{LABEL}={self._backend.prefix}"),
             *("--network", f"container:{self._backend.holder(self.name)}", "--no-healthcheck", "--log-driver=none"),
             *("--cap-drop", "ALL", "--volume", f"{self._path}:{self._path}"),
-            # The checkout may be under /root, which the image's user cannot enter
+            # Hide the image's /root, which its user cannot enter, because the checkout may be mounted below it.
             "--mount=type=volume,dst=/root,volume-nocopy",
             *self._disk(),
             *(f"--env={name}={value}" for name, value in self.environment.items()),

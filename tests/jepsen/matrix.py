@@ -1,4 +1,4 @@
-"""python -m tests.jepsen.matrix: does the runs of the plan (plan.py) that this commit has no result for.
+"""python -m tests.jepsen.matrix: performs each planned run (plan.py) that has no result for this commit yet.
 
 Results accumulate in tests/jepsen/recorded/matrix.json under the last commit that changed the server, each with its
 backend and build. After Ctrl-C or SIGTERM, the same command resumes; an unfinished run does not count. A violation is
@@ -152,7 +152,7 @@ def _sums(cells: list[Cell]) -> list[str]:
 
 
 def resumed(cells: list[Cell]) -> list[str]:
-    """Return a sentence on how soon writes resumed after faults that should cost no more than an election."""
+    """Return a sentence on how soon writes resumed after the faults whose outage should last only one election."""
     left = [name for name, fault in NEMESES.items() if fault.leaves_majority]
     gaps = [gap for cell in cells for name in left for gap in cell.gaps.get(name, [])]
     soon = sum(gap <= RESUMED_SECONDS for gap in gaps)

@@ -83,7 +83,10 @@ class Network(Guarded):
             self._claim = None
 
     def _reserve(self, third: int) -> bool:
-        """Claim a subnet against runs that start at the same moment. The kernel frees the name if this process dies."""
+        """Try to reserve a subnet, so that no concurrent run takes it.
+
+        The reservation is an abstract socket name, which the kernel frees if this process dies.
+        """
         self._claim = self._claim or socket.socket(socket.AF_UNIX)
         try:
             self._claim.bind(f"\0kvstore-jepsen-{third}")

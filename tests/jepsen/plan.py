@@ -13,7 +13,7 @@ from typing import NamedTuple
 ROUNDS = 2
 EVERYTHING = "all"
 RUN_SECONDS, RANDOM_SECONDS = 90.0, 450.0  # minimum durations: a run with assigned faults, and one with all faults
-# By workload, the name prefix of the faults that disable one of its checks. The workload is not assigned those faults.
+# Faults that a workload is never assigned, because they disable one of its checks. The values are name prefixes.
 UNCHECKED = {"ttl": "clock-", "lock": "clock-speed"}
 
 

@@ -144,13 +144,13 @@ def history(found: list[Call]) -> History:
         elif call.f == "cas" and not refused:
             expected, new = call.asked
             operation.wrote = {key: new.encode()}
-            # A successful cas reports the key's full previous state. For any other, only the expected value is known.
+            # Only a successful cas reports the key's full previous state. Otherwise, use the expected value.
             operation.saw = {key: _state(call.saw) if call.ok else KeyState(expected.encode())}
         elif call.f == "delete":
             operation.saw = {key: _state(call.saw)} if call.ok else {}
             operation.wrote = {key: None} if call.saw is not None or not call.ok else {}
         elif call.f in ("keepalive", "unlock", "submit", "filler"):
-            operation.stale = True  # a member that forwards a keep-alive puts its own revision in the header
+            operation.stale = True  # a forwarded keep-alive reports the revision of the forwarding member
         elif call.f in ("stale", "at"):
             operation.stale = True  # the read is valid for some revision, not necessarily the latest
             operation.revision = call.asked if call.f == "at" else call.revision

@@ -17,14 +17,14 @@ from typing import Any
 from tests.jepsen.guard import ROOT
 from tests.jepsen.record import Call, calls, read
 
-AFTER_SECONDS = 5.0  # how long after a fault's end an outage still counts toward it, unless another fault begins
+AFTER_SECONDS = 5.0  # an outage counts towards a fault until this long after it ends, or until the next fault
 TOGETHER = "two at once"
 # Results are recorded under the last commit that changed these paths.
 SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclude)*.md")
 
 
 def writes(call: Call) -> bool:
-    """Return whether the call proves that the cluster could write. An unlock does not, since it is not awaited."""
+    """Return whether the call proves that the cluster could write. An unlock is not awaited, so it proves nothing."""
     reads = call.f in {"read", "stale", "at", "peek", "keepalive", "unlock", "holders"}
     return call.ok and not reads and (call.f != "txn" or any(step[0] == "append" for step in call.asked))
 

@@ -165,7 +165,7 @@ def test_drop_times_out_and_reject_refuses_a_connection(netns: dict[str, str], t
         assert network.connects("m1", "m2", 9, timeout=0.3) == "silence"
         network.heal()
         network.cut({("m1", "m2"), ("m2", "m1")}, "REJECT")
-        for _ in range(30):  # ICMP rate limiting must not swallow any of many rejections
+        for _ in range(30):  # repeat often, to show that ICMP rate limiting drops no rejection
             assert network.connects("m1", "m2", 9, timeout=0.3) == "refused"
 
 

@@ -23,7 +23,7 @@ SLICES = {
 }
 
 
-# Settings of the random test: its total seconds under faults, and the seconds and number of faults per workload.
+# The random test's total seconds under faults. Below it are the seconds and the number of faults for each workload.
 CI_SECONDS = float(os.environ.get("JEPSEN_SECONDS", "20"))
 WORKLOAD_SECONDS, CI_FAULTS = 30.0, 3
 

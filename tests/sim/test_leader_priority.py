@@ -30,7 +30,10 @@ def plan_for(member: Member, leader: Member) -> str:
 
 
 def simulate(path: Path, script: Script, *, autopilot: bool = True, size: int = 3) -> int:
-    """Run the script once the preferred member has joined a leader of priority 0. Return the number of handovers."""
+    """Run the script in a cluster whose leader has priority 0, after the preferred member has joined.
+
+    Return the number of handovers.
+    """
     calm = {"message_faults": {}, "fault_rates": {}, "clock_error": 0.0, "wrong_clock": 0, "voters": 0}
     timing = {"heartbeat_ms": 100, "election_ms": 1000, "sync_delay": 1000, "network_delay": 1000}
     world = World(replace(draw(1, 0), members=size, pre_vote=True, **calm, **timing), path)
@@ -72,7 +75,7 @@ def test_preferred_member_becomes_the_leader_and_an_operator_can_overrule_it(tmp
     assert simulate(tmp_path, script) == 1
 
 
-def test_member_that_has_an_alarm_or_is_stopping_is_passed_over(tmp_path: Path) -> None:
+def test_member_that_has_an_alarm_or_is_stopping_is_not_made_leader(tmp_path: Path) -> None:
     async def script(world: World, leader: Member, preferred: Member) -> None:
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=preferred.id, alarm=NOSPACE)
         leader.spawn(leader.server.alarms.answer(alarm))
@@ -84,7 +87,7 @@ def test_member_that_has_an_alarm_or_is_stopping_is_passed_over(tmp_path: Path) 
     assert simulate(tmp_path, script) == 0
 
 
-def test_member_that_reaches_no_majority_is_passed_over(tmp_path: Path) -> None:
+def test_member_that_reaches_no_majority_is_not_made_leader(tmp_path: Path) -> None:
     async def script(world: World, leader: Member, preferred: Member) -> None:
         others = [member.id for member in world.members if member not in (leader, preferred)]
         world.network.cut([link for other in others for link in ((other, preferred.id), (preferred.id, other))])
@@ -94,7 +97,7 @@ def test_member_that_reaches_no_majority_is_passed_over(tmp_path: Path) -> None:
     assert simulate(tmp_path, script, size=5) == 0
 
 
-def test_stopping_leader_hands_over_to_the_preferred_member_without_the_wait(tmp_path: Path) -> None:
+def test_stopping_leader_hands_over_to_the_preferred_member_immediately(tmp_path: Path) -> None:
     async def script(world: World, leader: Member, preferred: Member) -> None:
         await until(lambda: "if it keeps up" in plan_for(preferred, leader))
         # The preferred member is briefly behind, so the longest log alone would not choose it.
@@ -108,7 +111,7 @@ def test_stopping_leader_hands_over_to_the_preferred_member_without_the_wait(tmp
     assert simulate(tmp_path, script) == 0
 
 
-def test_handover_is_only_shown_if_the_autopilot_is_off(tmp_path: Path) -> None:
+def test_handover_is_planned_but_not_performed_while_the_autopilot_is_off(tmp_path: Path) -> None:
     async def script(world: World, leader: Member, preferred: Member) -> None:
         await asyncio.sleep(15)
         assert plan_for(preferred, leader) == "has priority 5 and becomes the leader"
@@ -116,7 +119,7 @@ def test_handover_is_only_shown_if_the_autopilot_is_off(tmp_path: Path) -> None:
     assert simulate(tmp_path, script, autopilot=False) == 0
 
 
-def test_leader_learns_a_new_priority_after_a_restart_that_it_did_not_notice(tmp_path: Path) -> None:
+def test_leader_learns_a_members_new_priority_even_if_it_missed_the_restart(tmp_path: Path) -> None:
     async def script(world: World, leader: Member, preferred: Member) -> None:
         await until(lambda: preferred.leads)
         transport = preferred.server.transport

@@ -73,7 +73,7 @@ def test_all_features_mode_exercises_each_feature() -> None:
 
 @pytest.mark.plain_only("mypyc keeps the error of a coroutine that is closed")
 def test_finished_run_is_garbage_collected() -> None:
-    """An error object that is shared between runs must not be raised: its traceback would keep a whole World alive."""
+    """A run must not raise an error object that outlives it, because the traceback would keep its World alive."""
     assert run(Plan.of(4, seconds=4)).ok
     gc.collect()
     assert not [one for one in gc.get_objects() if type(one) is World]

@@ -115,7 +115,7 @@ def test_a_mutant_is_found_shrunk_and_replayed() -> None:
     """The mutant lets a late append erase newer entries. The shrunk failure must reproduce the same violation."""
     [mutant] = [mutant for mutant in load_all() if mutant.scenario == "S-16"]
     with mutated(mutant) as root:
-        # Skip seed 3. It also fails, but 600 runs of shrinking still leave it with 42 requests.
+        # Skip seed 3. It also finds the mutant, but still has 42 requests after 600 shrinking runs.
         found = simulate(root, "4..40", "--stop")
         assert found.returncode == 1, found.stdout
         [seed] = re.findall(r"^repro: python -m tests.sim (\d+)$", found.stdout, re.MULTILINE)

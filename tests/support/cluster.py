@@ -134,7 +134,7 @@ class Member:
             return False
 
         wait_for(ready, lambda: f"{self.name} ready; its log:\n{self.log()[-3000:]}", timeout)
-        # The channel may still be backing off after its last connection failure.
+        # Wait for the channel too, since it may still be backing off after a connection failure.
         grpc.channel_ready_future(self.channel).result(timeout)
 
     def wait_exit(self, timeout: float = WAIT_SECONDS) -> int:
@@ -166,7 +166,7 @@ class Member:
             options = [
                 ("grpc.use_local_subchannel_pool", 1),
                 ("grpc.initial_reconnect_backoff_ms", 50),
-                # gRPC also uses this value as the time limit of the handshake.
+                # gRPC also uses this value as the handshake timeout, so TLS needs a larger one.
                 ("grpc.min_reconnect_backoff_ms", 50 if self.tls is None else 1000),
                 ("grpc.max_reconnect_backoff_ms", 200),
                 ("grpc.max_receive_message_length", -1),

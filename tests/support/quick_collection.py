@@ -12,7 +12,7 @@ from _pytest.assertion import rewrite
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Iterator[None]:
     config = session.config
-    gc.disable()  # nearly all objects that the imports create stay alive
+    gc.disable()  # collecting garbage is futile here, since nearly all objects that imports create stay alive
     try:
         worker = getattr(config, "workerinput", None)
         if worker and config.args_source is config.ArgsSource.TESTPATHS and not sys.dont_write_bytecode:
@@ -21,7 +21,8 @@ def pytest_collection(session: pytest.Session) -> Iterator[None]:
                 _cache_bytecode(file, config)
         return (yield)
     finally:
-        # A full garbage collection would scan all collected tests, and stall the members that run in this process.
+        # Freeze the collected tests. Otherwise each full garbage collection would scan them, and stall the members that
+        # run in this process.
         gc.collect()
         gc.freeze()
         gc.enable()

@@ -31,9 +31,9 @@ def seeds(variable: str) -> list[int]:
 
 
 def share(things: Sequence[T], count: int, variable: str) -> list[T]:
-    """Sample `count` things with each seed, and return their union in the original order.
+    """Return a sample of `things` in their original order: `count` of them for each seed.
 
-    `make test-all` gets all things.
+    In `make test-all`, return all of them.
     """
     if tries_all():
         return list(things)

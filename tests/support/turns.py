@@ -31,7 +31,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     try:
         return (yield)
     finally:
-        # An ordinary test always gives up its turn, so that the other kinds never wait for more than one test.
+        # Always release the lock after an ordinary test, so that the other kinds wait for one test at most.
         if kind == ORDINARY or nextitem is None or kind_of(nextitem) != kind:
             with config.stash[_TURN] as turn:
                 fcntl.flock(turn, fcntl.LOCK_UN)  # closing is not enough if the test has left a forked process behind
@@ -41,7 +41,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 def _wait_for_turn(folder: Path, kind: str) -> IO[str]:
     """Wait until no test of another kind runs, and return the locked file of this kind."""
     with (folder / "queue").open("w") as queue:
-        # Only one worker waits at a time. Otherwise the overlapping tests of the other workers would starve it.
+        # Workers queue for their turn. Otherwise the others could keep starting tests, and starve a waiting worker.
         fcntl.flock(queue, fcntl.LOCK_EX)
         for other in KINDS:
             if other != kind:

@@ -33,7 +33,7 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
 PACKAGES = ("patroni[etcd3]==4.1.5", "psycopg[binary]==3.3.9")
-PYTHON = "/usr/bin/python3"  # USER can read this Python, but often not a developer's own
+PYTHON = "/usr/bin/python3"  # the system's Python, because USER often cannot read a developer's own
 BINARIES = Path("/usr/lib/postgresql/15/bin")
 USER = "postgres"
 AS_USER = ("/usr/bin/setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups")

@@ -66,7 +66,7 @@ def _new_store(request, monkeypatch):
         yield
 
 
-# The source distribution of django-tasks-rq lacks its sample tasks, which differ from Django's by a capital letter.
+# The source distribution of django-tasks-rq lacks its sample tasks. Use Django's, which differ in one letter's case.
 load("rq_tasks", "django/tests/tasks/tasks.py", {"django.tasks": API, "This Task": "This task"})
 queued = load(
     "rq_tests",

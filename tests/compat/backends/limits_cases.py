@@ -33,7 +33,7 @@ for name in MODULES:
 
 @pytest.fixture(scope="session")
 def server() -> Iterator[str]:
-    """Start one server for all tests. Some allow only 30 ms for a few calls, so no other store may start meanwhile."""
+    """Start one server for all tests. Starting more could slow down tests that allow only 30 ms for a few calls."""
     if os.environ["BACKEND"] == "redis":
         yield os.environ["REDIS_URL"]
         return
@@ -59,4 +59,4 @@ def expected_instance(uri: str, args: dict[str, str]) -> type:
 
 @pytest.fixture
 def fixture() -> None:
-    """Fill the `fixture` parameter, which supplies the server when `limits` runs its own tests."""
+    """Stand in for the tests' `fixture` parameter, through which `limits` normally supplies its server."""

@@ -1,4 +1,4 @@
-"""The outside tests of the storage for `limits`, which limits_cases.py selects."""
+"""The tests of the `limits` library, run on kvstore's storage backend. limits_cases.py selects them."""
 
 from tests.compat.backends.suite import Source, Suite
 

@@ -21,7 +21,7 @@ Data = Callable[[int, int], dict[str, Any]]
     params=["ours", pytest.param("grpcio", marks=pytest.mark.long), pytest.param("etcd", marks=pytest.mark.long)],
 )
 def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Start a cluster. etcd is included because a check that a real etcd fails proves nothing about kvstore.
+    """Start a cluster of kvstore or etcd. Running the checks on etcd shows that the checks themselves are right.
 
     CLIENTS_ETCD selects another etcd binary than the default.
     """
@@ -38,7 +38,7 @@ def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 @pytest.fixture(scope="package")
 def data(servers: Cluster) -> Data:
-    """Return a function that writes `count` keys of `size` bytes, once, and returns the task fields for them."""
+    """Return a function that writes `count` keys of `size` bytes unless they exist, and describes them for a check."""
     there = set()
 
     def put(count: int, size: int) -> dict[str, Any]:

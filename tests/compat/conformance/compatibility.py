@@ -35,7 +35,7 @@ from tests.support.cluster import Cluster
 
 FILE = Path(__file__).parents[3] / "docs/reference/etcd-compatibility.md"
 COMMAND = "make compatibility"
-CALL_SECONDS = 8.0  # an absent RPC counts as present if UNIMPLEMENTED takes longer than this to arrive
+CALL_SECONDS = 8.0  # an RPC counts as implemented unless it returns UNIMPLEMENTED within this time
 RELEASES = releases()
 HEAD = f"""# etcd compatibility
 
@@ -128,7 +128,7 @@ def flag_of(key: str) -> str:
 def _treatment(flag: str) -> str:
     setting = SETTINGS.get(flag)
     if setting is None:
-        return "same" if flag == "version" else "refused"  # kvstore-etcd --version
+        return "same" if flag == "version" else "refused"  # --version is not a setting, but kvstore-etcd has it
     return "same" if setting.accepts is None else "no effect" if setting.ignored else "refused"
 
 

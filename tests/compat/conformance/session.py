@@ -145,8 +145,8 @@ def run_etcdctl(etcdctl: str, arguments: list[str], endpoint: str, stdin: str = 
 def with_endpoint(arguments: list[str], endpoint: str) -> list[str]:
     """Add --endpoints unless it is given.
 
-    An environment variable would not do, because etcdctl rejects a flag that is also set by one. The flag comes first,
-    so that `--` may follow.
+    The environment variable cannot serve as a default, because etcdctl rejects a command that sets both the variable
+    and the flag. The flag comes first, because the arguments may contain `--`.
     """
     return arguments if "--endpoints" in arguments else [f"--endpoints={endpoint}", *arguments]
 

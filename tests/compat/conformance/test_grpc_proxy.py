@@ -30,7 +30,7 @@ CHAINED = ("kv", "delete", "txn", "watch", "compaction")
 
 
 class Proxied:
-    """A cluster with a proxy in front of its first member only. With all members, any of them might respond."""
+    """A cluster behind a proxy. The proxy knows only the first member, so that the same member always responds."""
 
     def __init__(self, members: Members, folder: Path) -> None:
         [port] = free_ports(1)

@@ -52,7 +52,7 @@ def test_older_etcdctl_output_matches_the_recorded_transcript(played: tuple[str,
 
 
 def compare_with_recording(played: tuple[str, Session], script: Path) -> None:
-    """The scripts run in order on one cluster, so if several fail, fix the first."""
+    """Run a script and compare its output. The scripts share one cluster, so if several fail, fix the first."""
     name, session = played
     recorded = (HERE / "recorded" / name / script.name).read_text()
     ours = session.play(script.read_text())

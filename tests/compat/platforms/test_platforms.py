@@ -17,7 +17,8 @@ from tests.support.cluster import Cluster, clean_environment
 from tests.support.ports import free_ports, ports_in_a_row
 
 PROGRAM = Path(__file__).with_name("program.py")
-# The standard library is imported first, because it would otherwise look for the other system's extension modules.
+# The script imports the standard library before it fakes the platform. Imported later, those modules would look for the
+# extension modules of Windows.
 WINDOWS = """
 import asyncio, ctypes, multiprocessing, os, random, shutil, signal, socket, ssl, subprocess, sys, tempfile, uuid
 import concurrent.futures.thread, grpc, structlog

@@ -21,8 +21,8 @@ from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 
 MODES = ("tls", "plain")
-STREAMS = 100  # h2spec opens one stream more than the limit, which is billions by default
-# Not parsed as XML, because h2spec does not escape its error messages.
+STREAMS = 100  # a low limit, because h2spec tries to exceed it and the default is in the billions
+# The report is parsed with a regex and not as XML, because h2spec does not escape its error messages.
 CASE = re.compile(r'<testcase package="(.*?)" classname="(.*?)" time=".*?">(.*?)</testcase>', re.DOTALL)
 
 
@@ -61,7 +61,8 @@ def run(program: list[str] | None, mode: str, results: Path) -> dict[str, bool]:
                 f"--max-concurrent-streams={STREAMS}",
             ]
             port, flags = (tls_port, ["--tls", "--insecure"]) if mode == "tls" else (member.client_port, [])
-            # h2spec writes each frame separately, and fails a server that responds before the faulty frame has arrived.
+            # h2spec writes frames one by one, and fails a server that responds before the faulty frame has arrived. The
+            # relay makes the frames arrive together.
             with cluster, batching_relay(port) as relayed, report.with_suffix(".log").open("w") as log:
                 target = ["--host=127.0.0.1", f"--port={relayed}", *flags]
                 command = [h2spec, *target, "--strict", f"--junit-report={report}"]

@@ -86,7 +86,7 @@ class Api:
             return response.status, json.loads(answer) if answer.startswith("{") else answer
         except (OSError, http.client.HTTPException) as error:
             self._own.connection.close()
-            # The server closed the idle connection
+            # Retry if the server has closed the idle connection.
             if idle and isinstance(error, http.client.RemoteDisconnected | ssl.SSLEOFError):
                 return self(method, path, body)
             return 0, repr(error)

@@ -95,7 +95,8 @@ def robustness(release: str) -> Path:
             _copy(go, PARTS[name], folder / name)
             go("mod", "edit", f"-replace={PARTS[name]}=./{name}")
         go("run", "go.etcd.io/gofail", "enable", *(f"server/{name}" for name in FAILING_PACKAGES))
-        # Unpatched, the suite misses current gRPC's error for a crash, and waits a minute for the crashed member.
+        # Make the suite recognize the error that current gRPC returns for a crash. Otherwise it waits a minute for the
+        # crashed member.
         _replace(package / "failpoint/trigger.go", "read: connection reset", "connection reset")
         go("build", "-o", "etcdctl", PARTS["etcdctl"])
         go("build", "-o", "etcd", PARTS["server"])

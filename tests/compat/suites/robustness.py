@@ -22,7 +22,7 @@ TEST_SECONDS = 480
 OBJECTION = re.compile(r"^\s+((?:linearization|watch|serializable): Failure.*)", re.MULTILINE)
 # Known bugs in transactions, watches and historical reads
 MUTANTS = ("transaction_in_parts", "watch_skips_at_resume", "compaction_eats_a_tombstone")
-HUNTED_IN = 10  # a known bug is sought only in this many scenarios, the regression ones
+HUNTED_IN = 10  # known bugs are sought only in the regression scenarios, of which there are this many
 
 
 def main() -> int:

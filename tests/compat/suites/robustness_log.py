@@ -69,7 +69,8 @@ def in_etcds_form(request: Request) -> bytes:
         identity = struct.pack(">QQQQ", request.member, request.boot, request.sequence, 0)
         request.lease_grant.ID = int.from_bytes(blake2b(identity, digest_size=8).digest()) >> 1
     if name == "lease_revoke":
-        (lease,) = request.lease_revoke.ids  # only an expiry has several IDs, and the test's leases last two hours
+        # Only an expiry revokes several leases, and none expires: they last two hours
+        (lease,) = request.lease_revoke.ids
         body = b"\x08" + varint(lease)
     else:
         body = getattr(request, name).SerializeToString()

@@ -14,7 +14,8 @@ from structlog.testing import capture_logs
 
 from kvstore.rpc.server.base import Stream
 
-# Separates the pieces of an input. The target adds each piece's length and checksum, which mutations would break.
+# Separates the pieces of an input. Lengths and checksums are not part of the input, because mutations would break them.
+# The fuzz target adds them to each piece.
 CUT = b"\xfe\xc7"
 
 T = TypeVar("T")

@@ -110,7 +110,7 @@ class Worker:
                 saved = spent
                 update_result(self._folder, inputs=inputs, seconds=spent)
                 if spent >= seconds:
-                    os._exit(0)  # libFuzzer's own time limit uses the wall clock
+                    os._exit(0)  # exit here, because libFuzzer's own time limit counts wall time and not CPU time
 
         options = [
             f"-dict={words}",

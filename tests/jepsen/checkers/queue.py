@@ -47,7 +47,7 @@ def _order(calls: list[Call]) -> list[str]:
     for look in sorted((call for call in calls if call.f == "peek" and call.ok), key=lambda call: call.invoked):
         while coming and coming[-1][0] < look.invoked:
             heappush(there, coming.pop()[1:])
-        aside = []  # elements dequeued during this peek; an overlapping peek may still have to see them
+        aside = []  # elements dequeued during this peek; they go back on the heap for overlapping peeks
         while there and ends.get(there[0][1], NEVER) <= look.returned:
             oldest = heappop(there)
             if ends[oldest[1]] > look.invoked:

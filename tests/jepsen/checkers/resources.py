@@ -36,7 +36,10 @@ def uses(cluster: Cluster) -> dict[str, Use]:
 
 
 def compare(before: dict[str, Use], after: dict[str, Use]) -> list[str]:
-    """Compare each member's use with the highest use of any member before the run, as a new member has no baseline."""
+    """Compare each member's resource use with the highest use of any member before the run.
+
+    A member's own earlier use cannot be the baseline, because some members are added during the run.
+    """
     tasks = max(use.tasks for use in before.values()) + SLACK
     sockets = max(use.sockets for use in before.values()) + SLACK
     complaints = []

@@ -1,4 +1,8 @@
-"""Checks that each element is present once acknowledged, and absent before it was sent or if it was rejected."""
+"""Checks the set workload.
+
+An element must be present once its add is acknowledged. It must be absent before its add was sent, and if the add was
+rejected.
+"""
 
 from __future__ import annotations
 

@@ -48,7 +48,8 @@ def check_votes(voters: list[Voter]) -> list[str]:
                 first = votes.setdefault((node, term), vote)
                 if vote != first:
                     complaints.append(f"{voter.name} voted in term {term} for {first} and {vote}")
-        if voter.log is not None:  # check only the member's last node ID, since a replaced member has a new ID and log
+        # Check only the member's last node ID. The log of an earlier ID was lost when the member was replaced.
+        if voter.log is not None:
             complaints += _forgotten(voter.name, votes.get((node, voter.log.last_term)), voter.log)
     for term, nodes in sorted(leaders.items()):
         if len(nodes) > 1:

@@ -52,7 +52,7 @@ def push(members: list[Member], seconds: float = 1.0, size: int = 64 << 10, coun
 
 
 class Fault:
-    """A fault, which `begin` injects and `end` removes. `bites` checks the injection, and `healed` the removal."""
+    """A fault. `begin` injects it and `end` removes it. `bites` and `healed` check that each step has worked."""
 
     needs: tuple[str, ...] = ()
     layer = ""  # faults of different layers may overlap; "" means that the fault runs alone
@@ -81,7 +81,7 @@ class Fault:
         raise NotImplementedError
 
     def pick(self, how_many: str) -> list[Member]:
-        """Pick members, preferring running ones. `how_many` is one of HOW_MANY, as a share of the whole cluster."""
+        """Pick members, preferring running ones. `how_many` is a word from HOW_MANY, such as "minority"."""
         members = self.system.cluster.members
         running = self.system.cluster.running or members
         if how_many == "leader":

@@ -41,7 +41,7 @@ class Clocks(Fault):
             member.kill()
             member.environment |= {"LD_PRELOAD": str(LIBRARY), **environment}
             member.start()
-            member.wait_ready()  # one at a time, so that the restarts are not a fault themselves
+            member.wait_ready()  # restart one member at a time, so that the restarts cause no outage
 
     def stop(self) -> None:
         for member, environment in zip(self.victims, self.old, strict=True):
@@ -64,7 +64,7 @@ class Jumps(Repeated, Clocks):
         self.victims = self.pick(self.how_many)
         self.offset = 0.0
         self.seen = 0
-        # Each injection has its own offset file, so that an injection that is ending cannot move the next one's clock.
+        # Use a new offset file for each injection, so that the previous injection cannot move the clock as it ends.
         self.file = self.victims[0].log_path.with_suffix(f".clock{time.monotonic_ns()}")
         self._write()
         self.restart(FAKETIME_TIMESTAMP_FILE=str(self.file), FAKETIME_NO_CACHE="1", FAKETIME_DONT_FAKE_MONOTONIC="1")

@@ -15,11 +15,11 @@ from tests.support.waiting import wait_for
 
 PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)
-# Log messages about a failed disk. A member logs one when it exits, or slightly earlier if a snapshot fails first.
+# Log messages about a failed disk. A member logs one of them as it exits, or just before that if a snapshot fails.
 LAST_WORDS = ("member is exiting after a fatal error", " dies", "free or replace the disk")
 REFUSED = "must not rejoin"  # what a member logs about a corrupt log
 BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # the number and size of the log batches that are written before a bit flips
-LAST_BATCH_BYTES = 80 << 10  # the most that a log's last batch can hold: another fault's `push` plus client writes
+LAST_BATCH_BYTES = 80 << 10  # the largest size of a log's last batch: another fault's `push` plus client writes
 UNSYNCED_SECONDS = 0.5  # how long a member is held between a write and its sync
 
 
@@ -78,7 +78,7 @@ class Full(Repeated, OnDisk):
     def end(self) -> None:
         super().end()
         for member in self.victims:
-            member.kill()  # a victim that still runs may be exiting, or may exit at its next write
+            member.kill()  # even a victim that still runs may exit at any moment, so restart them all
             self.disk(member).empty()
         self.start()
 

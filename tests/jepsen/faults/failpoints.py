@@ -102,7 +102,7 @@ class Crash(Fault):
         return "" if set(codes.values()) == {PANIC_EXIT} else f"exit codes {codes}"
 
     def _let_followers_pass(self) -> None:
-        """If the leader must crash at a failpoint that only followers reach, transfer its leadership."""
+        """Transfer leadership away from a leader that is meant to crash at a failpoint that only followers reach."""
         if FOLLOWERS not in self.at.values():
             return
         leader = self.system.cluster.leader()

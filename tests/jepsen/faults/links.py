@@ -12,7 +12,8 @@ from tests.jepsen.faults.base import Fault
 from tests.jepsen.network import Pair
 from tests.jepsen.packets import Flight, Link, Links, flights
 
-# The number and size of the datagrams per link. With so many, the chance that none is duplicated is 1 in 10^6.
+# The number and size of the datagrams per link. On a duplicating link, the chance that so many arrive without a
+# duplicate is 1 in 10^6.
 COUNT, SIZE = 40, 500
 ARRIVAL_SECONDS = 3.0
 
@@ -57,7 +58,8 @@ class Slow(Fault):
 
 def _shows(link: Link, flight: Flight) -> bool:
     numbers = flight.numbers
-    # The least time that the datagrams need at the link's rate. It is halved, since a busy machine sends them slowly.
+    # Half the time that the datagrams need at the link's rate. The margin is for a busy machine, which sends them more
+    # slowly, so that they queue for less time.
     narrowest = (COUNT - 1) * SIZE / link.rate / 2
     return (
         flight.fastest >= link.delay - link.jitter

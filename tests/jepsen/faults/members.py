@@ -16,7 +16,7 @@ from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
 CALL_SECONDS = 5.0
-CHANGE_SECONDS = 60.0  # all members must have been connected for some seconds before one may be added
+CHANGE_SECONDS = 60.0  # long, since MemberAdd fails until all members have been connected for some seconds
 UPKEEP_SECONDS = (0.1, 0.3)
 PUSHES, PUSH_BYTES = 20, 2000  # the number and size of the concurrent puts that `truncate_logs` repeats
 # Errors after which a membership change is retried. "only promote" means that the autopilot has already promoted the

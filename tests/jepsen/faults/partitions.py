@@ -11,8 +11,8 @@ from tests.jepsen.network import Pair
 from tests.support.waiting import wait_for
 
 LOSS = 0.3
-DATAGRAMS = 60  # sent per pair; with so many, the chance that none is lost is 1 in 10^9
-PARTIAL = 0.2  # the chance that `partial` cuts each pair after the first
+DATAGRAMS = 60  # sent per pair; the chance that a lossy link delivers them all is 1 in 10^9
+PARTIAL = 0.2  # the chance that `partial` cuts a link, other than the one that it always cuts
 FLAP_SECONDS = (0.1, 0.8)
 
 

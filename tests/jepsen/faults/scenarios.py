@@ -26,7 +26,7 @@ from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
 NARROW = 64_000  # bytes a second
-TERMS_MAX = 6  # The most new terms during a fault that must not cause repeated elections. A busy machine causes a few.
+TERMS_MAX = 6  # the most new terms that still count as stable leadership; a busy machine causes a few
 DESCRIPTORS_MORE = 40  # extra file descriptors allowed per member, for clients that failed over to it
 TASKS_MORE = 60
 SETTLE_SECONDS = 30.0
@@ -132,7 +132,7 @@ class S32(Together):
     needs = ("iptables DROP",)
 
     def bites(self) -> str:
-        # Skip the check of the leader's removal, which needs a quorum.
+        # Do not check the first fault, the leader's removal, because that check needs a quorum.
         return "; ".join(filter(None, [fault.bites() for fault in self.begun[1:]]))
 
 

@@ -13,8 +13,8 @@ from tests.support.cluster import Member
 
 OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older build instead of USUAL
 USUAL = "HEAD~40"
-# The oldest commit that can serve as the older build. Using tasks raises a cluster to the newest feature level, and
-# this commit has that level's final rules.
+# The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
+# cluster is raised as soon as tasks are used.
 OLDEST = "5b64b7a57611dfd76473d7562091275d0d718b10"
 
 

@@ -25,7 +25,8 @@ EPOCH = 400  # operations per epoch, which is about 100 per key
 FINAL_SECONDS = 30.0
 RETRYING_SECONDS = 60.0  # the deadline of a retried write, which is longer than any fault's loss of quorum
 READS = frozenset({"read", "stale", "at", "peek", "holders"})  # operations that have no effect if they fail
-FILLER = "~filler"  # the key of `Client.fill`; it sorts after the keys whose writes check_revisions matches to calls
+# The key that `Client.fill` writes. The "~" puts it outside the key range that check_revisions compares with the calls.
+FILLER = "~filler"
 HIGHER = "0"  # the character after "/", so that [x/, x0) covers the prefix x/
 
 
@@ -103,7 +104,7 @@ class Client:
         return int((await self.endpoint.kv.Put(request, timeout=CALL_SECONDS)).header.revision)
 
     async def fill(self) -> None:
-        """Write a filler key while the workload has to hold back, so that the pause does not count as an outage."""
+        """Write a filler key while the workload has to wait, so that the wait does not count as an outage."""
 
         async def put() -> tuple[Any, int, dict[str, Any]]:
             return None, await self.put(FILLER, ""), {}

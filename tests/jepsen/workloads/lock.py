@@ -26,7 +26,7 @@ from tests.support.consistency.history import CALL_SECONDS
 
 TTL_SECONDS = 2
 WAIT_SECONDS = 6.0  # the longest wait for a lock
-# Three clients per lock, so that they contend, but one lock that is stuck after a fault does not block all clients.
+# There are three clients per lock, so they contend. A lock that is stuck after a fault blocks only those three.
 LOCKS = 10
 SLEEPY = 0.2  # the share of the Lock service's holders that pause until their lease has expired
 SECOND = 10**9

@@ -19,7 +19,7 @@ from tests.jepsen.record import Writer
 from tests.jepsen.workloads.base import Client, Workload
 from tests.support.consistency.history import CALL_SECONDS, Endpoint
 
-PREFIX = "~task/"  # sorts after the keys whose writes check_revisions matches to calls
+PREFIX = "~task/"  # outside the key range that check_revisions compares with the calls
 WORKERS = 3
 TTL_SECONDS = 2
 LIFE_SECONDS = (2.0, 8.0)

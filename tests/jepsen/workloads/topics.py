@@ -23,7 +23,7 @@ from tests.jepsen.workloads.tasks import AHEAD_MAX, LIFE_SECONDS, LOOK_SECONDS, 
 from tests.support.consistency.history import CALL_SECONDS, Endpoint
 
 TOPIC = "numbers"
-PREFIX = "~read/"  # sorts after the keys whose writes check_revisions matches to calls
+PREFIX = "~read/"  # outside the key range that check_revisions compares with the calls
 KINDS = ("shared", "ordered")
 COMPACT_SECONDS = 1.0
 

@@ -80,7 +80,7 @@ class Follower:
 
 
 class Followers:
-    """Two followers. `steady` applies one entry at a time; `erratic` batches, restarts and installs snapshots."""
+    """Two followers: `steady` applies entries one by one, and `erratic` uses batches, restarts and snapshots."""
 
     def __init__(self, folder: Path, source: MvccStore, rng: Random) -> None:
         self.steady = Follower(folder / "steady", source, 10**9)

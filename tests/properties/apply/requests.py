@@ -144,7 +144,7 @@ class Requests:
                 holder = copy = _anew(request)
                 for field in path[:-1]:
                     holder = getattr(holder, field.name)
-                holder.Clear()  # the other fields could prevent the list from being executed
+                holder.Clear()  # clear the list's sibling fields, which could keep it from being executed
                 for _ in range(100):
                     item = getattr(holder, path[-1].name).add()
                     item = getattr(item, kind.name) if kind else item

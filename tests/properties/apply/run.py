@@ -165,7 +165,9 @@ class Run:
             self._requests.accepted(requests[0])
 
     def _key(self) -> str:
-        """Return an idempotency key for half of the calls. Return "" if using a key would raise the feature level."""
+        """Return an idempotency key for half of the calls, and "" for the rest or if a key would raise the feature
+        level.
+        """
         server = self._leader.server
         if not server.features.has_level or self._keys.random() < 0.5:
             return ""
@@ -201,7 +203,7 @@ class Run:
         ask = self._ask
         if self.counts["fills"] == FILLS_MAX.get(self.store, 0):
             return
-        # Check whether the last two keys are gone. The last key has a lease, and the key before it has none.
+        # Refill only if the last two keys are gone. Two are checked because only every second key has a lease.
         last = b"k/%05d" % (19 if self.store == "values" else 23_999)
         left = await ask("KV/Range", pb.RangeRequest(key=last[:-1] + b"8", range_end=last + b"\0", count_only=True))
         if pb.RangeResponse.FromString(left).count:

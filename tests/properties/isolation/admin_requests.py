@@ -149,7 +149,7 @@ def usurp(world: World, user: User) -> Request:
 
 
 def survey(world: World, user: User) -> list[Request]:
-    """Return a request for each method that no other generator covers. Root gets none that would break the cluster."""
+    """Return a request for each method that no other generator covers. For root, destructive ones are left out."""
     name = world.rng.choice(NAMES)
     harmless = [
         *[Request(method, empty_request(method), user.exists) for method in FOR_USERS],

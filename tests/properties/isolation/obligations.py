@@ -1,4 +1,4 @@
-"""Checks what the member must do within a few seconds, whether or not the tokens of the streams have expired."""
+"""Checks the actions that the member must take within a few seconds, even on streams whose token has expired."""
 
 from collections import Counter
 from collections.abc import Iterator

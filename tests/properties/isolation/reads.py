@@ -60,7 +60,10 @@ def _may_receive(world: World, user: User, part: Any) -> bool:
 
 
 def _check_listing(world: World, call: Call, response: pb.TaskListResponse) -> None:
-    """Check that a listing has exactly the tasks that the user may see. Workers get a group's results by listing."""
+    """Check that a listing has exactly the tasks that the user may see.
+
+    None may be missing, because workers get a group's results from a listing.
+    """
     request = call.request.message
     visible = [id_ for id_, status in world.state.tasks.items() if call.user.may_see(status.task)]
     if response.after and response.after not in visible:

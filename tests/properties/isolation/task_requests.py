@@ -68,7 +68,7 @@ def _new_tasks(world: World, user: User) -> list[pb.Task]:
     waiting = [id_ for id_, status in known.items() if status.state == pb.BLOCKED]
     forgotten = [one.task.then for one in _unfinished_group_tasks(world) if one.task.then not in known]
     kind = rng.choice(["plain", "plain", "named", "named", "coveted", "group", "group", "joining"])
-    # Reuse the ID of a group's last task that has been removed, although other tasks of its group are unfinished.
+    # Reuse the ID of a group's final task, if that task was removed while others of its group are unfinished.
     if forgotten and world.chance(0.7):
         return [_new_task(world, user, id=rng.choice(forgotten), waits_for=1, keep_ms=20_000)]
     if kind == "named":

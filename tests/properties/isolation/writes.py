@@ -1,4 +1,4 @@
-"""Checks a step's changes. Its user needs permission for each, and a task ID in one queue must not affect another."""
+"""Checks a step's changes: the user must be permitted to make each, and task IDs must not collide across queues."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
@@ -105,7 +105,7 @@ class Writes:
             raise Finding(f"{_name(user)} made the task {task.id}, which needs write on {queues}")
 
     def _may_change_task(self, before: State, user: User | None, old: pb.TaskStatus, new: pb.TaskStatus | None) -> bool:
-        """Return whether the task's change is legitimate. The caller checks for changes caused by the task's group."""
+        """Return whether the task's change is legitimate, ignoring changes that the task's group may have caused."""
         world, state = self._world, None if new is None else new.state
         may_manage = user is not None and user.may_write_queue(old.task.queue)
         if old.state == pb.BLOCKED:

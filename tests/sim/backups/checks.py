@@ -136,7 +136,8 @@ class Checker:
         """Update how many of the cluster's writes a restore must bring back (`cluster.owed`)."""
         now = self._now()
         troubled_until = max(cluster.troubled_until, self.store.troubled_until("list", "get"))
-        # Allow more than AUDIT: a follower starts an audit only at its shipper's next poll, and listing takes time.
+        # The margin allows for a follower, which starts an audit only at its shipper's next poll, and for the time that
+        # listing the files takes.
         has_audited = now - max(troubled_until, cluster.vanished) > AUDIT + SHIP_SECONDS + 1
         cluster.has_unnoticed_loss &= not has_audited
         if now - max(troubled_until, self.store.troubled_until("put"), cluster.vanished + AUDIT) >= PROMISE:
@@ -155,7 +156,7 @@ class Checker:
         self._probe_gaps(cluster)
 
     def _probe_gaps(self, cluster: Cluster) -> None:
-        """Try a restore at once if the file names show a gap in what is guaranteed to be restorable."""
+        """Try a restore at once if the file names suggest that a write which must be restorable is missing."""
         reached = {base.last for base in self._files_of(cluster, "base")}
         for part in sorted(self._files_of(cluster, "parts"), key=lambda part: part.first):
             for index in range(part.first, part.last + 1):
@@ -301,7 +302,7 @@ class Checker:
         for listed in list_backups(bucket):
             verifier.backup_file(bucket, listed)
         for summary in read_catalog(URL).timelines:
-            if summary.name in timelines:  # skip the timelines of lost clusters, which cannot repair them
+            if summary.name in timelines:  # skip the timelines of lost clusters, since nothing repairs those
                 verifier.timeline(summary)
         return verifier.findings.problems
 

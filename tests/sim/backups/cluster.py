@@ -172,8 +172,8 @@ class Member:
         await server.start()
         self.server = server
         error = await server.wait_failed()
-        # Members that each restore by themselves at bootstrap may get different states. They must then refuse each
-        # other, so that exit is not a violation.
+        # Members that restore independently at bootstrap may get different states, and must then refuse each other. An
+        # exit for that reason is not a violation.
         if self.config.backup_on_bootstrap != "restore" or "refuses us" not in str(error):
             env.complain(f"{self.name} has exited: {error!r}")
         self.restart(5)
@@ -196,7 +196,7 @@ class Member:
         loop.call_later(seconds, self.start, context=loop.root.context)
 
     def kill(self) -> None:
-        """Kill the process. Its restart uses a copy of the data directory, since closing the store here flushes it."""
+        """Kill the process. It restarts on a copy of its data, because closing the store flushes it, unlike a kill."""
         if not self.process.alive:
             return
         self.process.kill()

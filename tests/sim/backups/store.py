@@ -12,11 +12,11 @@ from tests.sim.member.environment import Environment
 CALLS: Final = ("put", "get", "list", "delete")
 FAULTS: Final = ("hang", "late", "repeat", "forbidden", "slow")
 LATE_SECONDS: Final = 30.0  # how long after its timeout a request may still take effect
-# The size from which every archive's upload time is computed. Real sizes vary between runs of the same seed.
+# Upload times assume this size for every archive, because real sizes vary between runs of the same seed.
 _ARCHIVE_BYTES: Final = 20_000
 
-# The requesting process calls this with a path and its data, or with None for a delete. It returns a function that
-# applies the change.
+# A function that is called in the requesting process with a path and its data (None for a delete). It returns another
+# function, which applies the change.
 Change = Callable[[str, bytes | None], Callable[[], None]]
 
 

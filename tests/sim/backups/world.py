@@ -228,7 +228,9 @@ class World(Environment):
             self.marks["clone"] += is_clone and how == "operator"
 
     async def _restore(self) -> bool:
-        """Restore the first member while the store may have faults. Restore the rest with the options it printed."""
+        """Restore the first member, possibly under store faults. Restore the others with the options that it
+        printed.
+        """
         rng, checker, new = self.rng, self.checker, self._new_cluster()
         old = rng.choice([checker.clusters[-1], rng.choice(checker.clusters)])
         target, name = rng.choice([LATEST, checker.choose_target(old)[0]]), rng.choice(["", old.timeline])
@@ -282,7 +284,7 @@ class World(Environment):
                 after = {jobs.setdefault(file, job) for file in files()}
                 if len(after) < min(KEEP, len(before)):
                     self.complain(f"retention leaves too few backups: {len(after)} in the folder of {member.name}")
-                # Stop after most successes. After the rest, retry the job as if its completion had been lost.
+                # Usually stop after a success. Sometimes retry the job, as if its completion had been lost.
                 if task.done() and task.result() and rng.chance(0.7):
                     break
                 await asyncio.sleep(rng.log_uniform(0.5, 3))
@@ -372,7 +374,7 @@ class World(Environment):
 
 
 def run(seed: int, trace: list[str] | None = None) -> Outcome:
-    gc.disable()  # garbage collection would close replaced stores at a time that the seed does not determine
+    gc.disable()  # otherwise replaced stores would be closed at times that the seed does not determine
     # Collect garbage before returning. Killed coroutines await in their `finally` blocks, and must not do so on the
     # next test's loop.
     with patch("sys.unraisablehook", lambda _: None):

@@ -33,7 +33,7 @@ class World:
             self.start(member)
 
     def settle(self) -> None:
-        """Tell every member directly that all others are alive. By gossip, each member would have to be probed."""
+        """Tell every member directly that all others are alive, which saves probing each of them."""
         updates = tuple([Update(one, State.ALIVE, BOOT, one) for one in self.members])
         for node in self.up.values():
             other = self.members[node.own == self.members[0]]

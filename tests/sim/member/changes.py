@@ -160,7 +160,7 @@ class Operator:
 
 
 async def want_voters(world: World) -> None:
-    """Set the desired number of voters, and retry until that is acknowledged. Often crash a member just before."""
+    """Set the desired number of voters, retrying until acknowledged. Often a follower is crashed just before."""
     rng = world.options.stream("voters")
     request = SetVotersRequest(voters=world.options.voters).SerializeToString()
     await asyncio.sleep(rng.random() * world.options.safety / SECOND / 2)

@@ -47,7 +47,7 @@ class Truth:
         self.repeated = 0
         self.stale_revokes = 0
         self.repeated_keys = 0
-        self.guarded_puts = 0  # puts with a compare that qualify for apply's fast path
+        self.guarded_puts = 0  # conditional puts that qualify for apply's fast path
         self._keys: set[str] = set()
         self._time = 0
         seen: dict[int, tuple[int, int]] = {}
@@ -81,7 +81,8 @@ class Truth:
             self._revoke(request.lease_revoke, entry)
         elif op == "keys_expiry":
             self.model.apply(request.keys_expiry)
-        elif request.task.submit.HasField("keys_txn"):  # duplicate tasks are skipped, so they cannot make the txn fail
+        # The txn applies even if a submitted task is a duplicate, since duplicates are only skipped.
+        elif request.task.submit.HasField("keys_txn"):
             request, op = type(request)(keys={"request_txn": request.task.submit.keys_txn}), "keys"
         if op not in ("put", "delete_range", "txn", "compaction", "keys"):
             return

@@ -204,7 +204,9 @@ class Client:
                 asked.saw[put.key] = KeyState.of(previous.prev_kv) if previous.HasField("prev_kv") else None
 
     async def _range(self, kind: str, member: Member, request: pb.RangeRequest, keys: list[bytes]) -> Asked | None:
-        """Send a range request. `keys` lists the keys whose latest state it reads, and is empty for other reads."""
+        """Send a range request. If it reads the latest state, `keys` lists the keys that it covers, or else
+        is empty.
+        """
         asked = self.ask(kind, member, request)
         asked.stale = request.serializable
         response = await self.finish(asked, "Range", pb.RangeResponse)

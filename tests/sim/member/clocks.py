@@ -14,7 +14,7 @@ from raft.types import Entry, EntryKind
 
 # The true time at the start of a run: six seconds before a new generation of idempotency keys begins.
 WALL: Final = 1_700_000_094 * SECOND
-# The allowed error of cluster time. It exceeds the drift of monotonic clocks in a run, but is below any `wrong_offset`.
+# The allowed error of cluster time: more than monotonic clocks drift in a run, but less than any `wrong_offset`.
 TOLERANCE: Final = 600 * SECOND
 
 

@@ -51,7 +51,7 @@ def timed(seed: int) -> tuple[Outcome, float]:
 
 
 class Journal:
-    """The outcomes so far, each with its CPU seconds divided by the number of cores."""
+    """The outcomes so far. Each is stored with its duration: its CPU seconds divided by the number of cores."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -23,7 +23,7 @@ from raft.types import NodeId
 from tests.sim.member.options import Options
 
 MICROSECOND: Final = MILLISECOND // 1000
-ASK_SECONDS: Final = 5.0  # the timeout for an unreachable peer, which keepalives provide on a real connection
+ASK_SECONDS: Final = 5.0  # the time until a call to an unreachable peer fails; on a real connection, keepalives do that
 
 
 class Lost(Exception):
@@ -135,7 +135,7 @@ class Network:
             end.process.call_soon(self._work, sender, end, work, answer)
 
     def _vanish(self, answer: "asyncio.Future[Any]") -> None:
-        """Fail a call to an unreachable peer after ASK_SECONDS, as keepalives would, even if the call allows more."""
+        """Fail a call to an unreachable peer after ASK_SECONDS, as keepalives would, even if its timeout is longer."""
         self._at_root(int(ASK_SECONDS * SECOND), _fail, answer, "the connection was lost")
 
     def _work(self, sender: "SimTransport", end: "SimTransport", work: "Work", answer: "asyncio.Future[Any]") -> None:

@@ -52,7 +52,7 @@ class Options:
 
     sync_delay: int  # the mean time of an fsync
     thread_delay: int  # the mean time of other work in a thread
-    slice_steps: int  # how many steps a slice of the store's work takes before it yields
+    slice_steps: int  # the steps of work that the store does before it yields to the event loop
 
     network_delay: int  # the mean, in microseconds
     fifo: bool

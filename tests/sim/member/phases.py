@@ -187,7 +187,7 @@ class Phases:
             await self._until(tasks, f"{member.name} serves", patience, lambda member=member: member.serves)
             if member.server is not None and not member.server.is_learner:
                 await self._write(tasks, member, patience)
-        # A request that its client has abandoned must stop waiting at the server's own deadline.
+        # Even if a client has abandoned its request, the server must drop the request at its own deadline.
         await self._until(tasks, "nobody waits in the core", patience, lambda: not any(map(_waiting, core)))
         for member in others:
             member.start()

@@ -29,8 +29,8 @@ class Retrier:
         self._rng = world.options.stream(f"retrier {number}")
         self._client = Client(world, 700 + number)
         self._finished: deque[Asked] = deque(maxlen=_REMEMBERED)
-        # If cluster time is not steady, it may jump by minutes. An idempotency key without a timestamp could then
-        # expire, so such keys are used only with steady time.
+        # Idempotency keys without a timestamp are used only if cluster time is steady. Otherwise cluster time may jump
+        # by minutes, which could expire such a key.
         self._is_time_steady = world.options.is_time_steady
 
     async def run(self) -> None:

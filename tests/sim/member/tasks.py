@@ -65,7 +65,7 @@ class Crew:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = world.options.stream("tasks")
-        # If True, consumers never use the ack form of CompleteMany, since the order of acks cannot be checked.
+        # If True, consumers never acknowledge through CompleteMany, where the order of acks cannot be checked.
         self._in_order = world.options.stream("acks").chance(0.5)
         self._logs: dict[str, TaskLog] = {}
         self._holders: dict[int, int] = {}  # fencing token: the worker that was assigned the attempt
@@ -199,8 +199,8 @@ class Crew:
         while not world.stopping:
             await self._ask(_SET_SCHEDULE, pb.TaskSetScheduleRequest(schedule=schedule))
             await asyncio.sleep(rng.exponential(2 * SECOND) / SECOND)
-        # Wait for all tasks before setting a schedule in the past. Its timer makes the leader rescan all later timers,
-        # which would hide a bug that had lost one.
+        # Wait for all tasks before setting a schedule in the past. Such a schedule makes the leader rescan all later
+        # timers, which would hide the loss of a task's timer.
         while not self._tasks_are_done:
             await asyncio.sleep(0.1)
         # Imitate a member of an earlier release. It computes a schedule's next time from its own wall clock, which may
@@ -284,8 +284,8 @@ class Crew:
                     self._handed.add(_place(attempt))
                 failed = attempt.task.failure.id
                 first = self._handlers.setdefault(failed, attempt.task.id) if failed else attempt.task.id
-                # A second handler is allowed after a wrong clock. The dead-lettered task may have expired before its
-                # submission was resent, which creates the task again.
+                # A second handler is allowed if a wrong clock could move cluster time. The dead-lettered task may then
+                # have expired, and a resent submission may have created it again.
                 if first != attempt.task.id and self._world.outvoted_until == sys.maxsize:
                     self._world.complain(f"task {failed} has the failure handlers {first} and {attempt.task.id}")
                 holder = self._holders.get(attempt.token)

@@ -84,7 +84,7 @@ class Watcher:
         request.progress_notify = rng.chance(0.5)
         request.fragment = rng.chance(0.3)
         if not whole:
-            # Some watches set the flags of a watch that kvstore's client resumes
+            # Some watches set the same flags as kvstore's client does when it resumes a watch.
             request.ttls = request.resumed = request.progress_notify
             epoch = self._world.begun // 250
             request.key = LOW + f"{epoch:04}/".encode()

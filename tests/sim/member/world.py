@@ -230,8 +230,8 @@ class World(Environment):
 
     def _back_later(self, member: Member) -> None:
         span = self.rng.between(1, self.options.election_timeout)
-        # The member was stopping when the fault phase ended. It must come back, since it belongs to the majority that
-        # was kept running.
+        # Restart a member that was still stopping when the fault phase ended. It belongs to the majority that must keep
+        # running.
         if self.calm:
             self.loop.at(self.loop.now + span, self.restart, member, context=self.loop.root.context)
         else:

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_for
 
 EVERYTHING = b"\0"
 
-# Matches the start of a JSON log record; inside a record, these quotes would be escaped.
+# Matches the start of a JSON log record. It cannot match inside a record, where the quotes would be escaped.
 _BEGINNING = re.compile(r'(?=\{"level": ")')
 _LEVEL = re.compile(r'\{"level": "(\w+)"')
 

@@ -39,7 +39,7 @@ class Truth:
         self.events: dict[int, list[kv_pb2.Event]] = defaultdict(list)
         self.wrote: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
         self._states: dict[bytes, tuple[list[int], list[KeyState | None]]] = {}
-        # Per key, the raw KeyValues that match `_states`.
+        # For each key, the raw KeyValue of each of its states in `_states`.
         self._kvs: dict[bytes, list[kv_pb2.KeyValue | None]] = defaultdict(list)
         for event in events:
             self._add(event)
@@ -155,8 +155,9 @@ def _acknowledged_once(done: list[Operation]) -> list[str]:
 
 
 def _origins(operations: list[Operation], truth: Truth, answers: _Answers) -> list[str]:
-    """Check that each revision that no client saw acknowledged comes from a write with an unknown outcome, and that no
-    such write was applied twice.
+    """Check the revisions that no client saw acknowledged.
+
+    Each must come from a write with an unknown outcome, and no such write may be applied twice.
     """
     complaints = []
     acknowledged = {one.revision for one in operations if one.outcome is Outcome.OK and one.wrote}

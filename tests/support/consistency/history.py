@@ -367,7 +367,7 @@ class Workload:
                         session.compact_revision = response.compact_revision
                         return
                     if response.created:
-                        continue  # this header's revision does not mean that earlier events were delivered
+                        continue  # the revision in a `created` response says nothing about delivered events
                     session.responses.append(WatchResponse(response.header.revision, list(response.events)))
                     if self._final_revision is not None and session.next_revision > self._final_revision:
                         return

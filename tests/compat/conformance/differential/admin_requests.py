@@ -47,7 +47,7 @@ class ClusterRequests:
         if self._draw.chance(0.3):
             return pb.MemberAddRequest(peerURLs=self._bad(), isLearner=self._draw.chance(0.5))
         urls = [OWN_PEER_URL] if self._draw.chance(0.15) else [PEER_URLS[self._added % len(PEER_URLS)]]
-        self._added += 1  # each addition uses a new URL; Names explains why
+        self._added += 1  # each addition uses a new URL, for the reason given in cases.Names
         if self._draw.chance(0.1):
             urls.append(self._draw.pick([*PEER_URLS[: self._added], OWN_PEER_URL]))
         return pb.MemberAddRequest(peerURLs=urls, isLearner=True)

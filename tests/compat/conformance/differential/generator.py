@@ -73,15 +73,15 @@ HOW_OFTEN = {
     **{"kv": 60, "big": 1.5, "lease": 20, "expiry": 0.7, "cluster": 4, "maintenance": 8},
     **{"lock": 10, "auth": 30, "users' locks": 8},
 }
-# These callers are denied, so they never block. Only one real user per case makes blocking calls: see "shared watches"
-# in known.py.
+# Callers whose calls are denied, and so never block. Of the real users, only one per case makes blocking calls: see
+# "shared watches" in known.py.
 WAIT_FOR_NOTHING = ["", "?"]
 CHANGES_OF_MEMBERS = ("MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote")
 ALONE = {
     "cluster",
     "MoveLeader",
     *CHANGES_OF_MEMBERS,
-}  # only for one-member clusters: a follower of three has other members and is not the leader
+}  # only for one-member clusters, since responses to these depend on the cluster's size and leader
 ODD_METADATA = [
     (("hasleader", "true"),),
     (("hasleader", "maybe"),),

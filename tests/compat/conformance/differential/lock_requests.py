@@ -10,7 +10,7 @@ NAMES = [*[b"l"] * 24, *[b"m"] * 8, b""]
 # be noticed too late.
 ONE_NAME = [b"l"]
 GRANTED = [1, 77, LEASE, LEASE + 1]
-LEASES = [*GRANTED, *GRANTED, LEASE + 20, LEASE + 21, LEASE + 22, 4711]  # the server grants those from LEASE + 20 on
+LEASES = [*GRANTED, *GRANTED, LEASE + 20, LEASE + 21, LEASE + 22, 4711]  # the server chooses the IDs from LEASE + 20 on
 
 
 class LockRequests:

@@ -38,7 +38,7 @@ MEMBERS_LISTED = (
     *(pb.MemberUpdateResponse, pb.MemberPromoteResponse),
 )
 REVOKING_FROM_USER = (pb.AuthUserDeleteRequest, pb.AuthUserChangePasswordRequest, pb.AuthUserRevokeRoleRequest)
-# A grant replaces the permission of the same range, so it can also take one away.
+# A grant counts as revoking, because it replaces any permission for the same range.
 REVOKING_FROM_ROLE = (pb.AuthRoleDeleteRequest, pb.AuthRoleRevokePermissionRequest, pb.AuthRoleGrantPermissionRequest)
 EXPIRY_SECONDS = 30.0
 TTL_TOLERANCE = 30  # seconds by which a lease may have aged since it was granted

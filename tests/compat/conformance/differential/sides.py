@@ -114,7 +114,7 @@ class Side:
         return int(version.split(".")[1]) if "." in version else 0
 
     def is_downgrading(self) -> bool:
-        """Return whether a downgrade is in progress. For kvstore, the result follows its cluster version."""
+        """Return whether a downgrade is in progress. On kvstore, that also requires a changed cluster version."""
         minor = self.cluster_minor()
         try:
             self.ask("Downgrade", pb.DowngradeRequest(version=f"3.{minor - 1}"))

@@ -109,7 +109,7 @@ FOUND: dict[str, Case] = {
     ],
     # etcd sends this error with a different status code than its table of errors lists.
     "remove the only member": [Step("MemberRemove", pb.MemberRemoveRequest(ID=MEMBER))],
-    # A contender that campaigns again and cannot proclaim its new value resigns.
+    # If a contender campaigns again and cannot proclaim its new value, it resigns.
     "a campaign that cannot proclaim lets the next one go on": [
         Step("LeaseGrant", pb.LeaseGrantRequest(ID=1, TTL=100)),
         Step("Put", pb.PutRequest(key=b"l/1267")),
@@ -159,7 +159,7 @@ FOUND: dict[str, Case] = {
             )
         ),
     ],
-    # For an empty or reversed range, the permission must cover only the key, not the range end.
+    # For an empty or reversed range, the permission needs to cover only the key, and not the range end.
     "ranges that are none, of somebody with one permission": [
         *SIGNED_IN,
         *(
@@ -258,7 +258,7 @@ def test_coverage_counts_error_texts_without_their_status_code() -> None:
         ("PERMISSION_DENIED: etcdserver: permission denied", ""),
     ],
 )
-def test_sort_ties_under_a_limit_excuse_different_keys_only(ours: str, row: str) -> None:
+def test_sort_ties_under_a_limit_allow_other_keys_but_no_other_difference(ours: str, row: str) -> None:
     message = pb.RangeRequest(key=b"a", limit=1, sort_target=pb.RangeRequest.VALUE)
     etcd = 'RangeResponse {\nkvs {\nkey: "a"\n}\ncount: 9\n}'
     assert excuse("3.5.1", Seen("Range", message, etcd, ours, 0)) == row

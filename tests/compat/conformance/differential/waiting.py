@@ -124,7 +124,7 @@ class Waiting:
 
 
 def _waits_unseen(message: Any, before: dict[bytes, KeyValue]) -> bool:
-    """Return whether the call would block without a visible change, so that nothing shows when it starts waiting.
+    """Return whether the call would block without changing any key, so that the test cannot see it start waiting.
 
     That happens if its key already exists, has the same value, and is queued behind other keys.
     """

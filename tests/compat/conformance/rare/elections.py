@@ -14,7 +14,7 @@ from tests.compat.conformance.rare.side import Side
 from tests.support.waiting import wait_for
 
 TIMES_MAX = 6
-LATE_SECONDS = 2.5  # etcd does not attribute a call's timeout to an election that comes this long after the call
+LATE_SECONDS = 2.5  # etcd blames a timeout on an election only if the election came sooner than this after the call
 EXIT_MICROSECONDS = 2_000_000
 CHANGED = "etcdserver: leader changed"
 FAILED = "etcdserver: request timed out, possibly due to previous leader failure"
@@ -23,9 +23,9 @@ STOPPED = "etcdserver: server stopped"
 
 
 def until_said(side: Side, attempt: Callable[[Side], list[str]], etcd: str, ours: str = "") -> str:
-    """Repeat `attempt` until a response ends with the text expected of this side, and return that response.
+    """Repeat `attempt` until a response ends with the expected text (`etcd` or `ours`), and return that response.
 
-    If none does, return the last attempt's first response. Without a text in `ours`, kvstore gets a single attempt.
+    If none does, return the last attempt's first response. If `ours` is empty, kvstore gets a single attempt.
     """
     wanted = ours if side.is_ours else etcd
     for _ in range(TIMES_MAX if wanted else 1):

@@ -13,7 +13,7 @@ NO_VERSION: Final = "etcdserver: cluster version not found during downgrade"
 
 
 def _said(etcd: str, ours: str) -> Callable[[Seen], bool]:
-    """Return a predicate that checks how etcd's response and kvstore's response end."""
+    """Return a predicate that is true if etcd's response ends with `etcd` and kvstore's ends with `ours`."""
     return lambda seen: seen.etcd.endswith(etcd) and seen.ours.endswith(ours)
 
 

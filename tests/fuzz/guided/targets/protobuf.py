@@ -107,7 +107,7 @@ def _check_batch(data: bytes) -> bool:
 
 def _check_range(data: bytes) -> bool:
     if not isinstance(KvService.range, FunctionType):
-        return True  # compiled methods reject a fake `self`
+        return True  # skip the check, because a compiled method rejects the fake `self` below
     reads: list[list[Any]] = []
     service = SimpleNamespace(_read=lambda *lists: reads.extend(lists))
     KvService.range(service, [SimpleNamespace(request=data, fail=lambda _: None)])
