@@ -68,7 +68,7 @@ class AdminSocket:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _remove_stale(self._path)
         self._listener = await asyncio.start_unix_server(self._serve, self._path, limit=LINE_BYTES_MAX)
-        self._path.chmod(0o600)  # before this call, the process's umask keeps other users out
+        self._path.chmod(0o600)  # until this call, the process's umask keeps other users out
         log.warning("the admin socket is open", path=str(self._path))
 
     async def close(self) -> None:

@@ -3,7 +3,7 @@
     call --metadata--> identify --> Identity(user, revision) --> Proposal(user, auth_revision) --> decided in apply
                                                              --> table.refuse_read(...)        --> decided at the read
 
-While authentication is enabled, the RPC server consults the `Guard` (rpc/server/base.py) before each handler. The rules
+While authentication is enabled, the RPC server consults the `Guard` (rpc/server/gate.py) before each handler. The rules
 for all methods are in one table (kvstore/auth/methods.py). A token may have been issued by a member that has applied
 more than this one. The token contains the index that this member must apply before it knows the token, and the call
 waits for that. kvstore/auth/DESIGN.md lists what a service must do.
@@ -83,7 +83,7 @@ class Auth:
         self.passwords = Passwords(settings.bcrypt_cost)
         self._waiting = 0  # how many calls wait for this member to apply the entry that issued their token
         self._background = Background()
-        # Callbacks for a change of users or roles. They run before any later change reaches a client, and must not
+        # Callbacks that run when users or roles change, before any later write is sent to a client. They must not
         # raise.
         self.on_change: list[Callable[[], None]] = []
         self._announced = self.table
@@ -115,7 +115,7 @@ class Auth:
             if who is None:
                 raise INVALID_AUTH_TOKEN.fresh()
             return who
-        # Ignore the certificate of etcd's gateway: it is the member's own, not the client's (CVE-2018-16886).
+        # Ignore the certificate on a call through etcd's gateway, which presents the member's own (CVE-2018-16886).
         if self._by_certificate and not caller.text("grpcgateway-accept"):
             name = caller.common_name
             return Identity(name, table.revision) if name else NOBODY
@@ -289,7 +289,7 @@ class Login:
         self._auth = auth
         self._caller = caller
         self.user = ""
-        self._password = b""  # the user's salted password hash; it differs for a recreated user of the same name
+        self._password = b""  # the salted password hash, which also tells a recreated user from the old one
 
     def identity(self) -> Identity:
         """Return the stream's identity according to the current users and roles. Raises KvError."""

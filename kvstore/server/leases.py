@@ -93,7 +93,7 @@ class _KeepAlive:
         self.ids = ids
         self.done = done
         self.since = since
-        # Whether a follower forwarded this keep-alive. If this member is not the leader, that follower retries.
+        # True if a follower forwarded this keep-alive. Retries are then left to that follower.
         self.forwarded = forwarded
         self.ttls = [0] * len(ids)
         self.left = 0  # how many leases have no outcome yet
@@ -121,7 +121,7 @@ class Leases:
         # The timeout of one forwarded call. It is an election timeout, because after that the leader may have changed.
         self._call_timeout = replica.config.election_timeout / 1000
         self.expired = 0  # how many expired leases this member has found
-        self.applied_term = 0  # the term of the last applied entry; later lease changes have at least this term
+        self.applied_term = 0  # the term of the last applied entry
         self.lessor = Lessor(replica.config.election_timeout / 1000, replica.config.lease_checkpoint)
         self.ttl_min = ttl_min(replica.config)
         self._asked: list[_KeepAlive] = []
@@ -130,7 +130,7 @@ class Leases:
         self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
         self._leads = asyncio.Event()
         self._proposing: set[Op] = set()  # the kinds of proposals in flight
-        # While the table is loading: the ids of the leases that changed meanwhile
+        # While the lessor's table is loading, the ids of the leases that have changed since the load began.
         self._loading: set[int] | None = None
         self._reload: asyncio.Task[None] | None = None
         self._stopped = False
@@ -198,7 +198,7 @@ class Leases:
         if self._stopped:
             done(STOPPED)
         elif not ids:
-            # Respond at once. The queue calls `done` after the last lease is renewed, so never for an empty list.
+            # Respond directly, because a queued keep-alive completes only when one of its leases is renewed.
             done([])
         elif self._asked_ids + len(ids) > KEEP_ALIVES_MAX:
             done(TOO_MANY_REQUESTS)
@@ -258,7 +258,7 @@ class Leases:
             self._clear_checkpoints(checkpointed)
 
     def _clear_checkpoints(self, waiting: list[tuple[_KeepAlive, int]]) -> None:
-        """Propose to clear the checkpoints of renewed leases, so that a new leader gives them their full TTL."""
+        """Propose to clear the remaining TTLs logged for these leases, so that a new leader gives them a full TTL."""
         checkpoints = [LeaseCheckpoint(ID=id_) for id_ in {one.ids[position]: None for one, position in waiting}]
 
         def done(result: Result) -> None:

@@ -44,7 +44,7 @@ SLOT_SECONDS: Final = 0.25
 REVISIT_SECONDS_MAX: Final = 60.0  # the longest time until a lease is checked again
 RATE: Final = 1000  # leases revoked per second, as in etcd
 REVOKES_MAX: Final = RATE // 2  # limits the revocations in one proposal
-CHECKPOINT_SECONDS: Final = 300  # with `checkpoints`, how far the logged remaining time may exceed the real one
+CHECKPOINT_SECONDS: Final = 300  # with `checkpoints`, the interval at which the remaining TTL is logged
 CHECKPOINTS_MAX: Final = 1000  # limits the checkpoints in one proposal
 CHECKPOINT_RETRY_SECONDS: Final = 10.0
 VISITS_MAX: Final = 2000  # limits the leases that one tick checks, to about 1 ms of work
@@ -56,8 +56,8 @@ UNKNOWN: Final = 0  # `renew` returns UNKNOWN, REVOKING or CHECKPOINTED when it 
 REVOKING: Final = -1
 CHECKPOINTED: Final = -2
 
-# A keep-alive for a lease that is being revoked must wait to see whether the revocation succeeds. This callback gives
-# it the result: UNKNOWN if the lease is gone, or the revocation's error.
+# The callback of a keep-alive that waits because its lease is being revoked. It gets UNKNOWN if the revocation
+# succeeds, and otherwise the revocation's error.
 Outcome = Callable[[int | KvError], None]
 
 
@@ -90,7 +90,7 @@ class Lessor:
     """Tracks the leases and their expiry. All times are in seconds of one monotonic clock."""
 
     def __init__(self, extend: float, checkpoints: bool = False) -> None:
-        self._extend = extend  # a new leader extends each lease by this election timeout, to make up for the election
+        self._extend = extend  # the election timeout; a new leader extends every lease by this much
         self._checkpoints = checkpoints
         self._leases: dict[int, Lease] = {}
         self.term = 0  # the term in which this member leads; 0 if it does not
@@ -108,8 +108,8 @@ class Lessor:
         # Leases proposed for revocation, with the callbacks that wait for the outcome.
         self._revoking: dict[int, list[Outcome]] = {}
         self._due_checkpoints: deque[Lease] = deque()
-        self._checkpointing: set[int] = set()  # leases whose checkpoint may be on its way through the log
-        # Leases whose checkpoint a keep-alive is clearing. They get no new checkpoint until that is done.
+        self._checkpointing: set[int] = set()  # leases with a proposed checkpoint that has not been applied yet
+        # Renewed leases whose old checkpoint is being cleared. They get no new checkpoint until that is done.
         self._clearing: set[int] = set()
         self._allowance = 0.0  # revocations that the rate limit permits now
         self._last_tick = now
@@ -143,14 +143,14 @@ class Lessor:
                 lease = self._leases[id_] = Lease(id_, row)
                 lease.expiry = now + row.ttl
                 if self.term:
-                    # Setting `lease.term` ends the extra time that a new leader gives. A lease granted by an earlier
-                    # leader keeps that time, so that its client can find this leader.
+                    # Mark a lease that this leader granted. An unmarked lease is extended by an election timeout, so
+                    # that its client has time to find the new leader.
                     if term == self.term:
                         lease.term = term
                     self._place(lease, now)
             elif id_ in self._leases:
                 lease = self._leases[id_]
-                # Store the current expiry first: the new checkpoint must not move it until the leader changes.
+                # Fix the expiry before changing `remaining`: a checkpoint must affect only the next leader.
                 lease.expiry = self._expiry(lease)
                 lease.remaining = row.remaining
                 self._checkpointing.discard(id_)
@@ -220,7 +220,7 @@ class Lessor:
         lease = self._leases.get(id_)
         if lease is None:
             return None
-        # Hide the extra time that a new leader adds, because a client must see the TTL grow only after a keep-alive.
+        # Cap the result at the granted TTL, to hide the extra time that a new leader adds.
         return max(0, int(min(self._expiry(lease) - now, lease.ttl))), lease.ttl
 
     def tick(self, now: float, *, revoke: bool = True, checkpoint: bool = True) -> Due:
@@ -256,7 +256,7 @@ class Lessor:
             turn.append(lease)
 
     def _checkpoint_slack(self, lease: Lease) -> float:
-        """Return by how many seconds the logged remaining time may exceed the real one before a checkpoint is due."""
+        """Return how many seconds may pass after a renewal or checkpoint before the next checkpoint is due."""
         half = lease.ttl / 2
         return min(half, CHECKPOINT_SECONDS) if self._checkpoints else half
 

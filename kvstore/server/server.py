@@ -92,8 +92,8 @@ from raft.types import NO_NODE, Role
 
 log = structlog.get_logger(__name__)
 
-# Thrifty replication: followers outside the fastest majority get their entries up to this much later.
-# The delay spans a few entries of a single client.
+# Thrifty replication: followers outside the fastest majority get their entries with up to this delay, which is long
+# enough to batch a few consecutive writes of one client.
 THRIFT_SECONDS: Final = 0.005
 INLINE_BYTES_MAX: Final = 64 << 10  # larger log writes run in a thread, so an entry can be applied meanwhile
 PUBLISH_RETRY_SECONDS: Final = 0.5
@@ -342,7 +342,7 @@ class KvServer:
 
     @property
     def is_new(self) -> bool:
-        """Whether this member has yet to apply its own addition, and so may lack all keys and the auth settings."""
+        """Whether this member has not yet applied the entry that added it. It may then lack all keys and users."""
         return not self.published.is_set() and self.peers.own is None
 
     async def move_leader(self, to: int) -> None:
@@ -383,7 +383,8 @@ class KvServer:
         self._spawn(expiry.run())
         self._spawn(expiry.run_sweeps())
         self.shipper.start()
-        self._spawn(self.housekeeper.run(self.shipper))  # the shipper compacts the log only as far as it is shipped
+        # The log is compacted through the shipper, which keeps unshipped entries
+        self._spawn(self.housekeeper.run(self.shipper))
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
         self._spawn(count_usage(self))
@@ -400,7 +401,7 @@ class KvServer:
         self._timeout_advice = TimeoutAdvice(self.config.election_timeout)
         self._on_timer()
         await self.node.wait_applied(self._hard_commit)
-        self.auth.forget()  # a restart invalidates all tokens, including those that the replay has brought back
+        self.auth.forget()  # invalidate all tokens, including those that the log replay has reissued
         await self.corruption.start(self._spawn)
         self._spawn(self._publish())
 
@@ -445,7 +446,7 @@ class KvServer:
         self._background.start(work).add_done_callback(self._task_ended)
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
-        """An error in a background task ends the process instead of passing unnoticed."""
+        """Make the process exit if a background task has failed, so that the error cannot go unnoticed."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, Stopped):
             self.fail(error)
@@ -516,7 +517,7 @@ class KvServer:
         self._backlogs.applied()
 
     def _swapped(self) -> None:
-        """Catch up with a snapshot that has replaced the state. The skipped entries may have held requests of ours."""
+        """Refresh after a snapshot has replaced the state, and fail our requests whose entries it skipped."""
         self.members()
         self._batcher.jumped(self.store.seen.get(self.member_id, (0, 0)))
         self._batcher.applied(self.store.applied_term)

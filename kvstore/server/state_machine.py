@@ -59,15 +59,15 @@ class Housekeeper:
         self._bytes = 0
         self._seconds = 0.0
         self._due = asyncio.Event()
-        self.compacted_at = 0.0  # when a compaction last ended, in Unix seconds, for /metrics; 0: none since the start
+        self.compacted_at = 0.0  # the Unix time when the last compaction ended, or 0; for /metrics
         self._hidden = asyncio.Event()  # set while unreachable rows wait for the background deletion
         self.visible()
 
     def stagger(self, member_id: int, members: list[int]) -> None:
-        """Schedule one early flush, at a size that depends on this member's rank by id.
+        """Schedule one early flush, after an amount of data that is different for each member.
 
-        Otherwise members that start together would fill and flush each memtable at the same moment, and no majority
-        would have an idle disk meanwhile.
+        Otherwise members that start together would always flush at the same moment, and every majority would be slowed
+        down by busy disks.
         """
         place = sum(other < member_id for other in members)
         if place:
@@ -118,8 +118,7 @@ class Housekeeper:
                 with COMPACTIONS.time():
                     await self._compactor.run()
                 self.compacted_at = time.time()
-            # The lease sweeper or the compactor may have had to wait for the other. Run again if either has work
-            # left.
+            # Repeat the loop if work is left. The sweeper and the compactor can each block some of the other's work.
             self.visible()
 
 

@@ -10,7 +10,7 @@ from kvstore.settings.config import ELECTION_TIMEOUT_MS_MAX
 log = structlog.get_logger(__name__)
 
 ROUND_TRIPS_PER_ELECTION: Final = 10  # the usual rule, which leaves room for a retransmission and a slow disk
-# The round trip is the shortest of many rounds, and a new leader's first rounds also wait for its first commit.
+# How long a new leader waits before it checks the round trip. Its first samples are inflated by its first commit.
 SETTLED_SECONDS: Final = 10.0
 STEP_MS: Final = 50  # the advised heartbeat interval is a multiple of this
 

@@ -22,7 +22,7 @@ from kvstore.state.quota_commands import EVERYONE
 
 log = structlog.get_logger(__name__)
 
-# Methods without a rate limit: an operator must be able to lift a limit, and a health probe must not fail on one.
+# Methods without a rate limit, so that an operator can always lift a limit and health probes are never refused.
 UNLIMITED_METHODS: Final = frozenset(
     (
         "/kvstore.v1.Quotas/Set",
@@ -32,7 +32,8 @@ UNLIMITED_METHODS: Final = frozenset(
         "/grpc.health.v1.Health/Watch",
     )
 )
-# On top of its rate, a client may send this many stream messages per second, plus RENEWALS_PER_SECOND for each lease.
+# A client's limit on stream messages per second is its request rate, plus this number, plus RENEWALS_PER_SECOND for
+# each lease.
 MESSAGES_PER_SECOND: Final = 1000
 RENEWALS_PER_SECOND: Final = 2
 LOG_SECONDS: Final = 60.0

@@ -32,7 +32,7 @@ BACKUPS_MAX: Final = 2  # limits concurrent backups; each takes up to a core
 # A backup or a download (services/downloads.py) is abandoned when nothing has been read for this long.
 STALL_SECONDS: Final = 600.0
 CHECK_SECONDS: Final = 0.25
-CONFIRM_SECONDS: Final = 3.0  # how long to wait for a majority to confirm that this member is up to date
+CONFIRM_SECONDS: Final = 3.0  # how long a backup waits for a quorum to confirm that this member is up to date
 
 BUSY: Final = KvError(
     Code.RESOURCE_EXHAUSTED, f"kvstore: this member is already taking {BACKUPS_MAX} backups; try again later"
@@ -150,7 +150,7 @@ class Backups:
         replica = self._replica
         disk.check_room(replica.config.data_dir, 0)
         is_current = False
-        with suppress(KvError, TimeoutError):  # so that a member without a quorum can still be backed up
+        with suppress(KvError, TimeoutError):  # a member without a quorum can still be backed up
             async with asyncio.timeout(CONFIRM_SECONDS):
                 await replica.linearizable()
             is_current = True

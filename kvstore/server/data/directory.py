@@ -111,7 +111,7 @@ class OpenMember:
     cluster: ClusterTable
     folders: StateFolders
     lock: int  # file descriptor; the lock is held until it is closed
-    reported: ReportedMembers | None = None  # a peer's member list, if this member's own list is known to be stale
+    reported: ReportedMembers | None = None  # a peer's member list; set only if this member's own is stale
     bootstraps_with_features: bool = False  # whether FEATURES_FILE exists
 
     def release(self) -> None:
@@ -470,7 +470,7 @@ async def _open(
 
 
 def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore) -> Loaded:
-    """Reset the log if the process ended after installing a snapshot and before resetting the log to it."""
+    """Finish an interrupted snapshot installation: if the state was replaced but the log was not, reset the log."""
     began_here = folders.installed_index == store.applied_index > 0
     if not began_here or not loaded.configuration.voters:
         return loaded  # Nothing to reset: this state is not a freshly installed snapshot, or there is no log.

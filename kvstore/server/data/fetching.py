@@ -40,7 +40,7 @@ OPEN_SECONDS: Final = 600.0  # a source may need this long to compute the checks
 COMPARE_SECONDS: Final = 5.0
 READ_SECONDS: Final = 60.0  # the timeout of a read; long, because the source may limit its sending rate
 CONCURRENT_FILES: Final = 4  # files fetched in parallel from each member, to hide the network's latency
-AHEAD_BYTES: Final = 512 << 10  # bytes of one file that are requested at once, for the same reason
+AHEAD_BYTES: Final = 512 << 10  # how many bytes of one file are requested in parallel
 TRIES: Final = 5  # attempts, a second apart, to read a piece from the first source
 
 NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
@@ -141,7 +141,7 @@ class _Transfer:
         file, began, size = self._files[at], self._here[at], 0
         try:
             while self._here[at] < file.size:
-                # The source's release decides the piece size, so the first piece shows the offsets of the others.
+                # The source chooses the piece size, so fetch one piece first and then the others in parallel.
                 offsets = range(self._here[at], min(self._here[at] + AHEAD_BYTES, file.size), size or file.size)
                 reads = [self._read(at, offset, member) for offset in offsets]
                 pieces = await asyncio.gather(*reads, return_exceptions=True)

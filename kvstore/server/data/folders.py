@@ -39,7 +39,7 @@ FORMAT: Final = 1
 CURRENT_FILE: Final = "CURRENT"
 OLD_STATE: Final = "state"  # the state folder in data directories of older versions, which have no CURRENT
 FIRST_STATE: Final = "state-0"
-# The advice for a directory that cannot be used as it is. It may hold the only copy of the data.
+# The advice in errors about an unusable data directory, which may hold the only copy of the data.
 RECOVERY: Final = (
     "Do not delete the directory. If the other members have a quorum, replace this member "
     "(docs/operations/membership.md#a-member-lost-its-disk); otherwise see docs/operations/disaster-recovery.md"
@@ -138,7 +138,7 @@ class StateFolders:
         return max([int(match[1]) for match in found if match], default=0)
 
     def orphans(self) -> list[Path]:
-        """Return an earlier process's leftovers. Call it only before snapshots are taken, received or installed."""
+        """Return the leftovers of an earlier process. Folders of this process's own snapshots would be listed too."""
         found = [path for path in self.path.iterdir() if _OURS.fullmatch(path.name)]
         return sorted(path for path in found if path not in (self.current, self.arriving(self.arrived())))
 

@@ -149,7 +149,7 @@ class Repair:
         return False
 
     async def _take(self, ask: Ask, members: list[int]) -> bool:
-        """Copy the state of these members and switch to it. Returns whether that succeeded."""
+        """Replace this member's state by a copy from `members`. Returns whether that succeeded."""
         folders = StateFolders(self.config.data_dir)
         folders.find()
         writer = FolderWriter(folders, self.identity.cluster_id, self.options)

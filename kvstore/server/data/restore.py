@@ -71,9 +71,9 @@ def restore(
 ) -> Restored:
     """Create config.data_dir from the file at `path`. Blocks. Raises RestoreError.
 
-    bump: raises the revision by this number and compacts all older ones. A client that still uses a revision of the old
-    cluster then gets an error; otherwise it could miss changes, since new ones would have the same numbers (etcd
-    #16028). on_progress: called with each number of bytes read, `work_bytes(path)` in total.
+    bump: raises the revision by this number and compacts all older ones. A client that resumes from a revision of the
+    old cluster then gets an error, instead of silently missing changes (etcd #16028).
+    on_progress: called with the size of each read; the sizes add up to `work_bytes(path)`.
     """
     with new_directory(config.data_dir) as part:
         try:
@@ -129,7 +129,7 @@ def _check_place(place: Path) -> None:
     if place.exists() and (not place.is_dir() or set(os.listdir(place)) - _LEFTOVERS):
         raise RestoreError(f"{place} already exists; give another --data-dir, or move it away")
     if (place / LOCK_FILE).exists():
-        # Fail only if the lock is held, as by a starting member. A refused start leaves an unlocked file behind.
+        # Fail if a starting member holds the lock. The file alone proves nothing: a failed start leaves it behind.
         os.close(take_lock(place))
     place.parent.mkdir(parents=True, exist_ok=True)
 

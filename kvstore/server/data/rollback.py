@@ -40,7 +40,7 @@ class RollbackGuard:
         return self._is_current() and not self._has_failed
 
     def check(self, sequence: int) -> None:
-        """Make the member exit if the log has one of its requests that is newer than (this boot, `sequence`)."""
+        """Make the member exit if the log has a request from it that is newer than its own latest, `sequence`."""
         replica = self._replica
         seen = replica.store.seen.get(replica.member_id, (0, 0))
         if seen <= (self._identity.boot, sequence) or self._has_failed or not self._is_current():

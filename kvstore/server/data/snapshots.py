@@ -58,7 +58,8 @@ UNFLUSHED_BYTES_MAX: Final = 512 * 1024
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free besides the snapshot, since the log grows meanwhile
 NO_CONFIGURATION: Final = (Configuration(()), b"")
 _HASH_BYTES: Final = 1 << 20
-_SYNC_BYTES: Final = 256 << 10  # fsync after this many bytes; one fsync of a whole file would delay all others
+# Fsync after every this many bytes, because one fsync of a whole file would delay the disk's other fsyncs.
+_SYNC_BYTES: Final = 256 << 10
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last change, size
 PART: Final = ".part"  # the suffix of an incomplete file
@@ -361,7 +362,7 @@ class Snapshots:
         assert isinstance(writer, FolderWriter)
         assert writer.finished, "a snapshot that was not verified is to be installed"
         if index <= store.applied_index:
-            # Discard the snapshot. The local state is at least as new, and has been acknowledged (scenario S-26).
+            # Discard the snapshot, because the local state is at least as new (scenario S-26).
             await in_thread(writer.discard)
             return
         self.installing = True

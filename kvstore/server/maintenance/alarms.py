@@ -63,9 +63,9 @@ class Alarms:
     def raise_alarm(self, kind: AlarmType.ValueType, member: int, done: Callable[[], None] = lambda: None) -> None:
         """Raise an alarm unless it is active already.
 
-        `done` is called when the alarm is active or raising it has failed. After a failure, the next detection of the
-        problem tries again. Before the cluster has a version, members may not support alarms. The alarm is then raised
-        later, and `done` is called at once.
+        `done` is called when the alarm is active or raising it has failed. A failure is not retried until the problem
+        is detected again. Until the cluster has a version, some members may not support alarms, so the alarm is
+        postponed and `done` is called at once.
         """
         if self._versions.state.cluster is None:
             self._early.add((member, kind))

@@ -31,7 +31,7 @@ KEYS_BYTES_MAX: Final = 1 << 20
 WRONG_MAX: Final = 10  # limits the differing keys that are reported for a member
 RESPONSE_SECONDS: Final = 60.0
 ATTEMPTS: Final = 5  # a comparison starts again if a compaction or an erasure interrupts it
-# The channel to a member that has just restarted fails every call until its back-off ends, which takes up to 1.2 s.
+# Calls to a member that has just restarted fail for up to 1.2 s, until the channel's reconnect backoff ends.
 RECONNECT_ATTEMPTS: Final = 12
 RECONNECT_PAUSE_SECONDS: Final = 0.25
 NOBODY: Final = 0  # stands in for the member id if the corrupt member cannot be determined
@@ -46,7 +46,7 @@ class Found:
     next_key: bytes = b""  # where the next comparison begins; empty after the last range
     hashes: dict[int, int] = field(default_factory=dict)  # by member: one hash over all the compared ranges
     errors: dict[int, KvError] = field(default_factory=dict)  # by member: why it could not be compared
-    # By member: its first differing keys. Keys on which no majority agrees are under NOBODY.
+    # The first differing keys of each member. Keys without a majority value are listed under the member NOBODY.
     wrong: dict[int, list[bytes]] = field(default_factory=dict)
 
 
@@ -128,7 +128,7 @@ class Comparison:
     async def _others(self, wanted: HashRangesRequest, found: Found) -> dict[int, HashRangesResponse]:
         """Return the responses of all other members, and record their errors in `found`. Raises COMPACTED."""
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
-        # Retry the connection only in a comparison's first request, or a member that is down would delay them all.
+        # Wait for a reconnect only on the first request. Otherwise a member that is down would delay every request.
         ask = self._ask if wanted.key or wanted.by_key else self._ask_until_connected
         answers = await asyncio.gather(*[ask(member, wanted) for member in members])
         given: dict[int, HashRangesResponse] = {}

@@ -39,7 +39,7 @@ log = structlog.get_logger(__name__)
 RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its data
 KEY_BYTES: Final = 100  # how much of a key is logged
 RETRY_SECONDS: Final = 1.0
-START_SECONDS: Final = 60.0  # the response timeout at startup; short, because this member does not serve meanwhile
+START_SECONDS: Final = 60.0  # the response timeout of the startup check, which delays serving
 
 
 @final

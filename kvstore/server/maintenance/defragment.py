@@ -60,8 +60,8 @@ class Defragmenter:
             await asyncio.sleep(POLL_SECONDS)
         engine, begun = replica.store.engine, replica.now()
         before = engine.size_bytes()
-        # The old files stay until the merged files are written, so require room for the merged files. They hold the
-        # live data, with small values stored twice.
+        # The old files stay until the merged files are written, so the disk needs room for both. The estimate doubles
+        # the size of the keys because small values are stored twice.
         needed = min(before, 2 * replica.store.size_bytes() + history_bytes(replica.store))
         require_disk("defragment", engine.path, needed)
         require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable

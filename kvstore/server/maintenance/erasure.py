@@ -146,7 +146,7 @@ class Eraser:
         return number if state == self._store.engine.path.name and number <= self._store.erasures else 0
 
     def refresh(self) -> None:
-        """Wake `run_rows` if an erasure is unfinished. Call this when the cluster's rows have changed."""
+        """Wake `run_rows` if an erasure is unfinished. Call this whenever an erasure may have been applied."""
         if self.finished < self._store.erasures:
             self._rows_due.set()
 
@@ -188,7 +188,7 @@ class Eraser:
             self._activity = ""
 
     async def _purge_log(self, shipper: LogShipper) -> None:
-        """Delete the Raft log's sealed files. Lagging members and the shipper get CATCH_UP_SECONDS to read them."""
+        """Delete the Raft log's current files, after giving lagging members and the shipper time to read them."""
         replica, store = self._replica, self._store
         self._activity = "deleting the Raft log's files"
         await replica.node.seal_log()

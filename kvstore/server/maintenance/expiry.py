@@ -19,7 +19,7 @@ from kvstore.state.expiry import EXPIRED_KEYS_MAX
 
 SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
-# Unless deletions lag, proposals are at least this far apart, so that one log entry deletes several keys.
+# The least time between proposals while no expired keys are left over. It lets one log entry delete several keys.
 GATHER_SECONDS: Final = 0.02
 REFUSED_SECONDS: Final = 1.0
 BUSY_KEYS: Final = 48  # keys per proposal under load; deleting them delays each write in flight by 0.5 ms
@@ -44,7 +44,7 @@ class KeyExpiry:
         self._replica = replica
         self._store = replica.store
         self._knows_time = knows_time
-        # Two counts as of the last proposal: the TTLs created, and the requests that all members have made.
+        # The numbers of TTLs created and of requests applied, both at the time of the last proposal.
         self._created = self._requests = 0
         self._busy_at = 0.0
 

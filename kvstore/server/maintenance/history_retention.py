@@ -44,7 +44,7 @@ class HistoryPruner:
         self._features = features
         self.subscriptions = SubscriptionRetention(replica, features)
         self.held_bytes = 0  # history kept beyond the policy for subscriptions; known only on the leader
-        # The history's measured size, or None while all keys are pruned to the same revision.
+        # The measured size of the history. It is needed only if prefixes are pruned to different revisions.
         self._size: HistorySize | None = None
         self._refused = ""  # the error message of the last attempt to prune; "" if it succeeded
         self._holder = ""  # the subscription that was last logged as preventing pruning
@@ -126,7 +126,7 @@ class HistoryPruner:
                 await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
             except KvError as error:
                 log.warning("could not prune the messages that topics have dropped", reason=error.message)
-                # Do not go on: those messages still count towards the size, so other history would be pruned instead.
+                # Stop here. Those messages still count towards the size, so too much other history would be pruned.
                 return
         before, due = self.bytes, await self._due()
         if due.raised(store.horizon) == store.horizon:
@@ -175,8 +175,8 @@ class HistoryPruner:
         if self.budget != budget:  # the policy changed during the measurement, and pruning cannot be undone
             return Horizon()
         if self._size is not None and budget.bytes:
-            # The measured size may be too high, since it only estimates each change's overhead. So never prune more
-            # than the store's running totals of written bytes (`by_marks`) call for.
+            # The measured size is an estimate and may be too high. So also compute the revision from the store's
+            # running totals of written bytes (`by_marks`), and prune only to the earlier of the two.
             by_marks = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
             due = due.raised(Horizon(revisions=(min(self._size.due_revision(limit), by_marks),)))
             budget.ClearField("bytes")
@@ -185,8 +185,8 @@ class HistoryPruner:
     async def _measure(self, horizon: Horizon) -> None:
         """Measure the history that would remain after pruning to the revisions in `horizon`.
 
-        Nothing is measured if all keys are pruned to the same revision. Nothing is measured below LEVEL_TRANSACTIONS
-        either: there, pruned changes keep their history records, so all of them count.
+        This is skipped if all keys are pruned to the same revision. It is also skipped below LEVEL_TRANSACTIONS, where
+        pruned changes keep their history records and so still count.
         """
         store, size = self._replica.store, None
         if len(horizon.keys) > 1 and store.feature_level >= schema.LEVEL_TRANSACTIONS:
@@ -218,7 +218,8 @@ class HistoryPruner:
 def _command(horizon: Horizon) -> HistoryCommand:
     """Return the command that prunes to `horizon`.
 
-    Older members do not know `forget_by_key`, so it is used only if prefixes are pruned to different revisions.
+    Older members do not know the field `forget_by_key`, so that field is used only if prefixes are pruned to different
+    revisions.
     """
     if len(horizon.keys) == 1:
         return HistoryCommand(forget=horizon.revisions[0])

@@ -59,7 +59,8 @@ class BacklogMeter:
         self._task_bytes: dict[bytes, int] = {}  # by prefix: the bytes of its tasks
         self._tasks: dict[str, tuple[bytes, int]] = {}  # by task id: the queue's key and the size of each counted task
         self._tally = Tally()
-        # The ids of the subscriptions that `_tally` was built for. Seeking gives a subscription a new id.
+        # The ids of the subscriptions that `_tally` was built for. A seek changes a subscription's id, forcing a
+        # rebuild.
         self._tallied_for: list[int] = []
         self._queued: dict[bytes, tuple[bytes, int]] = {}  # by event row: the key and size of a dispatched message
 
@@ -141,7 +142,7 @@ class BacklogMeter:
         return sizes
 
     def _first_unread(self, source: Subscription) -> bytes:
-        """Return the first event row from which no message is acknowledged or queued for the subscription."""
+        """Return the event row at which the subscription's unread messages begin. Queued messages count as read."""
         offset = offset_of(self._store, source)
         head = max(row_after(offset), schema.event_from(resume_revision(source, offset)))
         kept = schema.event_from(self._store.horizon.highest(*range_bounds(source.key, source.range_end)))
@@ -167,7 +168,7 @@ class BacklogMeter:
     async def _id_bytes(self, prefix: bytes, budget: Budget) -> int:
         """Return the size of a topic's message ids, whose keys lie outside the topic's prefix.
 
-        Returns 0 if `prefix` is not a topic's prefix. Such a quota counts any ids under it as ordinary keys.
+        Returns 0 if `prefix` is not exactly one topic's prefix, since any ids under it then count as ordinary keys.
         """
         if topic_prefix(prefix) != prefix:
             return 0
@@ -210,9 +211,9 @@ class BacklogMeter:
 
 
 def _unfinished(rows: TaskRows) -> Iterator[bytes]:
-    """Yield the definition rows of the tasks that may count towards a quota.
+    """Yield the row key of each task that may count towards a quota.
 
-    The kinds of rows are scanned in the order in which a task passes through them, so a moving task is not missed.
+    The scans follow the order of a task's lifecycle, so a task that changes state meanwhile is not missed.
     """
     for kind in (GROUPS, DELIVERIES, UNSUCCESSFUL):
         low = kind

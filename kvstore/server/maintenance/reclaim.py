@@ -33,14 +33,15 @@ log = structlog.get_logger(__name__)
 
 FOLLOWER_SHARE: Final = 0.9  # followers begin at this share of the quota, and the leader at quota.HIGH_SHARE
 TARGET_SHARE: Final = 0.7  # tasks are deleted until the store is down to this share of the quota
-# The target share when deleting topic keys. It is below TARGET_SHARE because each round has to read all topic keys.
+# Topic keys are deleted down to this share of the quota. It is lower so that rounds are rarer: each reads all topic
+# keys.
 TOPIC_TARGET_SHARE: Final = 0.6
-RECENT_SHARE: Final = 0.25  # compaction keeps recent revisions for watchers, up to this share of the free space
+RECENT_SHARE: Final = 0.25  # a compaction keeps recent revisions for watchers, in up to this share of the free space
 TASK_AGE_MS_MIN: Final = 60_000  # younger tasks are kept, so that their results can be fetched and retries recognised
 TIMERS_MAX: Final = 500  # limits the timers in one proposal
 PAUSE_SECONDS: Final = 0.05
 SCAN_SECONDS: Final = 5.0  # the pause between two searches for finished tasks
-# After a search that finds few topic keys to delete, pause this many times as long as the search took.
+# If a search finds few topic keys to delete, the next one waits for this multiple of that search's duration.
 TOPIC_REST: Final = 10
 
 
@@ -55,7 +56,7 @@ class Reclaimer:
     async def run(self) -> None:
         quota = self._quota
         while True:
-            # During an alarm writes are refused, so none would set `quota.high`. Do not wait for it then.
+            # Writes set `quota.high`, but they are refused during an alarm. So wait for it only if there is no alarm.
             if not quota.was_full:
                 await quota.high.wait()
             quota.high.clear()
@@ -72,7 +73,7 @@ class Reclaimer:
 
     @property
     def _live_bytes(self) -> int:
-        """The size that no compaction can release."""
+        """The size of the current keys and tasks, which compaction cannot reduce."""
         return self._replica.store.live.keys + self._replica.store.task_bytes
 
     @property
@@ -85,7 +86,7 @@ class Reclaimer:
         if not quota.is_high:
             return
         if quota.was_full and self._live_bytes < HIGH_SHARE * quota.flag <= self._live_bytes + self._recent_bytes:
-            kept = 0.0  # compact the recent revisions too, since they alone keep the alarm active
+            kept = 0.0  # only the recent revisions prevent disarming the alarm, so compact them too
         elif quota.was_full or store.live.total - store.live.keys > quota.slack:
             kept = self._recent_bytes
         else:

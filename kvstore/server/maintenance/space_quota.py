@@ -47,7 +47,7 @@ class Quota:
         self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
         self._alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
-        # True while this member's alarm is active and was caused by a full store. Only then may reclaim.py disarm it.
+        # True while this member has a NOSPACE alarm because its store filled up. reclaim.py disarms only such an alarm.
         self.was_full = False
         self._note_alarm(self.is_high)
 
@@ -86,19 +86,19 @@ class Quota:
         if self.is_high:
             self.high.set()
         self.tight = self._is_tight()
-        # Also check when the store is `tight`: after a restart, replaying the log may have activated the alarm.
+        # A nearly full store (`tight`) is checked too, because replaying the log at a restart can activate the alarm.
         if self.was_full or self.tight:
             self._note_alarm(self.tight and self.is_high)
-        # Raise the alarm here as well as in `admit`, because clients may write through a member with a larger quota.
-        # Raise it only when the size has grown, so that a disarmed alarm stays off until the next write.
+        # Writes through a member with a larger quota bypass our `admit`, so raise the alarm here too. Do so only if the
+        # size has grown, so that a disarmed alarm stays off until the next write.
         if self.tight and before < self._used >= self.flag:
             self._raise(lambda: None)
 
     def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
         """Return the calls that fit into the quota. For the others, raise the alarm and then refuse them.
 
-        While the alarm is active, a call with an idempotency key is let through. The applier refuses that call unless
-        it repeats an earlier write.
+        While the alarm is active, a call with an idempotency key is let through, since it may be a retry of a
+        successful write. If it is not, the applier refuses it.
         """
         fitting = []
         is_raised = self._alarm in self._alarms.active

@@ -46,7 +46,7 @@ class TaskHashes:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        # The id of the newest mark entry, with the task that hashes the state there
+        # Maps the id of the newest mark (a log entry) to the asyncio task that hashes the state at that entry.
         self._found: dict[int, asyncio.Task[int]] = {}
         calls.methods[HASH_TASKS] = self._answer
 

@@ -63,7 +63,7 @@ class TopicLimiter:
         for prefix, limit in limits.items():
             series = self._tally.series[prefix, prefix]
             start = self._start(series, limit)
-            # Move the start if that takes it past a deletion, because only then is the deleted key's last value pruned.
+            # A deleted key's last value is pruned only after the topic's start has moved past the deletion.
             frees_keys = store.horizon.highest(prefix, schema.after(prefix)) < series.last_deletion < start
             if limit in store.history.topics and (frees_keys or series.has_before(schema.event_from(start))):
                 keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
@@ -91,7 +91,8 @@ class TopicLimiter:
     def _remembered_start(self, limit: TopicLimits, oldest: int) -> int:
         """Return the revision at which the topic must begin to meet its age limit, from the samples in `_times`.
 
-        The history is not enough for this: a key's newest message outlives the pruned record of when it was written.
+        The samples are needed because a key's newest message is kept even after its timestamp is pruned from the
+        history.
         """
         store, times, start = self._replica.store, self._times[limit.topic], 0
         if not times or last_time(store) >= times[-1][0] + limit.max_age_ms * MILLISECOND // SLACK:

@@ -113,8 +113,8 @@ class Admission:
         except KvError as error:
             if error.code is Code.UNIMPLEMENTED:
                 if self._replica.leader_id not in self._transport.connected():
-                    # A new process that is waiting to join has responded at the leader's address, so the leader has
-                    # lost its data.
+                    # The leader's address is now used by a process that is waiting to join, so the leader has lost its
+                    # data.
                     raise NO_LEADER.fresh() from None
                 leader = self._peers.name_of(self._replica.leader_id)
                 raise _refused(

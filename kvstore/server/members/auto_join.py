@@ -39,7 +39,7 @@ ServerFactory = Callable[[list[tuple[str, Any]]], Any]  # creates the server for
 
 
 async def join(config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory) -> Joining:
-    """Become a member of the cluster that --join leads to. Raises JoinRefused."""
+    """Join the cluster of the members that --join names. Raises JoinRefused."""
     own = config.initial_advertise_peer_urls or await reachable_at(config)
     others = [url for url in config.join if url not in own]
     if not others:
@@ -54,9 +54,9 @@ async def join(config: ServerConfig, channel_factory: ChannelFactory, server_fac
 
 
 async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory) -> None:
-    """Refuse a restart if the members that the settings name belong to another cluster than the data directory.
+    """Refuse a restart if the peers in the settings belong to a different cluster than the data directory does.
 
-    A restart does not need them, so nothing is refused if none responds. Raises JoinRefused.
+    If no peer responds, the restart is allowed. Raises JoinRefused.
     """
     flag, urls = ("--join", config.join) if config.join else ("--initial-cluster", tuple(other_peer_urls(config)))
     found = [view.cluster_id for view in (await look(urls, channel_factory)).values() if view.cluster_id]

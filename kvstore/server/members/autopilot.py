@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 CUT_OFF: Final = "the leader does not reach it, but others do"
-PAUSE_SECONDS: Final = 5.0  # if two polls are further apart than this, what was seen before is discarded
+PAUSE_SECONDS: Final = 5.0  # after a longer gap between two polls, earlier observations are discarded
 STEADY_SECONDS: Final = 3.0  # how long the other voters must keep up before a reachable voter is demoted
 
 
@@ -42,13 +42,13 @@ class Seen:
     answers: bool  # whether the member responds to the leader
     leads: bool = False
     is_reached: bool = False  # whether any member reaches it, even if the leader does not
-    zone: str = ""  # members of one zone may be lost together
+    zone: str = ""  # its failure domain; members of one zone may fail together
     match_index: int  # the index of the last entry of the leader's log that the member has
     vote_after: float = 0.0  # seconds that a learner must keep up to be promoted; 0: no automatic promotion
     forwards: bool = False  # whether the member would still serve its clients as a learner
     priority: int = 0  # its --leader-priority
-    unfit: str = ""  # why it should not become the leader now
-    chosen_term: int = 0  # the last term whose leader an operator chose through this member
+    unfit: str = ""  # why it should not become the leader now, or ""
+    chosen_term: int = 0  # the term of the last leadership transfer that an operator made through this member
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -191,7 +191,7 @@ class Autopilot:
 def _spreads(learner: Seen, voters: list[Seen]) -> bool:
     """Whether promoting the learner and demoting some voter would spread the votes more evenly over the zones."""
     zones = [one.zone for one in voters]
-    # Another zone must have at least two more voters than the learner's. With one more, they would just swap counts.
+    # The move helps only if another zone has at least two voters more than the learner's zone.
     least = zones.count(learner.zone) + 2
     able = [one.zone for one in voters if one.zone and one.forwards and not one.leads]
     return bool(learner.zone) and any(zones.count(zone) >= least for zone in able)

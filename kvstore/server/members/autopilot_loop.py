@@ -66,7 +66,7 @@ class AutopilotLoop:
         members = self._peers.table()
         wanted = replica.cluster.voters_wanted()
         has_priorities = any(self._peers.priority_of(one.id) for one in members)
-        # Query the voters only if one of them may be demoted or become the leader.
+        # Learners are always queried. Voters are queried only if one of them may be demoted or made the leader.
         asked = members if wanted or has_priorities else [one for one in members if one.is_learner]
         connected = [one.id for one in asked if one.name and self._peers.connected_since(one.id) is not None]
         # A member of an older release does not report `vote_after_ms`, and so is never promoted automatically.
@@ -114,7 +114,7 @@ class AutopilotLoop:
             return "it reaches no majority"
         if any(alarm.memberID == member for alarm in read_alarms(self._replica.store)):
             return "it has an alarm"
-        # A member that has the log but has not applied it could not serve as the leader.
+        # A member that is behind in applying the log could not serve clients as the leader.
         return "it is catching up" if view.index < self._applied else ""
 
     async def _hand_over(self, plan: Plan) -> None:
@@ -125,7 +125,7 @@ class AutopilotLoop:
             log.warning("leadership transfer failed", peer=peer)
 
     async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
-        """Execute a plan. voters: the voters for which it was made, and whether each was reachable."""
+        """Execute a plan. `voters` says which voters were reachable when the plan was made."""
         log.info("autopilot is changing the voters", peer=self._peers.name_of(plan.member), next=plan.text)
         try:
             if plan.demote:

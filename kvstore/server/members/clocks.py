@@ -54,9 +54,7 @@ class _Reading(NamedTuple):
     answered: int
 
     def at(self, now: int, own_wall: int) -> int:
-        """Estimate the peer's clock at `now`. If it is within the measurement error of `own_wall`, return
-        `own_wall`.
-        """
+        """Estimate the peer's clock at `now`, as the value closest to `own_wall` within the measurement error."""
         return min(max(own_wall, self.wall + now - self.answered), self.wall + now - self.asked)
 
 
@@ -75,7 +73,7 @@ class Clocks:
         self._older: set[int] = set()  # members whose release lacks the Clock RPC
         self._asked: set[int] = set()  # members to which a request is in flight
         self._asking = Background()
-        self._is_set = False  # whether the entry clock has been set since this member started
+        self._is_set = False  # whether this member has learnt the time since it started
         self._ready_term = 0  # the last term in which this member, as the leader, became ready to make entries
         self._holds_since: float | None = None
         self._skewed: set[int] = set()  # members whose skew has been logged
@@ -104,11 +102,10 @@ class Clocks:
         return self.stamp() if bounds is None else max(self.stamp(), bounds.earliest)
 
     def expiry_time(self) -> int:
-        """Estimate the log time for TTLs.
+        """Estimate the log time at which TTLs are checked.
 
-        If the wall clocks jump, `log_time` follows at once, but this time follows as gradually as the times of log
-        entries do. A member that has just started uses the wall clocks, since it does not know how long the cluster was
-        down.
+        Unlike `log_time`, this estimate follows a jump of the wall clocks only gradually, as the times of log entries
+        do. A member that has just started uses the wall clocks, since it does not know how long the cluster was down.
         """
         return self.stamp() if self._is_set else max(self.stamp(), self.agreed_time() + self._offset)
 

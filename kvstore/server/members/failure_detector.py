@@ -36,7 +36,7 @@ class FailureDetector:
         self._peers = peers
         self._gossip = Gossip(replica.member_id, boot * INCARNATIONS, rng.below, replica.now())
         self._gossip.on_change = self._changed
-        # Members whose release has no gossip, each with the time at which its connection opened.
+        # Members of a release without gossip, each with the time when it connected. A reconnect removes the entry.
         self._older: dict[int, float | None] = {}
         self._sending = Background()
         calls.methods[GOSSIP] = self.answer

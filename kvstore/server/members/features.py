@@ -47,7 +47,7 @@ class Feature:
     name: str  # for error messages
     is_reported: Callable[[MemberView], bool]  # whether a member's response says that it supports the feature
     store_format: int = schema.FORMAT_FEATURE_LEVEL  # a store of this format proves that all members have the feature
-    # Whether to try raising the level first, because the feature is safer at the newest level.
+    # Whether to try raising the cluster's feature level before using the feature, which is safer at the newest level.
     prefers_level: bool = False
     # If true, unreachable members are not checked. That is safe only if older releases ignore the feature.
     skips_unreachable: bool = False
@@ -62,7 +62,7 @@ PREFIX_RETENTION: Final = Feature(
     "retention by prefix", lambda view: view.has_prefix_ages, schema.FORMAT_PREFIX_RETENTION
 )
 BATCHED_ACKS: Final = Feature("batched acknowledgements", lambda view: view.has_acks)
-# Members that are gone for good are the usual reason to lower the number of voters, so they must not prevent it.
+# Unreachable members are not checked, because they are the usual reason to lower the number of voters.
 VOTER_TARGET: Final = Feature(
     "a target number of voters", lambda view: view.HasField("learner_forwards"), skips_unreachable=True
 )
@@ -165,10 +165,10 @@ class FeatureGate:
             return
         feature = Feature(name, supports_level)
         await self.catch_up()
-        # Remember which members are queried, to detect below a member that starts meanwhile and goes unchecked.
+        # Note which members have started. Only those are queried, so the loop below refuses if there are others.
         queried = {member.id for member in self._peers.table() if member.name}
         await self._check_members(feature)
-        # Forget that all members support the level: if the proposal fails, one may be downgraded before the retry.
+        # Do not cache the result: if the proposal fails, a member may be downgraded before the retry.
         self._confirmed.discard(feature)
         if self.has_level:
             return
@@ -227,7 +227,7 @@ class FeatureGate:
     async def run(self) -> None:
         """While this member leads a cluster that has tasks, try to raise the feature level.
 
-        Timers and subscriptions run without the client requests that would otherwise raise it.
+        Client requests normally raise the level, but timers and subscriptions can run without any such request.
         """
         while not self.has_level:
             if self._replica.leads and self._replica.store.task_bytes:
@@ -255,10 +255,10 @@ class FeatureGate:
         return self._bootstrap_level
 
     async def _decide_first_level(self, term: int) -> None:
-        """Decide the level of a new cluster.
+        """Decide the feature level of a new cluster.
 
-        The newest level needs the confirmed support of a quorum, because a member that did not respond may run an older
-        release and will then exit.
+        The newest level is chosen only if a quorum confirms support for it. The quorum is needed because the members
+        that do not respond may run an older release, and would exit at that level.
         """
         replica, peers = self._replica, self._peers
         deadline = replica.now() + BOOTSTRAP_SECONDS

@@ -73,7 +73,7 @@ ANSWERED_BY_ALL: Final = (
     CATCH_UP,
 )
 METHODS: Final = (CHANGE_MEMBERS, KEEP_ALIVE_LEASES, TIME_TO_LIVE, *ANSWERED_BY_ALL)
-FOR_JOINING_MEMBERS: Final = (MEMBERS, JOIN)  # joining members know neither the cluster's id nor their own
+FOR_JOINING_MEMBERS: Final = (MEMBERS, JOIN)  # the RPCs that are accepted without a cluster id and member id
 FORMAT: Final = 1  # the version of this service's protocol
 
 

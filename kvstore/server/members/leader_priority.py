@@ -1,8 +1,8 @@
 """Decides when the leader hands over to a voter with a higher --leader-priority. It does no I/O.
 
-Leadership only moves to a strictly higher priority, so healthy members never pass it back and forth. A member that
-hands over to the same voter again has seen its last handover fail or not last, so each recent handover makes it wait
-longer. Each member counts only its own handovers, and nothing is replicated.
+Leadership only moves to a strictly higher priority, so healthy members never pass it back and forth. If a handover
+fails or does not last, the next one to the same voter is delayed with exponential backoff. Each member counts only its
+own handovers, and nothing is replicated.
 """
 
 from typing import Final, final
@@ -12,13 +12,13 @@ from kvstore.server.members.autopilot import Plan, Seen
 WAIT_SECONDS: Final = 10.0  # how long a voter must be healthy and keep up before the first handover to it
 BACKOFF: Final = 4  # each recent handover to a voter multiplies its wait by this
 RECENT_SECONDS: Final = 3600.0
-CHOSEN_SECONDS: Final = 600.0  # how long a leader that an operator has chosen ignores priorities
+CHOSEN_SECONDS: Final = 600.0  # how long priorities are ignored after an operator has chosen the leader
 
 
 @final
 class LeaderPriority:
     def __init__(self, own: int) -> None:
-        """own: this member's priority. Unlike an Autopilot, this object outlives a term."""
+        """`own` is this member's priority. This object keeps its state across terms."""
         self._own = own
         self._handovers: list[tuple[int, float]] = []  # the target and the time of each recent handover
         self._ready_since: dict[int, float] = {}  # keyed by voter

@@ -54,18 +54,18 @@ from raft.types import ConfigurationChange
 
 log = structlog.get_logger(__name__)
 
-# A member counts as healthy after being connected for this long. etcd uses 5 s, and its tests change the membership 5 s
-# after the start. A connection takes a moment to open, above all with TLS, so 5 s would fail those tests.
+# A member counts as healthy after being connected for this long. etcd uses 5 s, but its tests change the membership 5 s
+# after the start, and would fail here because our connections take a moment to open.
 HEALTH_SECONDS_MAX: Final = 4.0
-HEALTH_ELECTIONS: Final = 5  # the connection time that counts as healthy, in election timeouts, if that is shorter
+HEALTH_ELECTIONS: Final = 5  # caps HEALTH_SECONDS_MAX at this many election timeouts
 READY_PERCENT: Final = 90  # the share of the leader's log that a learner must have before it is promoted
 RETRY_SECONDS: Final = 0.05
 WAITING_MAX: Final = 16  # limits the changes that wait at the leader
-# The limit for learners that come with --join. Raft sets no limit, and only one learner gets a snapshot at a time.
-# Learners that are added by hand keep etcd's limit, since etcd's users expect the refusal.
+# The most learners that may join with --join. Learners that are added by hand keep etcd's limit, which etcd's users
+# expect. Raft itself needs no limit, and sends a snapshot to only one learner at a time.
 JOINED_LEARNERS_MAX: Final = 16
 VOTERS_MAX: Final = 100  # the highest target number of voters, as for --voters-max
-SEEN_SECONDS: Final = 1.0  # how long the member that received the request waits until it has applied the change
+SEEN_SECONDS: Final = 1.0  # how long a member waits to apply a change locally before it responds
 
 
 Ids = tuple[int, ...]
@@ -168,8 +168,8 @@ class Membership:
             known = next((one for one in self._peers.table() if not set(peer_urls).isdisjoint(one.peer_urls)), None)
             if known is not None:
                 self._check_unstarted(known, peer_urls)
-                # The known member's id must be the token's. Otherwise the token would stay unused, and another member
-                # could join with it.
+                # A token is used up only when a member has the id derived from it. Joining under a different id would
+                # leave the token valid for another member.
                 if token and known.id != invited_id(token):
                     raise KvError(
                         Code.FAILED_PRECONDITION,
@@ -189,8 +189,7 @@ class Membership:
     def _longest_unreachable_learner(self) -> int:
         """Return the learner to remove to make room for a new one. Raises KvError if none has long been unreachable.
 
-        Replaced voters become learners. If none were removed, JOINED_LEARNERS_MAX would eventually keep new members
-        out.
+        Each replaced voter becomes a learner, so without such removals the learners would eventually reach their limit.
         """
         config = self._replica.config
         latest = self._replica.now() - config.replace_after
@@ -216,7 +215,7 @@ class Membership:
     async def demote(self, voter: int, seen: dict[int, bool]) -> None:
         """Demote a voter to a learner. Raises KvError.
 
-        seen: the voters and whether each was reachable at the decision. Nothing is done if that has changed.
+        `seen` says which voters were reachable when the demotion was decided. If that has changed, the call fails.
         """
         async with self._turn():
             if seen != {one.id: self._peers.answers(one.id) for one in self._peers.voters()}:
@@ -380,7 +379,7 @@ class Membership:
             # A member that is down contributes nothing to the quorum, so removing it is always allowed.
             if not away and self._connected_voters(self._health_seconds) - 1 < 1 + (len(voters) - 1) // 2:
                 self._reject("too few members have been connected for long enough", UNHEALTHY)
-        # A removed member that Raft still counts may be removed again (see Peers.refresh).
+        # Allow a second removal of a member that an earlier release left in Raft's configuration (Peers.refresh).
         if member is None and removed not in replica.node.status().configuration.members():
             raise MEMBER_NOT_FOUND.fresh()
         if [voter.id for voter in voters] == [removed]:

@@ -49,8 +49,7 @@ LEAVING_ELECTIONS: Final = 2  # for how many election timeouts the streams to a 
 NEVER: Final = 2**64
 LOOK_UP_SECONDS: Final = 1.0  # the timeout of a Members call, and the pause between two rounds of such calls
 EMPTY_START: Final = "start it with an empty --data-dir and --initial-cluster-state=existing"
-# A rejected member recognises the reason by these prefixes. Older releases match the exact text, so do not change it;
-# only append to it.
+# A rejected member recognises the reason by these prefixes. Older releases match them exactly, so do not change them.
 _REMOVED: Final = "this member has been removed from the cluster, for ever"
 _LOST_DATA: Final = "this member has started from another data directory before"
 _OF_ANOTHER_CLUSTER: Final = "belongs to cluster"  # part of the refusal in raft/transport/identity.py
@@ -144,9 +143,9 @@ class Peers:
         self._refusals: dict[NodeId, PeerRefused] = {}  # by peer: its refusal of this member
         self._connected: dict[NodeId, float] = {}  # since when each connected peer has been connected
         self._zones: dict[NodeId, str] = {}  # the zone that each peer reported when it last connected
-        self._priorities: dict[NodeId, int] = {}  # likewise, each peer's leader priority
+        self._priorities: dict[NodeId, int] = {}  # the leader priority that each peer last reported
         self.is_stopping = False  # whether this member is shutting down
-        self.chosen_term = 0  # the last term whose leader an operator chose through this member
+        self.chosen_term = 0  # the term of the last leadership transfer that an operator made through this member
         self._changed: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
         self._table: dict[NodeId, Member] = {}
         self._members: dict[NodeId, Member] = {}
@@ -233,8 +232,8 @@ class Peers:
     def listed(self) -> list[Member]:
         """The members as clients see them, by id.
 
-        A second voter is listed as soon as the request to add it has returned, although the addition is applied only
-        once the new member has started. That is safe, because an entry on the only voter's disk cannot be undone.
+        A cluster with one voter also lists the members being added, because adding a second voter commits only after
+        that voter has started. This is safe, because an entry on the only voter's disk cannot be undone.
         """
         rows = self.rows() if len(self.voters()) == 1 else self.table()
         return sorted(rows, key=lambda member: member.id)
@@ -407,7 +406,7 @@ class Peers:
         asked = parse_request(MembersRequest, request)
         if asked.HasField("view"):
             self._learn(asked.view)
-            # A peer may restart with another priority so quickly that this member never sees it disconnect.
+            # Update the peer's priority here too, because it may have restarted without a noticeable disconnect.
             if asked.view.member in self._members:
                 self._priorities[asked.view.member] = asked.view.leader_priority
         return self.view().SerializeToString()

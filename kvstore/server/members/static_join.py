@@ -42,7 +42,7 @@ class Joining:
     cluster_id: int
     member_id: int
     first: list[Member]  # the members that the cluster began with
-    has_history: bool  # whether the cluster's store had the history state row at bootstrap (ClusterTable.bootstrap)
+    has_history: bool  # whether the cluster was bootstrapped with a history row (ClusterTable.bootstrap)
     reported: ReportedMembers
 
     @classmethod

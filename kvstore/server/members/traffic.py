@@ -31,7 +31,8 @@ class PeerTraffic:
         self.disconnects: Counter[int] = Counter()
         self.round_trips: defaultdict[int, Histogram] = defaultdict(lambda: Histogram(0.0001, 16))
         self.snapshots: defaultdict[tuple[str, int], Transfers] = defaultdict(Transfers)  # by direction and peer
-        self._asked: dict[int, tuple[int, int, float]] = {}  # by peer: the timed heartbeat's term, round and time
+        # By peer: term, round and send time of the heartbeat being timed
+        self._asked: dict[int, tuple[int, int, float]] = {}
         transport.on_sent = self._sent
         transport.on_received = self._received
         transport.on_snapshot = self.transfer
@@ -48,7 +49,7 @@ class PeerTraffic:
         if asked is None:
             return
         for message in messages:
-            # Several heartbeats may be in flight, and a response to an earlier one has an earlier round.
+            # Ignore the responses to earlier heartbeats that were still in flight.
             if isinstance(message, HeartbeatResponse) and (message.term, message.read_round) >= asked[:2]:
                 del self._asked[peer]
                 if (message.term, message.read_round) == asked[:2]:  # otherwise the timed heartbeat was lost

@@ -58,7 +58,7 @@ class ClusterVersions:
     def refresh(self) -> None:
         """Reread the version. Call it when the version or the members may have changed."""
         self.state = read_versions(self._replica.store.get)
-        # During a downgrade, allow the version above the target, so that cancelling restores the previous version.
+        # During a downgrade, keep the limit one version above the target, so that a cancellation can go back up.
         if self.state.target is not None:
             self._limit = max(self._limit, (self.state.target[0], self.state.target[1] + 1))
         if self.state.cluster is not None:

@@ -46,7 +46,7 @@ from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
 log = structlog.get_logger(__name__)
 
 WARN_SECONDS: Final = 5.0  # with --backup-on-bootstrap=warn, the timeout for listing the backups
-SURVIVOR_POLLS: Final = 30  # how often to poll the old cluster's other members, which may still be starting
+SURVIVOR_POLLS: Final = 30  # how many times to poll the old cluster's members, which may be starting
 BUMP_REVISION: Final = 1_000_000_000  # added to the restored revision, since clients may remember lost revisions
 PAGE: Final = "docs/operations/disaster-recovery.md"
 
@@ -167,8 +167,8 @@ async def _restore(config: ServerConfig, root: Bucket, running: int, channel_fac
 def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, Summary, list[Member]]:
     """Restore the latest state. Returns the result, the chosen timeline, and the old cluster's members. Blocks."""
     catalog = read_catalog(root.location)
-    # Ignore the running cluster's own files. The peers restored before those existed, and this member must choose the
-    # same timeline.
+    # Ignore the backups that the peers' cluster has made since its restore, so that this member restores the same state
+    # as they did.
     if running:
         timelines = [one for one in catalog.timelines if cluster_of(one.name) != running]
         files = [one for one in catalog.files if one.header.cluster_id != running]
@@ -197,7 +197,7 @@ async def _check_survivors(
         for url, view in seen.items():
             if view.cluster_id not in (0, restored):
                 raise RestoreError(f"the former member at {url} still has data; join its cluster, or force a new one")
-        # Do not count a former member whose name an initial member has: it has only changed its address.
+        # Skip a former member that has the same name as an initial member: it has only changed its address.
         unknown = [url for url, one in others.items() if url not in seen and one in voters and one.name not in initial]
         if 2 * len(unknown) <= len(voters):
             return

@@ -1,4 +1,4 @@
-"""What a timeline can restore, as far as one member knows from listing it and from its own uploads.
+"""Tracks which log entries can be restored from a timeline (a cluster's shipped log), from listings and own uploads.
 
 A timeline consists of base backups and *parts*, which are files of consecutive log entries.
 """
@@ -9,7 +9,7 @@ from typing import Final, final
 from kvstore.backup.complete.timeline import Base, Part, Timeline, chain_after
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
-AUDIT_SECONDS: Final = 15.0  # the time between full listings of the timeline; added again per _PAGE_NAMES parts
+AUDIT_SECONDS: Final = 15.0  # the time between full listings; it grows by this much per _PAGE_NAMES parts
 _PAGE_NAMES: Final = 1000
 
 

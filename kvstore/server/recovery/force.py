@@ -102,7 +102,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         replace_members(group, identity.cluster_id, [own], next_lineage(store, {}), is_same_cluster=True)
         group.commit(index, term)
     sync_directory(path)
-    # Mark the member as `joined`, so that later starts do not expect its id to follow from its settings.
+    # Mark the member as `joined`, so that later starts do not check its id against --initial-cluster.
     write_identity(path, replace(identity, joined=True))
     folders.switch_to(index)
     log.warning(

@@ -54,7 +54,7 @@ def restore_from(
     """Create config.data_dir from a source, and return the result with notes for the operator. Blocks.
 
     bump: raises the revision by this number and compacts all older ones.
-    left_behind: the ends of the timelines among which the source was chosen. Raises RestoreError.
+    left_behind: the last position of each timeline that was available for the restore. Raises RestoreError.
     """
     try:
         with new_directory(config.data_dir) as part:
@@ -71,8 +71,8 @@ async def _build(
     members = first_members(config)
     async with opened(folder) as store:
         drop_unfinished(store)
-        # Use an index of at least 1. A member that is added later then cannot replay the log from its start, and gets
-        # this state as a snapshot.
+        # The index must be at least 1, so that a member added later gets this state as a snapshot. At index 0 it would
+        # just replay the log, which lacks the restored data.
         index, term = max(store.applied_index, 1), max(store.applied_term, 1)
         position = (ClusterTable(store).cluster_id, index, term, store.current_revision, store.last_entry_time, bump)
         cluster = cluster_id([*(member.id for member in members), *position])
@@ -89,7 +89,7 @@ async def _build(
 
 
 def next_lineage(store: MvccStore, left_behind: Mapping[str, Position]) -> str:
-    """Return the encoded lineage of a cluster that begins with this store."""
+    """Return the encoded lineage (the timelines it descends from) of a new cluster that begins with this store."""
     table, at = ClusterTable(store), Position(store.applied_index, store.applied_term)
     return Lineage.decode(table.lineage()).branch(table.timeline(), at, left_behind).encode()
 
@@ -140,8 +140,7 @@ def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
     if revision > schema.RESTORED_REVISION_MAX:
         raise RestoreError(f"revision {revision} is too large; give a smaller --bump-revision")
     group.current_revision = revision
-    # The new revision needs a history record with an origin. Without an origin, all earlier history would count as
-    # unknown.
+    # Write a history record for the new revision. Without one, all earlier history would count as unknown.
     record = EntryRecord(index=index, term=term, time=group.entry_time, origins=[Origin(revision=revision)])
     group.put_record(record.SerializeToString(deterministic=True))
     group.compact(revision)

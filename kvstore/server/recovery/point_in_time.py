@@ -143,8 +143,8 @@ class _Rebuilding:
 
     async def _replay_to_time(self, store: MvccStore, time: int) -> bool:
         """Apply the entries up to `time`. Returns whether there is a later one."""
-        # A time correction leaves the entries' times out of order. So find the last file of entries that ends at or
-        # before `time`, and apply all entries up to its end without checking their times.
+        # After a time correction, the entries' times are out of order. So all entries up to `certain`, the end of the
+        # last file that is not newer than `time`, are applied without checking their times.
         certain = max([part.last for part in self._chain if part.time <= time], default=0)
 
         def is_due(entry: Entry) -> bool:
@@ -220,7 +220,7 @@ class _Rebuilding:
     # The result
 
     def _check_end(self, store: MvccStore) -> None:
-        """Check that the timeline really ends where the replay stopped, short of the target. Raises RestoreError."""
+        """Raise RestoreError if the replay stopped because of a gap in the log, or before the target revision."""
         index, revision = store.applied_index, self._target.revision
         later = [(part.first - 1, part.time) for part in self._parts if part.last > index]
         later += [(base.last, base.time) for base in self._bases if base.last > index]

@@ -184,7 +184,7 @@ def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[i
     for record in image.records():
         if record.type in (RecordType.SEGMENT, RecordType.RESET):
             if any(problem.startswith(f"{record.path.name}: does not continue") for problem in image.problems):
-                pending.clear()  # a log segment is missing, and it may have replaced these entries
+                pending.clear()  # a missing log segment may have overwritten these entries
             with record.path.open("rb") as file:
                 commit = decode_origin(file.read(record.offset + HEAD_SIZE + len(record.body))).origin.hard_state.commit
         elif record.type is RecordType.STATE:

@@ -56,10 +56,10 @@ NAME_SECONDS: Final = 3.0
 RETRY_SECONDS_MAX: Final = 4.0
 RENEW_RETRY_SECONDS_MAX: Final = 60.0  # the longest pause before a base backup is retried; each try flushes the store
 WARN_SECONDS: Final = 60.0
-STALE_SECONDS: Final = 60.0  # a larger lag counts as stale, as in the alert KvstoreLogShippingLags
+STALE_SECONDS: Final = 60.0  # a longer lag counts as stale; the alert KvstoreLogShippingLags uses the same limit
 STANDBY_CHECKS: Final = 3  # a follower starts shipping after this many checks in a row find no new entries
 STEP_IN_SECONDS: Final = 3600.0  # how long a follower ships after taking over, unless a new term begins
-HELD_BYTES_MAX: Final = 256 << 20  # limits the bytes of Raft log that are kept only because they are unshipped
+HELD_BYTES_MAX: Final = 256 << 20  # the most bytes of Raft log that are kept from compaction until they are shipped
 
 
 @final
@@ -117,7 +117,7 @@ class LogShipper:
     def _unrestorable_since(self, coverage: Coverage) -> int | None:
         """Return the log time of the oldest write that cannot be restored, or None if there is none.
 
-        If that write has left the Raft log, return the time of the write before it.
+        If that write has been compacted out of the Raft log, return the time of the last restorable state instead.
         """
         store = self._replica.store
         if coverage.point is None:
@@ -159,9 +159,9 @@ class LogShipper:
         await self._replica.node.compact(index)
 
     async def drop_past(self) -> bool:
-        """Replace the log in this member's own folder by a new base backup. Returns False if that has to be retried.
+        """Replace the shipped log in --backup-dir by a new base backup. Returns False if the caller must retry.
 
-        The log at a URL belongs to the whole cluster, and is left alone.
+        A log at --backup-url belongs to the whole cluster, and is left alone.
         """
         if self._root is None or self._replica.config.backup_url:
             return True
@@ -177,8 +177,8 @@ class LogShipper:
     async def name_timeline(self) -> None:
         """Before a backup, try to give the cluster a timeline name, which identifies the cluster in its backups.
 
-        This is done even if no log is shipped. It is skipped without a quorum, where a backup must still work, and at
-        an older feature level, where it would prevent a rollback to an older release.
+        This is done even if no log is shipped. It is skipped without a quorum, so that a backup still works then. It is
+        also skipped at an older feature level, to keep a rollback to an older release possible.
         """
         replica = self._replica
         if (
@@ -234,7 +234,7 @@ class LogShipper:
             await _if_permitted(in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check")))
 
     async def _check_choice(self, root: Bucket) -> None:
-        """Warn now if --backup-on-bootstrap=restore could not choose a timeline later.
+        """Warn in advance if --backup-on-bootstrap=restore would be unable to decide which backups to restore.
 
         That happens, for example, after the cluster was restored from a backup file.
         """

@@ -40,7 +40,7 @@ COUNT_SECONDS: Final = 0.05  # how long an upload waits for a new key count befo
 
 
 class Diverged(Exception):
-    """The timeline has entries that this cluster never had, as after its disks were reset to an earlier state."""
+    """The shipped log has entries that this cluster lacks, for example because its disks were rolled back."""
 
 
 @final
@@ -88,7 +88,7 @@ class TimelineWriter:
     # Checks
 
     async def audit(self) -> None:
-        """List the timeline, since files may have vanished. Raises Diverged."""
+        """List the timeline's files again, since some may have vanished. Raises Diverged."""
         coverage, before = self._coverage, self._coverage.restorable
         await coverage.list_all()
         if coverage.restorable < before:
@@ -103,8 +103,8 @@ class TimelineWriter:
         """Read the last part, and the beginning of the newest usable base backup. Raises Diverged."""
         keys, coverage = await in_daemon_thread(self._backups.keys), self._coverage
         if (part := coverage.last_part) is not None:
-            # A part that ends before the base backup is not needed for the latest state and may have an earlier
-            # encryption key, so only its header is read.
+            # If the part ends before the base backup, read only its header. Restoring the latest state does not need
+            # such a part, and it may be encrypted with an earlier key.
             is_needed = coverage.base is None or part.last > coverage.base.last
             if found := await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, is_needed)):
                 own = applied_entries(self._storage, self._store, part.last, part.last)
@@ -145,8 +145,8 @@ class TimelineWriter:
         applied = self._store.applied_index
         while self.shipped < applied:
             if self._lacks_room and self._coverage.restorable < self.shipped:
-                # Skip these entries. They are useless without a new base backup, and would take the disk space that the
-                # backup needs.
+                # The shipped log has a gap, so these entries are useless until there is a new base backup. Skip them,
+                # to leave the disk space for that backup.
                 self._skip()
                 return
             async with self._shipping:
@@ -256,7 +256,7 @@ class TimelineWriter:
     async def drop_past(self) -> None:
         """Write a new base backup, and delete every file from before it."""
         async with self._renewing:
-            # Write a new base backup only if an old one exists. Otherwise the deletion loses nothing restorable.
+            # Replace the existing base backups first. If there are none, nothing restorable is being deleted.
             if await in_daemon_thread(self._timeline.bases):
                 await self._write_base()
             async with self._shipping:

@@ -23,7 +23,7 @@ from kvstore.state.tasks.schedules import list_schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 CHECK_SECONDS: Final = 1.0
-INTERVAL_SLACK_MS: Final = 60_000  # an interval's next run may be this much too late, since members' clocks differ
+INTERVAL_SLACK_MS: Final = 60_000  # how far a timer may exceed its interval, to allow for clock skew
 
 log = structlog.get_logger(__name__)
 

@@ -29,7 +29,7 @@ REFUSED_SECONDS: Final = 1.0
 TIMERS_MAX: Final = 500  # limits the timers in one proposal
 CALENDAR_SECONDS: Final = 0.02  # the time that one poll may spend on schedules; the next poll does the rest
 POSTPONED_MS: Final = 3_600_000
-# If the leader's polls are further apart than this, it assumes an outage in which workers could not report.
+# A longer gap between two polls counts as an outage, during which workers could not report their results.
 PAUSE_SECONDS: Final = 2.0
 REPORT_SECONDS: Final = 5.0  # after an outage, how long workers get to report before their attempts time out
 
@@ -43,7 +43,7 @@ class TaskClock:
         self._knows_time = knows_time
         self._tasks = tasks
         self._proposing = False
-        self._polled_at = -math.inf  # when the last poll ran; this and `_timeouts_from` are event loop times
+        self._polled_at = -math.inf  # the event loop time of the last poll
         self._timeouts_from = 0.0
         self._has_more = False  # whether timers are due that did not fit into the last proposal
 
@@ -122,7 +122,7 @@ class TaskClock:
             asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._resume)
         else:
             self._resume()
-            if self._has_more:  # Poll again at once. With only one proposal per POLL_SECONDS, due timers could pile up.
+            if self._has_more:  # poll again at once, so that due timers do not pile up
                 asyncio.get_running_loop().call_soon(self._poll)
 
     def _resume(self) -> None:

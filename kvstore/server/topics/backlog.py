@@ -89,9 +89,8 @@ class _Event(NamedTuple):
 async def search_all(store: MvccStore, searches: Sequence[Search], end_revision: int) -> None:
     """Run the searches up to a revision, in one pass over the events, so that many idle subscriptions cost little.
 
-    The pass also reads events from before the start of the history (the horizon). Pruning leaves the newest put of
-    every key there, which shows whether a subscription has missed something. Only a key that was deleted before the
-    horizon leaves no trace.
+    The pass also covers pruned revisions. Pruning keeps the newest put of every key, and finding such a put shows that
+    a subscription has missed a change. Only changes of deleted keys cannot be detected this way.
     """
     budget, end = store.background_budget(), schema.event_from(end_revision)
     later = sorted(searches, key=lambda one: one.start, reverse=True)
@@ -136,7 +135,7 @@ def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> byt
             continue
         is_earlier = search.start <= row and (not found or row < found)
         if is_earlier and search.source.kind in (Change.ANY, kind) and is_wanted(pattern, key):
-            # Ignore a pruned event if `events_of`, which subscribers read through, would skip it too.
+            # Ignore an event that subscribers would not receive either, because `events_of` skips it as pruned.
             is_skipped = begin <= schema.split_event(row)[0] < store.pruned.at(key)
             found = found if is_skipped else row
     return found

@@ -25,7 +25,7 @@ from kvstore.state.command import Op
 
 KEYS_MAX: Final = 500  # limits the keys in one proposal
 BYTES_MAX: Final = 1 << 20  # limits the key and value bytes per proposal, because its compares read them all
-AGE_BITS: Final = 8  # ages are rounded to this many significant bits, so only a few thousand ages exist
+AGE_BITS: Final = 8  # ages are rounded to this many significant bits, to keep their histogram small
 _ROWS: Final = 256  # rows that are read at once
 
 

@@ -46,8 +46,8 @@ from kvstore.state.topics.selection import may_read
 
 log = structlog.get_logger(__name__)
 
-# The search for unread changes goes this many revisions beyond the point of pruning. The result then covers later
-# prunings too, so an idle subscription does not need a log entry for each of them.
+# The search for unread changes looks this many revisions past the pruning point. Its result then stays valid for
+# several prunings, so an idle subscription needs fewer log entries.
 LOOKAHEAD: Final = 100_000
 ITEMS_MAX: Final = 1000  # limits the checks and pruned messages in one request
 
@@ -96,18 +96,18 @@ class SubscriptionRetention:
         return self._replica.tasks.ledger
 
     async def prepare(self, due: Horizon, floor: Horizon) -> Horizon:
-        """Return how far the history may be pruned, and log for each subscription whether it loses changes by that.
+        """Return how far the history may be pruned, and record in the log which subscriptions lose changes as a result.
 
-        The result is at most `due`, which the policy asks for, and at least `floor`, which subscriptions cannot hold
-        back. If KvError is raised, nothing may be pruned.
+        `due` is how far the policy wants to prune. Unread changes can lower that, but not below `floor`. If KvError is
+        raised, nothing may be pruned.
         """
         store = self._replica.store
         strangers = await unregistered(store, self._ledger)
         ids = {queue: source.id for queue, source in self._ledger.sources.items()}
         found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD, floor)
         holds = [(one.needed, *one.bounds, one.source.name) for one in found]
-        # An unregistered subscription's key range is unknown, so keep the history of all keys from its offset on. If
-        # that offset is already pruned, keeping more would not help.
+        # The key range of an unregistered subscription is unknown, so keep the history of all keys from its offset on,
+        # unless that offset is already pruned.
         offsets = [(next_revision(one.place), one.name) for one in strangers]
         holds += [(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
         # A subscription that was created or moved meanwhile was not examined, so keep everything after its offset.
@@ -124,9 +124,9 @@ class SubscriptionRetention:
         return allowed
 
     async def prepare_topics(self, starts: Horizon) -> None:
-        """Log what each subscription loses when topic limits move the topics' starts to `starts`. Raises KvError.
+        """Before topic limits drop the messages before `starts`, record each subscription's gap. Raises KvError.
 
-        Subscriptions cannot delay that move.
+        Unread messages do not delay these limits.
         """
         sources, horizon = self._ledger.sources, starts.raised(self._replica.store.horizon)
         queues = [queue for queue, one in sources.items() if starts.highest(*range_bounds(one.key, one.range_end))]
@@ -135,8 +135,8 @@ class SubscriptionRetention:
     async def prunable_topics(self) -> dict[bytes, int]:
         """Return, by topic, how far to prune the messages that the topic's limits have dropped.
 
-        Topics with nothing to prune are left out. A subscription to several topics has a single offset, so it cannot
-        have a gap in just one of them. Pruning therefore waits until it has read the messages.
+        Topics with nothing to prune are left out. Pruning waits for any subscription that spans several topics, because
+        its single offset cannot skip the messages of just one topic.
         """
         store, budget = self._replica.store, self._replica.store.background_budget()
 
@@ -145,8 +145,8 @@ class SubscriptionRetention:
 
         starts = advanced(store.horizon.topics, store.compact_revision)
         offsets = [next_revision(one.place) for one in await unregistered(store, self._ledger)] if starts else []
-        # The subscriptions examined so far, as (name, id). The loop repeats for any that are created or moved
-        # meanwhile.
+        # The (name, id) of each subscription examined so far. The loop also examines those that are created or moved
+        # while it runs.
         seen: set[tuple[str, int]] = set()
         while starts and (sources := [one for one in self._ledger.sources.values() if (one.name, one.id) not in seen]):
             for source in sources:
@@ -165,7 +165,7 @@ class SubscriptionRetention:
         return any(0 < revision < first for revision in resumed)
 
     async def catch_up(self, queue: str) -> None:
-        """Move a subscription whose offset is pruned to the retained history, and record any gap. Raises KvError.
+        """Advance a subscription past pruned revisions, and record any gap. Raises KvError.
 
         Concurrent calls share one search.
         """
@@ -308,9 +308,9 @@ class SubscriptionRetention:
 def _steps(pruned: list[Delivery]) -> list[list[str]]:
     """Split the ids of pruned messages into requests, each of which removes at most about ITEMS_MAX messages.
 
-    A key's newest messages come first. Removing its oldest message first would deliver the next one, which is pruned
-    too. A message that waits behind an older one is only marked as cancelled, and is removed together with the key's
-    oldest message. So it also counts towards the request that has that oldest message.
+    The messages of a key are removed newest first, because removing the oldest would deliver the next one. Those that
+    wait behind the oldest are only marked as cancelled, and are deleted together with it. So they also count towards
+    the size of the request that removes the oldest.
     """
     behind = Counter([one.order for one in pruned if one.is_behind])
     steps: list[list[str]] = [[]]

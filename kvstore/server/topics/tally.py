@@ -19,7 +19,7 @@ _ROWS: Final = 128  # rows that are read at once
 
 class _Point(NamedTuple):
     row: bytes  # the row of a message's event
-    messages: int  # `messages` and `size` are the topic's totals before that message
+    messages: int  # the number of the topic's messages before this one; `size` is their bytes
     size: int
 
 
