@@ -93,7 +93,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
 
 # The methods that report a member's own status. They are served even before the member has caught up.
 STATUS_METHODS = frozenset(("/etcdserverpb.Maintenance/Status", "/kvstore.v1.Peers/Features", "/kvstore.v1.Peers/List"))
-# The methods that a learner serves. It serves Range only for reads that may be stale, which the handler checks.
+# The methods that a learner serves. The Range handler also checks that the read is allowed to be stale.
 LEARNER_METHODS = STATUS_METHODS | {
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Snapshot",

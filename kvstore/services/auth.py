@@ -52,9 +52,9 @@ class AuthService(AuthServicer):
     ) -> pb.ResponseHeader:
         """Propose a change of users or roles. The caller has removed any password from `request`; `hashed` is its hash.
 
-        The idempotency tag leaves out the password, whose fast digest could be brute-forced. It also leaves out the
-        hash, which differs in each attempt. So for a repeated request, apply returns the first attempt's hash, and the
-        password is checked against that hash.
+        The idempotency tag omits the password, which could be brute-forced from the tag's fast digest. It also omits
+        the bcrypt hash, which differs in each attempt. To verify that a retry has the same password, apply returns the
+        first attempt's hash, and this method checks the password against it.
         """
         who = identify(self._server, context)
         tag = idempotency_tag_of(ContextCaller(context), bytes([op, bool(hashed)]), request.SerializeToString())

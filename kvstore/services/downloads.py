@@ -18,14 +18,14 @@ log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-ERASURE_STALL_SECONDS: Final = 10.0  # the stall timeout while an erasure waits for the download's files to be deleted
+ERASURE_STALL_SECONDS: Final = 10.0  # replaces STALL_SECONDS while the download's files are holding up an erasure
 CHECK_SECONDS: Final = 1.0
 
 
 async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
-    """Yield the parts. If the client stops reading, close their generator, and raise KvError if it later reads on.
+    """Yield from `parts`. If the client stalls, close `parts`, and raise KvError when the client resumes.
 
-    A separate task closes the generator, because no generator code runs while the transport waits for the client.
+    A separate task does the closing, because this generator is suspended while the transport waits for the client.
     """
     now = asyncio.get_running_loop().time
     unread_since, reason = math.inf, ""

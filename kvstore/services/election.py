@@ -33,7 +33,7 @@ class ElectionService(ElectionServicer):
     async def Campaign(self, request: pb.CampaignRequest, context: Any) -> pb.CampaignResponse:
         """Wait without a time limit until the caller is the leader.
 
-        As in etcd, the response's header is that of the moment when the caller joined the election.
+        As in etcd, the response's header has the revision at which the caller joined the election.
         """
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):

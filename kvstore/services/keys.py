@@ -104,7 +104,7 @@ class KeysService:
                 with server.store.view() as view, Meter(server.store.responses) as meter:
                     body = await read(view, server.auth.identify(call), meter)
                     response = server.header(view.current_revision) + body
-            call.reply(response)  # the RPC server counts the response's memory from here on
+            call.reply(response)  # from here on, the RPC server accounts for the response's memory
 
 
 async def _read_txn(request: KeysTxnRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:

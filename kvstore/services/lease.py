@@ -44,7 +44,7 @@ from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # the most leases, which take about 190 MB of memory; further grants are refused
 QUEUED_BYTES_MAX: Final = 4 << 20  # the limit on a stream's unread responses
-CHECKING_MAX: Final = 1000  # limits a stream's batches of keep-alives that wait for a permission check
+CHECKING_MAX: Final = 1000  # the most batches of keep-alives that may await a permission check per stream
 LISTED_MAX: Final = 4000  # leases encoded in one step
 _ID_BYTES: Final = 11  # the largest size of a keep-alive request that has only an id
 UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this number
@@ -80,7 +80,7 @@ class LeaseService:
     def _grant(self, calls: list[Call], request_id: str) -> None:
         granted: list[tuple[Call, bytes]] = []
         room = LEASES_MAX - len(self._leases.lessor)
-        # Only parse the requests. Apply validates them, after it has checked the alarms.
+        # Do not validate the requests here. Apply does so, after it has checked the alarms.
         good = parsed(calls, LeaseGrantRequest.FromString)
         if self._server.quota.tight and not request_id:
             good = self._server.quota.admit(good, lambda _: LEASE_BYTES)

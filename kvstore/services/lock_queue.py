@@ -37,8 +37,9 @@ from kvstore.services.loopback import InnerClient, unknown
 
 log = structlog.get_logger(__name__)
 
-SESSION_TTL: Final = 60  # the TTL in seconds of the lease made for a caller without one; never renewed, as in etcd
-# How many Lock and Election calls may wait or observe: per client, and in total. Each has a task and a watch.
+# The TTL in seconds of the lease that is created for a caller without one. As in etcd, it is never renewed.
+SESSION_TTL: Final = 60
+# The limits on waiting Lock and Election calls: (per client, in total). Each call costs a task and a watch.
 WAITER_SLOTS: Final = (10_000, 12_000)
 TIDY_SECONDS: Final = 1.0  # how long a stopping member spends on deleting the keys of cancelled calls
 
@@ -168,7 +169,7 @@ class Queue:
                 return
 
     async def observe(self) -> AsyncGenerator[Value, None]:
-        """Yield each value of the oldest key, then of its successor, and so on. Compacted values are skipped."""
+        """Yield each value of the current leader's key, then of the next leader's. Compacted values are skipped."""
         while True:
             found = await self.first()
             value = (found.header, found.kvs[0]) if found.kvs else await self._next_put(found.header.revision + 1)

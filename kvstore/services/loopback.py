@@ -4,8 +4,8 @@ Lock and Election are built on keys, leases and watches. They make the calls tha
 the client's name, through the RPC server's ordinary methods (kvstore/rpc/server/local.py). So the same checks, limits
 and permissions apply as for a plain put or watch.
 
-Errors are those of etcd's in-process client: the text stays, and the code becomes Unknown. Revoking the access of a
-waiting call is an exception: etcd lets such a call go on, so its error keeps the code that other streams have.
+As in etcd, an error keeps its text but gets the code Unknown. The exception is a waiting call whose access is revoked:
+etcd has no error for that case, so the original code is kept.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -32,7 +32,7 @@ from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalCall, LocalMethods, Origin
 from kvstore.server.auth import LOGGED_OUT, Auth
 
-# The metadata that makes a call fail when there is no leader. It applies to the client's call, not to inner calls.
+# The metadata key that makes a call fail when there is no leader. It is not passed on to inner calls.
 LEADER_WANTED: Final = "hasleader"
 
 
@@ -47,12 +47,11 @@ def unknown(error: KvError) -> KvError:
 def origin_of(context: Any) -> Origin:
     """Return the client's metadata and address for the inner calls. `context` is a ServicerContext.
 
-    The client's deadline is left out. When it expires, the client's call is cancelled anyway, and the inner calls that
-    clean up must still work.
+    The client's deadline is not passed on, because the inner calls that clean up must still work after it has expired.
     """
     metadata = {str(key).lower(): value for key, value in context.invocation_metadata() or ()}
     metadata.pop(LEADER_WANTED, None)
-    metadata.pop(IDEMPOTENCY_KEY, None)  # the key identifies one request, and there are several inner requests
+    metadata.pop(IDEMPOTENCY_KEY, None)  # one idempotency key cannot cover several inner requests
     return Origin(metadata, context.peer(), common_name=ContextCaller(context).common_name, is_inner=True)
 
 

@@ -51,10 +51,10 @@ def may_read_range(table: AuthTable, who: Identity, request: Any) -> KvError | N
 
 
 def is_only_learner(server: KvServer) -> bool:
-    """Whether this member is limited to the requests that a learner serves in etcd.
+    """Whether this member is a learner that, as in etcd, refuses most requests.
 
-    A learner is not limited if it is a former voter or has --learner-forwards, provided that it has caught up once. It
-    then serves clients as a follower does: it forwards requests to the leader, and responds after applying them.
+    A former voter, or a learner with --learner-forwards, is not restricted once it has caught up. It then serves
+    clients as a follower does: it forwards requests to the leader, and responds after applying them.
     """
     return server.is_learner and not (server.peers.forwards_as_learner and server.published.is_set())
 
@@ -70,7 +70,7 @@ async def check_root(server: KvServer, context: Any) -> None:
 
 
 async def check_leases(view: ReadView, who: Identity, leases: list[int], *, write: bool) -> None:
-    """Check that the caller may read (with `write`: write) all keys of the leases, in slices. Raises KvError."""
+    """Raise KvError unless the caller may read all keys of the leases, or write them if `write` is set."""
     table: AuthTable = view.auth
     check(table.refuse_user(who))
     if not table.enabled or table.is_root(who.user):

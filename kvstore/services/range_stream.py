@@ -14,7 +14,8 @@ from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 from kvstore.state.checks import check_range
 
-READS_MAX: Final = 8  # limits concurrent chunk reads, because the memory budget counts a chunk only once it is read
+# Limits the chunks that are read concurrently, because the memory budget does not count a chunk while it is being read.
+READS_MAX: Final = 8
 
 
 @final
@@ -43,7 +44,7 @@ class RangeStreamService:
                     chunk = await anext(chunks)
                 header = self._server.header(chunk.revision) if chunk.last else b""
                 response = field(b"\x0a", range_response(header, chunk.kvs, chunk.count, chunk.more))
-                # Free this copy, which the memory budget does not count, before waiting for the client.
+                # The response holds a copy of the keys. Free the originals, which no budget counts, before yielding.
                 chunk.kvs.clear()
                 yield response
                 if chunk.last:

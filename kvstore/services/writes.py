@@ -38,7 +38,7 @@ from kvstore.state.draining import only_progress
 from kvstore.state.space_cost import txn_cost
 from kvstore.state.txn import is_read_only, measure_txn
 
-MEASURED_MAX: Final = 16  # limits concurrent cost measurements; each holds a view and runs in every loop turn
+MEASURED_MAX: Final = 16  # the most concurrent cost measurements; each holds a view and uses loop time
 CHUNK: Final = 1024  # keys counted in one step
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -163,7 +163,7 @@ class Writes:
     def _is_permitted(self, call: Call, txn: AnyTxn) -> bool:
         """Whether the caller may run the txn. Raises KvError.
 
-        A caller who may not must get no error that reveals the number or size of the keys.
+        Size checks are skipped for other callers, because their errors would reveal the number or size of the keys.
         """
         table = self._server.store.auth
         return not table.enabled or refuse_txn(table, self._server.auth.identify(call), txn) is None
@@ -189,8 +189,8 @@ class Writes:
                 cost = await self._measure(
                     [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
                 )
-            # Raise the feature level for the cost limits only if they could affect this request, because raising it
-            # rules out a downgrade.
+            # The cost limits need a higher feature level. Raising the level rules out a downgrade, so do it only if
+            # this request could hit those limits.
             is_limited = cost.compares.exceeds_share or cost.copies.exceeds_share
             if level:
                 await self._server.features.require_level(_FEATURES[level], level)

@@ -67,7 +67,7 @@ async def _changes(
         async for changes in lists:
             if waiting.changes:
                 yield waiting
-            # The last change's revision may continue in the next list, so report only the revision before it as done.
+            # The next list may have more changes of the last revision, so report only the previous one as complete.
             waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1)
     waiting.revision = last
     yield waiting

@@ -234,7 +234,7 @@ def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revisi
 
 
 async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
-    """Yield each list with a flag that says whether items were cut off, up to `limit` items in total (0: no limit).
+    """Yield each list with a flag that is true if it was truncated, up to `limit` items in total (0: no limit).
 
     An empty list is a heartbeat.
     """

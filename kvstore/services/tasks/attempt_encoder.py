@@ -27,13 +27,15 @@ class AttemptEncoder:
         self._store = store
         self._tasks = tasks
         self._records: Records | None = None
-        # The last message's record and author, and their encoded fields. Consecutive messages usually share them.
+        # A cache of the last message's history record, author and their encoding. The next message usually shares them.
         self._record: EntryRecord | None = None
         self._author = (0, "", "")
         self._provenance = b""
 
     def encode(self, delivery: Delivery) -> bytes:
-        """Return an encoded item of TaskWorkResponse.attempts. Message objects would take three times as long."""
+        """Return one encoded item of TaskWorkResponse.attempts. Encoding by hand is three times faster than
+        protobuf.
+        """
         id_ = delivery.item
         parts = [field(b"\x0a", self._tasks.definition(id_))]  # TaskAttempt.task, which is stored encoded
         parts += [b"\x10", varint(delivery.number), b"\x18", varint(delivery.attempt)]  # `token` and `number`
@@ -47,7 +49,7 @@ class AttemptEncoder:
         return field(b"\x12", b"".join(parts))
 
     def _change(self, id_: str) -> bytes:
-        """Return the task's encoded Change, or b"" if the task is no message, or the message was pruned or erased."""
+        """Return the encoded Change of a message, or b"" for an ordinary task or a pruned or erased message."""
         offset = message_offset(id_)
         if offset is None:
             return b""

@@ -47,7 +47,7 @@ class BackupJob:
         """Write a backup, and only then delete older ones.
 
         keep: how many backups to keep, including this one; 0 keeps all.
-        try_restore: whether the backup counts only after a trial restore.
+        try_restore: whether to verify the backup by restoring it.
         """
         if type(keep) is not int or keep < 0:
             raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
@@ -121,7 +121,7 @@ def _move(source: Path, target: Path) -> None:
 
 
 async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:
-    """Delete old backups. A failure is only a warning in the result, because a retried job would add another backup."""
+    """Delete old backups. A failure yields only a warning, because failing the job would rerun it and add a backup."""
     try:
         if keep:
             await in_daemon_thread(partial(prune_files, bucket, newest, keep, has_failed=has_failed))

@@ -107,9 +107,9 @@ def _newest_field(command: TaskCommand) -> str:
 
 
 def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
-    """Refuse a batch whose first task exists already but which also has new tasks.
+    """Refuse a batch that has new tasks although its first task already exists.
 
-    Below LEVEL_DELIVERY, apply would take the batch for a repeated request and drop the new tasks.
+    Below LEVEL_DELIVERY, apply would mistake such a batch for a retry, and drop the new tasks.
     """
     is_repeated = len(tasks) > 1 and queue_of(rows, tasks[0].id) == tasks[0].queue
     new = unknown_tasks(lambda task: queue_of(rows, task.id) is not None, tasks) if is_repeated else []

@@ -18,7 +18,7 @@ class Cursors:
         self._positions: dict[str, str] = {}  # the real positions, keyed by handle, oldest first
 
     def make(self, seen: str, position: str) -> str:
-        """Return the cursor for `position`. `seen` is the last id up to that position that the caller may know."""
+        """Return a cursor for the task id `position`. `seen` is the last id up to there that the caller may see."""
         if seen == position:
             return seen
         if len(self._positions) >= KEPT_MAX:

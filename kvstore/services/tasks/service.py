@@ -167,8 +167,8 @@ class TaskService:
         if name != "complete_many":
             raw, tag = commands[0].SerializeToString(), idempotency_tag_of(call, name.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, tag)]
-        # Each attempt is a separate command, and they cannot share one idempotency tag. They need none, because their
-        # fencing tokens make them safe to repeat.
+        # An idempotency tag covers only one command, and each attempt has its own. So there is no tag here: the
+        # attempts' fencing tokens already make a retry safe.
         answer = Completions(len(commands), done).answer
         return [
             Proposal(Op.TASK, command.SerializeToString(), partial(answer, at), who.user, who.revision, request_id)
@@ -196,7 +196,7 @@ class TaskService:
         rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
     def _may_list_all(self, call: Call) -> Identity:
-        """Check that the caller may see all queues, apart from those of subscriptions and jobs. Raises KvError."""
+        """Raise KvError unless the caller may see all task queues. Subscriptions and built-in jobs are not covered."""
         who = self.identify(call)
         check(self._server.store.auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)))
         return who
@@ -232,8 +232,8 @@ class TaskService:
         wanted = min(request.limit or 100, LISTED_MAX)
         found: list[pb.TaskStatus] = []
         seen, after = self._cursors.read(request.after)
-        # `after` is None if another member made the cursor. In that case the page must end at a task that the caller
-        # may see. Otherwise a client that keeps changing members might never get past a long run of hidden tasks.
+        # `after` is None if the cursor comes from another member. The page must then end at a task that the caller may
+        # see, or a client that keeps switching members might never get past a long run of hidden tasks.
         may_end_hidden = after is not None
         after, looked, size = after or seen, 0, 0
         budget, is_full, auth = store.budget(), False, store.auth

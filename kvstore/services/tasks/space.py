@@ -31,9 +31,9 @@ def admit(
     def cost(request: Any) -> int:
         return sum([_cost(server, command) for command in commands(request)])
 
-    # During a NOSPACE alarm, refuse here every call that needs space, since apply refuses only commands with a
-    # `task_cost`. The exception is a call with an idempotency key, which may repeat a successful write. If all its
-    # commands have a `task_cost`, it is safe to pass on: apply either recognises the repeat or refuses the call.
+    # During a NOSPACE alarm, refuse every call that needs space. Let a call with an idempotency key through, since it
+    # may be a retry of a successful write, but only if all its commands have a `task_cost`. Apply refuses such commands
+    # unless they are retries, whereas it would accept the others.
     if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
         free = []
         for call, request in calls:

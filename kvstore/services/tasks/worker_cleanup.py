@@ -47,7 +47,7 @@ class WorkerCleanup:
     def check_all(self) -> None:
         """On the leader, call `denied` for each worker that has lost access.
 
-        The member that the worker is connected to does this sooner, but that member may be down.
+        This is a fallback for workers whose own member is down, and so cannot notice that itself.
         """
         table, ledger = self._server.store.auth, self._server.tasks.ledger
         before, self._checked = self._checked, table if self._server.leads else None

@@ -108,7 +108,7 @@ class WorkerStream:
         self._number = secrets.randbits(64)
         self._login = Login(server.auth, stream)
         self._worker = 0
-        self._is_proposed = False  # whether the stream's registration may be in the log
+        self._is_proposed = False  # whether a registration has been proposed for this stream
         self._is_dropped = False  # whether sending has stopped and the cleanup has begun
         # The fencing tokens of attempts that are held back until the worker has read the earlier attempts.
         self._unsent: deque[int] = deque()
@@ -119,8 +119,8 @@ class WorkerStream:
         self._progress_at = 0.0
         # Fencing tokens of attempts with a start or stall report on its way to the log
         self._proposing: set[int] = set()
-        self._groups: set[str] = set()  # those of the worker's queues that belonged to a subscription at the last check
-        self._is_paused: bool | None = None  # whether the worker was last told that its ordered subscription is paused
+        self._groups: set[str] = set()  # the worker's queues that belonged to a subscription at the last check
+        self._is_paused: bool | None = None  # the pause state last sent to an ordered subscriber, or None
         self._wanted = pb.TaskWorkRequest()  # the worker's last registration
         self._is_limited = False  # whether a queue had a rate or concurrency limit at the last registration
 
@@ -143,9 +143,7 @@ class WorkerStream:
                 self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
 
     def _start(self, tokens: list[int]) -> None:
-        """Log that these attempts are starting, and then confirm it to the worker, which retries if it gets
-        no reply.
-        """
+        """Propose that these attempts are starting, and confirm it to the worker. The worker retries until then."""
 
         def confirm(_: Result | None = None) -> None:
             self._proposing.difference_update(proposed)
@@ -183,7 +181,7 @@ class WorkerStream:
         self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
 
     def _cancel_ended(self, tokens: list[int]) -> None:
-        """Tell the worker to cancel those attempts that have ended. It may have missed that while disconnected."""
+        """Tell the worker to cancel those attempts that have ended, in case it missed that while disconnected."""
         holder = self._workers.cleanup.holder(self._worker, self._number)
         # `holder` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
         if holder is not None and self._is_told and not self._is_dropped:
@@ -277,8 +275,7 @@ class WorkerStream:
     def _may_have(self, who: Identity, delivery: Delivery) -> bool:
         store = self._server.store
         if refuse_work_guarded(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
-            # The subscription's key range has grown beyond this user's permissions, so apply would refuse the
-            # completion.
+            # The subscription now covers keys that this user may not read, so apply would refuse the completion.
             return False
         return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
 
@@ -294,7 +291,7 @@ class WorkerStream:
         self._send_unsent(encoder)
 
     def _send_unsent(self, encoder: AttemptEncoder | None = None) -> None:
-        """Send at most one response. If attempts remain, the stream is full, and `drained` will send more later."""
+        """Send at most one response with pending attempts. `drained` sends the rest when the stream has room."""
         if self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
             self._send_some(encoder or AttemptEncoder(self._server.store, self._server.tasks))
         if self._is_leaving and not self._unsent:

@@ -39,13 +39,13 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.topics.gaps import row_after
 from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
 
-WINDOW: Final = 1000  # the most messages in a group's queue; it is refilled when half of them have finished
+WINDOW: Final = 1000  # the most messages in a group's queue; it is refilled when half empty
 FED_MAX: Final = 500  # messages in one log entry
 DEFERRED_MAX: Final = 64  # the most deferred keys per group; their offsets are rewritten whenever its queue changes
 KEY_BYTES_MAX: Final = 1024  # a task stores at most this much of its message's key, which bounds a log entry
 PASSED_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
 READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
-CALM_POLLS: Final = 8  # a stalled dispatcher that finds no key to defer waits this many polls to look again
+CALM_POLLS: Final = 8  # after finding no key to defer, a stalled dispatcher skips this many polls
 
 Bounds = tuple[bytes, bytes | None]
 
@@ -58,8 +58,7 @@ class Shared:
         self.server = server
         self.count = 0  # the number of running dispatchers
         self.full: dict[str, Dispatcher] = {}  # by queue: the dispatchers that wait for room in their windows
-        # Events that deferred keys wait on, keyed by the task id of the key's last queued message. Each is set when
-        # that message finishes.
+        # Maps the task id of a deferred key's last queued message to an event that is set when that message finishes.
         self.tails: dict[str, asyncio.Event] = {}
         self.reads = asyncio.Semaphore(READS_MAX)
 
@@ -73,7 +72,7 @@ class Dispatcher:
         self._server = shared.server
         self._ledger = shared.server.tasks.ledger
         self._queue = queue
-        self._source = source  # the ledger's own object, which apply keeps up to date
+        self._source = source  # a reference into the ledger, so apply keeps it up to date
         self._expected = source.id, source.gaps, source.deferrals
         self._bounds: Bounds = range_bounds(source.key, source.range_end)
         self._tasks = asyncio.TaskGroup()
@@ -108,9 +107,9 @@ class Dispatcher:
 
     async def _read(self, first: int, last: int) -> None:
         """Propose the changes of these revisions that the subscription wants."""
-        # For a read from revision 1, use row 0, which stands for the oldest event that the history still has.
+        # Starting at revision 1 means starting at the oldest retained event, which is requested with revision 0.
         begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)
-        # An urgent read does not yield to the event loop first, so that its messages make it into the next log entry.
+        # With few dispatchers, read without yielding first, so that the messages make it into the next log entry.
         is_urgent = self._shared.count <= READS_MAX
         while begin < end:
             found, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
@@ -230,10 +229,10 @@ class Dispatcher:
     # Deferred keys
 
     async def _defer_busy_keys(self) -> None:
-        """Defer each key that has more messages in the queue than the whole group finishes between two polls.
+        """Give each busy key its own offset, so that its messages do not fill the group's queue.
 
-        A deferred key gets its own offset, which costs one more pass over the history. Fast groups stay below the
-        threshold, and so avoid that cost.
+        A key is busy if it has more messages in the queue than the whole group finishes between two polls. Each
+        deferred key costs another pass over the history, which this threshold spares fast groups.
         """
         store, features = self._server.store, self._server.features
         await features.prefer_level()
@@ -313,7 +312,7 @@ def fed(ledger: Ledger, queue: str) -> int:
 
 
 def _busy_min() -> int:
-    """Return how many messages a key must at least have in the queue to be deferred."""
+    """Return the minimum number of queued messages at which a key can be deferred."""
     return max(WINDOW // DEFERRED_MAX, 2)
 
 

@@ -28,7 +28,7 @@ class Dispatchers:
         self._server = server
         self._shared = Shared(server)
         self._leads = False  # whether this member was the leader at the last `_update`
-        # By queue: the subscription's id and the task.
+        # By queue: the subscription's id and the asyncio task of its dispatcher.
         self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}
         self._background = background
         server.tasks.on_events.append(self._on_events)

@@ -121,9 +121,9 @@ class LagMeter:
 def _unread_among(
     events: list[StoredEvent], records: Records, source: Subscription, head: bytes, deferred: dict[bytes, bytes]
 ) -> int:
-    """Count the events that the subscription wants and has not read: those from the row `head` on.
+    """Count the events that the subscription wants and has not read.
 
-    A deferred key has a first unread row of its own, which `deferred` holds under the key's `order_digest`.
+    Events are unread from the row `head` on. For a deferred key, the row in `deferred` replaces `head`.
     """
     pattern, queue = pattern_of(source), SUBSCRIPTION_QUEUE + source.name
     if pattern is not None:

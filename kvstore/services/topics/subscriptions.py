@@ -42,10 +42,10 @@ from kvstore.state.topics.subscriptions import NO_KEYS
 
 SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # the name is part of a queue's name
 KEY_BYTES_MAX: Final = 4096  # bounded, because every member has all subscriptions in memory
-PAGE: Final = 500  # subscriptions in a response, and tasks that are cancelled at a time
+PAGE: Final = 500  # the most subscriptions per response, and the most tasks cancelled in one batch
 SKEW_SECONDS: Final = 2  # how far a start time may lie in the future, since the client's clock may be ahead
 CLEARING_POLL_SECONDS: Final = 0.05
-CLEARING_POLLS: Final = 40  # how often to poll for the removal of a subscription's old messages before responding
+CLEARING_POLLS: Final = 40  # the most polls for which a response waits until old messages are removed
 
 _ORDERED: Final = "ordered subscriptions"
 # The fields that a client may set
@@ -100,7 +100,8 @@ class SubscriptionService:
             await server.linearizable()
             self._check_against_store(call, request)
         if not self._has_level:
-            # Until all members are upgraded, an ordered subscriber runs unregistered, so just report success.
+            # Ordered subscriptions cannot be registered until all members are upgraded. Report success anyway, since
+            # the subscriber works without a registration.
             if wanted.is_ordered and request.keep:
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
                 return
@@ -163,8 +164,7 @@ class SubscriptionService:
         if not wanted.key.endswith(wanted.pattern.encode() + b"/"):
             return False
         scan = self._server.store.scan_latest(wanted.key, wanted.range_end)
-        # If the scan stopped early, it was skipping keys of a just-revoked lease. Those also prove that the topic
-        # exists.
+        # A scan stops early if it meets many keys of a revoked lease. Those keys also show that the topic exists.
         return bool(scan.rows(1)) or not scan.done
 
     def _revision_since(self, time: int) -> int:
@@ -195,8 +195,8 @@ class SubscriptionService:
         await self._server.features.require(CONSUMER_GROUPS)
         if self._is_unregistered(request.name):
             await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
-        # From LEVEL_DELIVERY on, apply removes the unfinished messages, so cancel only the dead letters here. An
-        # unfinished message that is found afterwards may belong to a new subscription of the same name.
+        # From LEVEL_DELIVERY on, apply removes the unfinished messages, so cancel only the dead letters here.
+        # Cancelling unfinished messages could hit a new subscription of the same name.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
         await self._propose(call, TaskCommand(delete_subscription=request))
         store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
