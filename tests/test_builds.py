@@ -318,7 +318,7 @@ async def test_node_accepts_a_duck_typed_storage(tmp_path: Path) -> None:
 
 
 def test_the_log_can_be_read_while_a_compaction_closes_its_files(tmp_path: Path) -> None:
-    """Closing a file lets the event loop's thread run, in the middle of the assignment that dropped the file."""
+    """Closing a file releases the GIL, so the event loop can read the log while the compaction is updating it."""
     storage = SegmentedStorage(tmp_path, segment_bytes=4096)
     storage.load()
     storage.reset(0, 0, ALONE)

@@ -65,7 +65,7 @@ def test_the_added_member_joins_the_compose_cluster() -> None:
 def test_image_defaults_give_a_single_member_that_its_host_can_reach() -> None:
     config = resolve({}, image_variables())
     assert config.listen_client_urls == ("http://0.0.0.0:2379",)
-    assert config.listen_peer_urls == ("http://127.0.0.1:2380",)  # localhost is also ::1, which may not exist
+    assert config.listen_peer_urls == ("http://127.0.0.1:2380",)  # not localhost, whose ::1 may not exist
 
 
 def health_check(member: Member, **variables: str) -> tuple[int, str]:

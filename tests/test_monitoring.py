@@ -301,7 +301,7 @@ def stored(scenario: Scenario, real: dict[str, dict[str, float]]) -> dict[str, s
 def needed_series(series: dict[str, str], healthy: dict[str, str]) -> dict[str, str]:
     """To save time, omit the input of rules that would see the same values as in the healthy scenario."""
     changed = {metric(name) for name, values in series.items() if not healthy[name].startswith(values)}
-    # The rules that read `up` would fire without their input.
+    # Always keep the input of the rules that read `up`, because they would fire without it.
     needed = set().union(*[read for read in rule_words() if not changed or read & {"up", *changed}])
     return {name: values for name, values in series.items() if metric(name) in needed}
 

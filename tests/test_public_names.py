@@ -22,7 +22,7 @@ def missing(before: Iterable[str], now: Iterable[str]) -> list[str]:
 
 
 def takes(now: str, before: str) -> bool:
-    """Return whether every call that was valid is still valid and binds each parameter to the same value."""
+    """Return whether every call that fits the signature `before` also fits `now`, with the same bindings."""
     if not now:
         return False
     parameters = _signature(before).parameters.values()

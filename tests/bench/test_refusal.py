@@ -97,7 +97,7 @@ async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
     assert [one["round"] for one in await played(3, done={("put-50", 0)})] == [1, 1, 2, 2]
 
 
-async def test_only_first_rounds_start_after_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_after_the_time_limit_each_row_gets_only_its_first_round(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
     assert [one["round"] for one in await played(3, minutes=0)] == [0, 0]
 

@@ -64,7 +64,7 @@ def control_plane(folder: Path, certificates: Certificates) -> Iterator[Api]:
         wait_for(lambda: api("GET", "/readyz")[0] == 200, "the API server is ready", timeout=180)
         common = [f"--kubeconfig={kubeconfig}", "--leader-elect=false", "--secure-port=0"]
         start("kube-scheduler", *common)
-        # The nodes send no heartbeats, so nothing may taint them for that.
+        # Disable the node lifecycle controller, which would taint the nodes because they send no heartbeats.
         start("kube-controller-manager", *common, "--controllers=*,-node-lifecycle-controller")
         account = "/api/v1/namespaces/default/serviceaccounts/default"
         wait_for(lambda: api("GET", account)[0] == 200, "the controllers run", timeout=180)

@@ -80,7 +80,7 @@ class Machine:
         self._number = number
         for folder in ("home/.config", "var/tmp", "var/lib/kvstore"):
             (root / folder).mkdir(parents=True)
-        # kvctl's default endpoint
+        # Point kvctl's default endpoint at this machine.
         (self.home / ".config/kvctl.yaml").write_text(self._localized("endpoints: 127.0.0.1:2379\n"))
 
     def _localized(self, text: str) -> str:
@@ -88,7 +88,7 @@ class Machine:
         text = text.replace("/opt/kvstore/bin/", "").replace(" -g kvstore", "").replace("sleep 1;", "sleep 0.2;")
         text = text.replace("127.0.0.1", f"10.0.0.{100 + self._number}").replace("10.0.0.", NETWORK)
         assert all(address.startswith(NETWORK) for address in re.findall(r"\b\d+\.\d+\.\d+\.\d+", text)), text
-        # In these tests, peers connect from 127.0.0.1
+        # Add 127.0.0.1 to the certificates, because peers connect from that address in these tests.
         text = text.replace("subjectAltName=", "subjectAltName=IP:127.0.0.1,")
         assert not re.search(r"(?<![\w/])/(opt|usr|run)/", text), text
         return re.sub(r"(?<![\w/])/(etc|var)/", rf"{self.root}/\1/", text)

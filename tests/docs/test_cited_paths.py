@@ -9,7 +9,7 @@ CITED = re.compile(r"(?<![\w/*-])(?:\.\./)*((?:[a-z0-9_]+/)+[a-z0-9_]+\.py)\b")
 
 
 def test_cited_source_files_exist() -> None:
-    """A citation may leave out the first folders of a path. The changelog describes earlier versions."""
+    """A citation may leave out the first folders of a path. The changelog is exempt, as it describes old versions."""
     folders = ("raft", "kvstore", "tests", "bench", "tools", "proto", "examples")
     files = "".join(f"{path.as_posix()}\n" for folder in folders for path in (ROOT / folder).rglob("*.py"))
     cited = {(page, path) for page in PAGES if page.name != "CHANGELOG.md" for path in CITED.findall(page.read_text())}

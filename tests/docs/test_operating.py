@@ -128,9 +128,9 @@ def lose_the_majority(site: Machines) -> None:
     site.run("m3", f"kvctl snapshot save /{BACKUP}", "Snapshot saved")
     site.run("m1 m2", "rm -r /etc/kvstore /var/lib/kvstore")
     site.paste("m1 m2", "deploy#2-configure")
-    # A small quota, which `repair` fills
+    # Set a small quota, so that `repair` can fill the store.
     site.run(ALL, "echo KVSTORE_QUOTA_BACKEND_BYTES=500000 >>/etc/kvstore/kvstore.env")
-    # Otherwise the cluster would free space by itself, before `repair` runs.
+    # Turn off compaction at the quota, or the cluster would free space before `repair` does.
     site.run(ALL, "echo KVSTORE_AUTO_COMPACTION_AT_QUOTA=false >>/etc/kvstore/kvstore.env")
     restore(site, "m3", "restored-2", "2000000002")
 

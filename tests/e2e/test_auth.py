@@ -152,9 +152,7 @@ def _no_secret_in_logs(cluster: Cluster, tokens: list[str]) -> int:
 
 
 async def test_jwt_stays_valid_after_the_member_that_signed_it_dies(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """Scenario S-63: a JWT stays valid across a failover, but any change of permissions makes it stale for key
-    requests.
-    """
+    """Scenario S-63: a JWT survives a failover. After any permission change, key requests reject it as stale."""
     secret = tmp_path / "secret"
     secret.write_bytes(b"canary-key that is long enough for HS256")
     cluster = make_cluster(3, flags=[f"--auth-token=jwt,priv-key={secret},sign-method=HS256,ttl=5m"])

@@ -18,7 +18,8 @@ from kvstore.server.lag import VARIABLE
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
-# Deleting 100,000 keys in one go would block the event loop for a second, so 50,000 still far exceed STALL_MS_MAX.
+# Deleting 100,000 keys without yielding would block the event loop for a second. Even half of that is far above
+# STALL_MS_MAX.
 SIZES = [int(os.environ["KEYS"])] if "KEYS" in os.environ else [50_000, pytest.param(100_000, marks=pytest.mark.long)]
 KEYS_PER_TXN = 128  # the most that --max-txn-ops allows
 TXNS_IN_FLIGHT = 8

@@ -22,7 +22,7 @@ from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.waiting import wait_for
 
 MakeCluster = Callable[..., Cluster]
-VALUE = b"value" * 20  # has no zeros, because the unused rest of a segment is zero-filled
+VALUE = b"value" * 20  # has no zero bytes, so it stands out from the zero-filled rest of a segment
 needs_strace = pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 
 
@@ -190,7 +190,7 @@ def test_start_fails_if_the_store_is_corrupt(make_cluster: MakeCluster) -> None:
 @pytest.mark.parametrize("read", ["lone keys", "serializable", "range", "history", "watch"])
 def test_a_member_exits_if_its_open_store_is_corrupted(make_cluster: MakeCluster, read: str) -> None:
     cluster = make_cluster(1)
-    member = stopped_with_data(cluster, 200)  # enough keys for several blocks, and for a read that yields
+    member = stopped_with_data(cluster, 200)  # enough keys to fill several blocks and to make a read yield
     member.start()
     member.wait_ready()
     assert member.stop() == 0

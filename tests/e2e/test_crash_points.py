@@ -59,12 +59,12 @@ from tests.support.cluster import clean_environment
 from tests.support.seed import share
 
 SEED = 20261122
-SAMPLED = 60  # how many steps to sample outside the first start and `window`
+SAMPLED = 60  # how many steps to sample, besides those of the first start and those that `window` returns
 FLUSH_SECONDS = [0.0001 * step * step for step in range(1, 9)]  # a flush takes one to five milliseconds
 OPEN_SECONDS = [0.002, 0.004, 0.008, 0.012]
 HISTORY = workload()
 
-# Every run must kill a process at each of these steps, or this file would not test what it says.
+# Every run must kill a process at each of these steps, because they are the subject of this file.
 FLUSH = ["store: flush"]
 LOG_COMPACTION = [
     f"compact: {call}"
@@ -196,7 +196,8 @@ def check_found(member: OpenMember, before: Told, hashes: list[int], state_hash:
         for entry in entries
         if entry.index > store.applied_index and entry.kind is EntryKind.COMMAND
         for request in decode_batch(entry.data).requests
-        if request.WhichOneof("op") not in ("member_publish", "cluster_version", "feature_level")  # sent by members
+        # Leave out the requests that members send by themselves.
+        if request.WhichOneof("op") not in ("member_publish", "cluster_version", "feature_level")
     ]
     stored = applied + len(missing)
     assert before.done <= stored <= before.sent, f"log and store know {stored} requests"
@@ -340,7 +341,7 @@ def test_member_recovers_from_a_kill_at_every_step_of_a_flush_compaction_or_segm
 
 
 def left_behind(names: list[str]) -> list[Point]:
-    """Return crash points that leave the next start some recovery work: to truncate, recreate, remove or replay."""
+    """Return crash points after which the next start must truncate, recreate, remove or replay something."""
     compacted = names.index("compact: sync directory")
     spares = names[:compacted].count("compact: rename segment")
     assert spares >= 2, "a compaction of several segments is wanted"
@@ -348,7 +349,8 @@ def left_behind(names: list[str]) -> list[Point]:
     flushes = names[:compacted].count("store: flush")
     return [
         ("save: pwritev segment", 30, "torn"),
-        # An early occurrence: after a log compaction, whose timing varies, spare segments are reused instead.
+        # Use an early occurrence. After the first log compaction, whose timing varies, spare segments are reused and
+        # none is created.
         ("segment change: create new segment", 2, "after"),
         ("segment change: pwritev new segment", changes, "torn"),
         ("segment change: rename new segment", changes, "before"),
@@ -374,7 +376,7 @@ def test_member_recovers_from_a_second_kill_at_every_step_of_its_recovery(childr
         assert end == KILLED
         names = recorded(children, folder)
         begun = [at for at, name in enumerate(names) if name == "store: write"][2]  # by then it is replaying the log
-        # Startup is sequential, so "after" one step is the same as "before" the next.
+        # Skip the "after" side: startup is sequential, so it equals the "before" side of the next step.
         jobs += [
             (folder, (*step, side)) for step in points(names[:begun]) for side in sides(step[0]) if side != "after"
         ]
@@ -382,9 +384,9 @@ def test_member_recovers_from_a_second_kill_at_every_step_of_its_recovery(childr
     assert died >= {*REPAIR, "load: lock directory", "load: make directory", "member.json: write", "store: open"}
 
 
-# System calls of RocksDB's background thread, which only strace can intercept. The file numbers are those that RocksDB
-# uses after the first start and one flush. `when` is higher than the number of calls that any other thread makes on the
-# file.
+# System calls of RocksDB's background thread, which only strace can intercept, as (file, call, occurrence). The file
+# numbers are those that RocksDB uses after the first start and one flush. Each occurrence is higher than the number of
+# such calls that any other thread makes on the file.
 TABLE, MANIFEST = "000010.sst", "MANIFEST-000005"
 TABLE_CALLS = [(TABLE, call, 1) for call in ("openat", "write", "fdatasync", "close")]
 MANIFEST_CALLS = [(MANIFEST, "write", 7), (MANIFEST, "write", 8), (MANIFEST, "fdatasync", 3)]

@@ -285,7 +285,7 @@ def test_each_members_backup_folder_restores_all_keys(make_cluster: Callable[...
     wait_for(lambda: all(map(restorable, folders)), "each has a base backup")
     down = cluster.kill_leader()
     with SyncClient([member.client_url for member in cluster.running], timeout=30) as client:
-        for _ in range(2):  # log compaction stops at the entries that were already shipped
+        for _ in range(2):  # two rounds, because log compaction removes only entries that were already shipped
             for number in range(50):
                 client.put(f"k{number}", "v" * 2000)
             index = cluster.wait_leader().status().raftAppliedIndex

@@ -30,7 +30,7 @@ def test_members_that_crash_during_an_erasure_finish_it_after_a_restart(make_clu
             followers = [member for member in cluster.members if member is not leader]
             for member, point in zip([*followers, leader], ERASING, strict=True):
                 member.arm(point, "panic")
-        with SyncClient(leader.client_url) as client:  # a follower would exit before it responds
+        with SyncClient(leader.client_url) as client:  # use the leader, since a follower would exit before responding
             client.erase_history("db/password")
         for member in cluster.members:
             assert member.wait_exit() == PANIC_EXIT

@@ -302,7 +302,7 @@ def test_broken_peer_streams_are_reopened(make_cluster: Callable[..., Cluster]) 
         check_members(cluster)
 
 
-def test_a_slow_apply_delays_its_member_only(make_cluster: Callable[..., Cluster]) -> None:
+def test_slow_apply_delays_only_its_own_member(make_cluster: Callable[..., Cluster]) -> None:
     """While a follower's apply task sleeps, heartbeats continue and no election starts."""
     with make_cluster(3, admin=True) as cluster:
         leader = cluster.wait_leader()

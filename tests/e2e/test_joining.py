@@ -36,9 +36,7 @@ def votes(cluster: Cluster, member: Member) -> bool:
 
 
 def wait_for_word(member: Member) -> None:
-    """Wait until the member learns of its promotion. That happens later than on the leader, and it refuses clients
-    until then.
-    """
+    """Wait until the member learns of its own promotion. It refuses clients until then."""
     wait_for(lambda: not member.status().isLearner, f"{member.name} knows that it has a vote")
 
 

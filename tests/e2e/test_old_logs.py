@@ -81,7 +81,8 @@ def check_all_alike(cluster: Cluster) -> int:
         assert len({client.hash_kv(endpoint=member.client_url).hash for member in cluster.members}) == 1
     for member in cluster.members:
         assert member.stop() == 0
-    # The feature level, and so the store format, may still be raised after the first member has stopped.
+    # The members may stop at different indexes, because the feature level can still be raised after the first has
+    # stopped. That also raises the store format.
     states = {stopped_state(member) for member in cluster.members}
     assert len({task_hash for _, task_hash, _ in states}) == 1
     assert len({index for index, _, _ in states}) == len(states)
@@ -101,7 +102,7 @@ def check_all_alike(cluster: Cluster) -> int:
 def test_log_entry_that_stopped_an_earlier_build_is_applied(make_cluster, size, commit, send, tasks, schedules) -> None:
     with old_cluster(make_cluster, commit, size=size) as cluster:
         leader = cluster.wait_leader()
-        for _ in range(3):  # retry, because a lost request fails with the same error as one that crashed the leader
+        for _ in range(3):  # repeat, because the error does not show whether the request crashed the leader or was lost
             with suppress(grpc.RpcError):
                 send(cluster, leader)
             with suppress(AssertionError):

@@ -54,7 +54,8 @@ def test_a_member_survives_requests_for_more_than_its_memory(tmp_path: Path) -> 
         stalled.enter_context(stall(member, "KV/Range", pb.RangeRequest(key=b"k0"), 800, raw.END_STREAM))
         ranges = 'grpc_server_handled_total{.*grpc_method="Range"'
         wait_for(lambda: total(member, ranges) >= 800, "all reads to be handled", timeout=120, interval=0.25)
-        # The member's speed decides how many responses are refused, and how many are dropped after five seconds.
+        # Only the sum is checked, because the member's speed decides whether a response is refused or is dropped after
+        # five seconds.
         assert total(member, "kvstore_response_memory_(refused|dropped)_total") >= 800 - MEMORY_BYTES // 4 // len(VALUE)
         kv.Put(pb.PutRequest(key=b"small", value=b"v"), timeout=60)
         assert kv.Range(pb.RangeRequest(key=b"small"), timeout=60).count == 1

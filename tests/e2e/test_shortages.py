@@ -90,10 +90,11 @@ def test_one_start_with_repair_from_peers_repairs_a_corrupt_store(make_cluster: 
         put(cluster, b"key", b"value" * 2000, member)
         member.stop()
         member.arguments.append(f"--repair-from-peers={not has_exited}")
-        member.wrapper = ["env"]  # a real process, which can re-execute its command line
+        # A wrapper forces a normal start instead of a fork, so the member can re-execute itself
+        member.wrapper = ["env"]
         member.start()
         member.wait_ready()
-        for blob in member.data_dir.glob("state-*/*.blob"):  # blob files are not read, and so not checked, at startup
+        for blob in member.data_dir.glob("state-*/*.blob"):  # a start does not read or check the blob files
             with blob.open("r+b") as file:
                 file.seek(blob.stat().st_size // 2)
                 file.write(b"corrupt")

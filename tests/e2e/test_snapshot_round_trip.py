@@ -228,7 +228,7 @@ def test_etcd_3_4_restores_a_kvstore_snapshot(small: Cluster, tmp_path: Path) ->
 def test_snapshots_are_exchanged_with_etcd_3_6_or_newer(
     small: Cluster, make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """Restores work in both directions, and the file states its storage version, which etcd 3.5 does not need."""
+    """Restores work in both directions. Unlike etcd 3.5, these versions need the file's storage version."""
     etcd, ctl, utl = (Path(ETCD_NEWER, name) for name in ("etcd", "etcdctl", "etcdutl"))
     url, first_file, second_file = small.members[0].client_url, tmp_path / "first.db", tmp_path / "second.db"
     etcdctl(url, "snapshot", "save", str(first_file), program=ctl)

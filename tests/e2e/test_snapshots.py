@@ -111,7 +111,7 @@ def compacted_to(member: Member) -> int:
 
 
 def wait_log_gone(cluster: Cluster, away: Member, entries: int) -> None:
-    """Wait until the leader has compacted its log to `entries` beyond its current last index."""
+    """Wait until the leader's log is compacted past its current last index plus `entries`."""
     leader = cluster.wait_leader(other_than=away)
     status = leader.status()
     assert status is not None
@@ -211,7 +211,7 @@ def test_slow_snapshot_transfer_causes_no_election_and_survives_a_kill_of_the_re
         before = leader.status()
         assert before is not None
         away.kill()
-        # Small values, because they enlarge the snapshot, and a fast machine writes many of them.
+        # Write empty values. A fast machine does many writes, and their values would enlarge the snapshot.
         load = Load(cluster, [member for member in cluster.members if member is not away], clients=1, value=b"")
         try:
             wait_log_gone(cluster, away, 100)

@@ -348,7 +348,7 @@ def accepts(port: int, certificates: Certificates, pair: Pair) -> bool:
         return False
 
 
-def test_peer_port_rejects_a_client_certificate(
+def test_peer_port_rejects_a_certificate_meant_for_clients(
     make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
     """The trusted CA has signed the certificate, but its name is not a member's."""

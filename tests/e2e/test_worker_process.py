@@ -186,7 +186,7 @@ async def test_worker_survives_misbehaving_tasks_and_stops_gracefully(app: App, 
     assert any("time.sleep(3600)" in line.get("exception", "") for line in lines), "the log shows what blocked"
 
 
-async def test_worker_survives_an_app_that_leaks_threads_cancels_all_and_resets_logging(
+async def test_worker_survives_leaked_threads_cancelled_asyncio_tasks_and_a_logging_reset(
     app: App, start: Start, tmp_path: Path
 ) -> None:
     (tmp_path / "careless.py").write_text(CARELESS)

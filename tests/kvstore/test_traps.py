@@ -74,7 +74,7 @@ TRAPS = {
         f"{HERE}::test_watch_responses_use_etcds_field_numbers_on_the_wire"
     ],
     "prev_kv is absent on a create": [
-        "kvstore/mvcc/test_watch.py::test_prev_kv_is_from_the_previous_revision_if_a_key_changes_twice_in_one"
+        "kvstore/mvcc/test_watch.py::test_prev_kv_is_from_the_previous_revision_if_a_txn_changes_a_key_twice"
     ],
     # Wire
     "one port: h2c, HTTP/1.1 and TLS": [

@@ -19,7 +19,7 @@ class Counter(State):
 
 
 async def call(member, path, increments):
-    """Continue where the previous process was killed. The key makes it safe to repeat the increment in flight."""
+    """Continue where the killed process stopped. Idempotency keys make it safe to repeat its last increment."""
     with path.open("ab", buffering=0) as results:
         for number in range(len(path.read_bytes().split()), increments):
             result = await member.execute(1, timeout=None, idempotency_key=f"{member.address} {path.name} {number}")

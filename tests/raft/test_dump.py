@@ -28,7 +28,7 @@ def scribble(storage: SegmentedStorage, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_read_log_matches_what_the_storage_loads(tmp_path: Path, seed: int) -> None:
+def test_read_log_returns_what_the_storage_loads(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     storage = SegmentedStorage(tmp_path, segment_bytes=2000)
     storage.load()

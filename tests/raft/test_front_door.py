@@ -103,7 +103,7 @@ def test_deadline_says_whether_the_outcome_is_unknown(raft_cluster):
     assert cluster.read(leader, balance, stale=True) == 1
 
 
-def test_idempotency_key_returns_the_first_result_until_it_is_forgotten(raft_cluster, monkeypatch):
+def test_idempotency_key_returns_the_first_result_until_the_key_is_evicted(raft_cluster, monkeypatch):
     monkeypatch.setattr(machine, "KEYS_MAX", 2)
     cluster = raft_cluster(Account)
     assert [cluster.execute(address, 1, idempotency_key="é") for address in (A, B)] == [1, 1]
@@ -162,7 +162,7 @@ def test_members_that_have_lost_their_disks_do_not_form_a_new_cluster(raft_clust
         cluster.execute(A, 1)
 
 
-def test_first_members_that_have_lost_their_disks_are_found_by_later_members(raft_cluster):
+def test_initial_member_that_lost_its_disk_is_refused_by_members_that_joined_later(raft_cluster):
     cluster = raft_cluster(Account, size=1)
     for address in (B, C):
         cluster.start(address, join=A)
@@ -191,7 +191,7 @@ def test_removal_that_a_new_leader_overwrites_does_not_stop_the_member(raft_clus
     assert cluster.execute(member, 1) == 3
 
 
-def test_repeated_removal_spares_a_successor_at_the_same_address(raft_cluster):
+def test_repeated_removal_does_not_remove_a_new_member_at_the_same_address(raft_cluster):
     cluster = raft_cluster(Account, size=4)
     cluster.execute(A, 1)
     leader = cluster.leader()
@@ -353,7 +353,7 @@ def test_cluster_in_which_all_states_differ_recovers_by_shrinking_to_one_member(
     assert cluster.read(B, balance) == 8
 
 
-def test_state_that_json_would_change_is_reported_and_keeps_its_log(raft_cluster, caplog):
+def test_state_that_does_not_survive_json_is_reported_and_the_log_is_kept(raft_cluster, caplog):
     class Table(State):
         def apply(self, key):
             self.rows = {key: True}
@@ -401,7 +401,7 @@ def test_sqlite_example_has_atomic_and_deterministic_transactions(raft_cluster):
     assert [cluster.read(at, lambda db: db.select("select n from t")) for at in (A, B, C)] == [[[1], [2]]] * 3
 
 
-def test_stopping_a_member_ends_its_leadership_and_its_wait_for_it(raft_cluster):
+def test_stopping_a_member_interrupts_both_holding_and_awaiting_leadership(raft_cluster):
     cluster, errors = raft_cluster(Account), {}
 
     async def lead(member):

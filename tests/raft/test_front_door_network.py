@@ -1,4 +1,4 @@
-"""raft.Member with real ports and directories: TLS, the blocking twin, and directories that cannot be trusted."""
+"""raft.Member with real ports and directories: TLS, SyncMember, and incomplete or outdated directories."""
 
 import asyncio
 import shutil
@@ -54,7 +54,7 @@ async def test_directory_that_lacks_a_part_is_refused(tmp_path, lost, error):
         await Member(Account(), tmp_path, address).start()
 
 
-async def test_member_that_starts_from_an_old_copy_stops_for_good(tmp_path):
+async def test_member_that_starts_from_an_old_copy_stops_permanently(tmp_path):
     peers = addresses(3)
     members = [Member(Account(), tmp_path / at, at, peers) for at in peers]
     async with members[0], members[1]:

@@ -1,4 +1,4 @@
-"""Tests that committed entries that no caller waits for are collected and applied in one batch."""
+"""Tests that committed entries are collected and applied in one batch while no caller is waiting for them."""
 
 import asyncio
 
@@ -17,7 +17,7 @@ async def taking(queue: CommittedQueue) -> asyncio.Task[list[Entry]]:
 
 
 @pytest.mark.parametrize("reason", ["awaited", "large", "hurried"])
-async def test_first_entry_is_applied_at_once_and_later_ones_when_awaited_large_or_hurried(reason: str) -> None:
+async def test_collected_entries_are_released_early_if_awaited_large_or_hurried(reason: str) -> None:
     queue = CommittedQueue(FOR_EVER)
     taken = await taking(queue)
     queue.put([Entry(1, 1, b"")], False)

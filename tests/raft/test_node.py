@@ -308,7 +308,7 @@ async def test_read_does_not_wait_for_the_round_in_flight_if_the_round_trip_is_l
 async def test_leader_measures_the_round_trip_to_the_nearest_majority_without_any_reads() -> None:
     async with Cluster(3, clock=True, election_ticks=50) as cluster:
         leader = await cluster.leader()
-        leader.node._round_trip.reset()  # forget the rounds before the delay
+        leader.node._round_trip.reset()  # discard the round trips measured so far
         own = leader.node.status().node_id
         near, far = (one.node.status().node_id for one in cluster.followers())
         cluster.network.hold(far, own)
@@ -638,7 +638,7 @@ async def test_a_follower_whose_disk_has_lost_acknowledged_entries_stops(cluster
 async def test_follower_that_voted_for_itself_does_not_save_its_commit_index_on_stop(
     vote: NodeId, saved_commit: int
 ) -> None:
-    """Rescuing the log would mistake that record for a deposed leader's last one, and drop the later entries."""
+    """With such a record, a restore from the log would take the node for a deposed leader and drop later entries."""
     cluster = Cluster(3, clock=True)
     storage = cluster.storages[1] = MemoryStorage(Configuration(tuple(cluster.ids)))
     storage.save(HardState(1, vote, 0), [Entry(1, 1, b"a"), Entry(2, 1, b"b")], True)

@@ -63,7 +63,7 @@ class Log:
 def test_torn_last_batch_keeps_exactly_the_records_before_the_tear() -> None:
     log = Log(batches=3, per_batch=4)
     name, begin, end = log.saves[-1]
-    ends = [begin + 44 + 8 + i * (44 + 50) for i in range(5)]  # a STATE record, then four entries
+    ends = [begin + 44 + 8 + i * (44 + 50) for i in range(5)]  # end offsets: a STATE record, then four entries
     assert ends[-1] == end
     old = log.files[name]
     noise = random.Random(1).randbytes(len(old))

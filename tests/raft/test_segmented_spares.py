@@ -44,7 +44,7 @@ def test_compacted_segments_are_kept_as_spares_and_reused(tmp_path: Path) -> Non
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux gets this advice")
-def test_only_full_segments_leave_the_page_cache_and_a_refusal_is_ignored(
+def test_only_full_segments_are_dropped_from_the_page_cache_and_errors_are_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dropped = []
@@ -62,7 +62,7 @@ def test_only_full_segments_leave_the_page_cache_and_a_refusal_is_ignored(
     storage.close()
 
 
-def test_stale_records_in_a_reused_segment_are_not_reported_but_a_torn_write_is(tmp_path: Path) -> None:
+def test_reused_segment_reports_a_torn_write_but_not_its_stale_records(tmp_path: Path) -> None:
     storage = opened(tmp_path)
     save(storage, 6)
     storage.compact(6, ALONE)

@@ -90,7 +90,7 @@ def test_read_rounds_switch_to_another_follower_if_the_preferred_one_does_not_re
     assert node.bench.reads == {context: 1}
 
 
-def test_follower_is_not_deferred_if_it_has_clients_or_a_heartbeat_or_race_is_due(node: Leader) -> None:
+def test_follower_is_not_deferred_if_it_has_clients_or_a_heartbeat_or_speed_check_is_due(node: Leader) -> None:
     node.thrift.asked(2, 1)
     assert node.sent(b"x") == {2: 1, 3: 1}
     assert node.sent(b"x", tick=3) == {3: 1}

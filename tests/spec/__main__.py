@@ -21,7 +21,7 @@ from tests.spec.traces import validate_seeds
 
 BUILD = Path(__file__).parents[2] / "build" / "spec"
 MUTANT_SEEDS = 200  # as in `make mutants`
-SURVIVOR_SEEDS = 10  # no number of seeds would reject the known survivors
+SURVIVOR_SEEDS = 10  # few seeds for the mutants in SURVIVORS, since no trace rejects them
 
 
 def report(name: str, found: Search) -> None:
@@ -46,7 +46,7 @@ def models(names: list[str]) -> bool:
         passed &= found.exhaustive and not missing
     never = [action for action in spin.ACTIONS if action not in taken]
     print(f"never taken: {', '.join(never) or 'none'}")
-    return passed and bool(names or not never)  # only all models together take every action
+    return passed and bool(names or not never)  # untaken actions fail only a run of all models
 
 
 def bugs(names: list[str]) -> bool:

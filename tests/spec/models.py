@@ -15,23 +15,23 @@ class Model:
     """Each field is a macro of explore.pml. Every model loses messages without limit."""
 
     nodes: int = 3
-    voters: int = 3  # in the first configuration; the other nodes may join
-    learners: int = 0  # in the first configuration
+    voters: int = 3  # voters in the first configuration; the other nodes may join
+    learners: int = 0  # learners in the first configuration
     max_term: int
-    max_log: int  # entries, including no-ops and configurations
-    crashes: bool = True  # without limit
-    commands: bool = False  # leaders append commands, and not only their no-ops
-    delayed: int = 0  # messages that may be delayed and repeated at one time
-    delays_any_kind: bool = True  # and not only replies to heartbeats
-    slow_disks: int = 0  # nodes whose saves overlap with other steps, and are interrupted by crashes
-    max_held: int = 1  # messages of one node that wait for a save
+    max_log: int  # the most entries in a log, including no-ops and configurations
+    crashes: bool = True  # whether nodes may crash, any number of times
+    commands: bool = False  # whether leaders append commands as well as their no-ops
+    delayed: int = 0  # how many messages may be delayed and repeated at one time
+    delays_any_kind: bool = True  # if False, only replies to heartbeats are delayed
+    slow_disks: int = 0  # how many nodes have saves that overlap with other steps, and that a crash can interrupt
+    max_held: int = 1  # how many messages of one node may wait for a save
     pre_vote: bool = False
-    check_quorum: bool = False  # with the protection of a leader that was heard, and fast failover
+    check_quorum: bool = False  # also enables fast failover, and ignoring candidates while a leader is heard
     transfers: bool = False
     max_reads: int = 0
     follower_reads: bool = True
-    changes: int = 0  # of the members
-    learners_too: bool = False  # a change may have learners
+    changes: int = 0  # the number of membership changes
+    learners_too: bool = False  # whether a membership change may involve learners
     snapshots: bool = False
 
     def definitions(self) -> list[str]:
@@ -63,7 +63,7 @@ MODELS = {
 }
 
 
-# The actions and outcomes that each model is there for. A search that never takes one of them fails.
+# The actions and outcomes that each model must reach. Its search fails if one of them never occurs.
 REQUIRED = {
     "small": ["Commit", "Truncate"],
     "terms": ["Commit", "Truncate", "RejectAppend"],
@@ -140,7 +140,7 @@ BUGS = {
         ":: WAITS_FOR_SAVE ->",
         ":: WAITS_FOR_SAVE && me.snapshot == 0 ->",
     ),
-    # With these, each invariant is violated by some bug.
+    # These bugs complete the list, so that every invariant is violated by at least one bug.
     "append-carries-other-entries": Bug("logs", "LogMatching", "me.log.data[previous + pos]", "me.log.data[pos]"),
     "commit-of-unverified-entries": Bug(
         "small", "StateMachineSafety", "MIN(msg.commit, verified)", "MIN(msg.commit, me.last)"

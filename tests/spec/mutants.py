@@ -1,4 +1,4 @@
-"""Measures how many of the mutants of raft/core trace validation rejects, without the help of any other check."""
+"""Counts the mutants of raft/core that are detected by trace validation alone."""
 
 import os
 import shutil

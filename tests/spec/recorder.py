@@ -26,7 +26,7 @@ from raft.types import Configuration, ConfigurationChange, Entry, EntryKind, Ind
 
 NODES = 10  # as in replay.pml: a configuration is three sets of nodes in one 32-bit number
 SECONDS = 8.0  # the simulated time of a trace
-FAULT_FACTOR = 4  # faults are so many times as frequent as in `make sim`, since calm periods show little
+FAULT_FACTOR = 4  # faults are this many times as frequent as in `make sim`, since calm periods show little
 PRE_VOTE_REQUEST, PRE_VOTE_REPLY, VOTE_REQUEST, VOTE_REPLY, APPEND, APPEND_REPLY = range(1, 7)
 HEARTBEAT, HEARTBEAT_REPLY, READ_REQUEST, READ_REPLY, TIMEOUT_NOW, SNAPSHOT = range(7, 13)
 RECENT, SILENT, EXITED = range(3)
@@ -55,7 +55,8 @@ def record(seed: int, seconds: float = SECONDS) -> Recording:
 def options_of(seed: int, seconds: float) -> Options:
     options = draw(seed, seconds)
     rates = {kind: rate * FAULT_FACTOR for kind, rate in options.fault_rates.items()}
-    if seed % 4 == 0:  # a save must outlast an election for a new leader to replace its entries
+    # Slow disks, because a new leader replaces entries in mid-save only if the save outlasts an election
+    if seed % 4 == 0:
         rates["slow_disk"] = 3.0
         options = replace(options, eager=True)
     joiners = min(options.joiners, NODES - len(options.nodes))
@@ -124,7 +125,7 @@ class Trace:
 
     def __init__(self, options: Options) -> None:
         self.lines = [f"Bootstrap {options.pre_vote:d} {options.check_quorum:d} {packed(options.configuration)}"]
-        self.nodes: dict[NodeId, RecordedNode] = {}  # the latest life of each node
+        self.nodes: dict[NodeId, RecordedNode] = {}  # the most recent process of each node
         self.rng = options.stream("thrifty replication")
         self.thrifty = self.rng.chance(0.5)
         self.deferring = 0
@@ -171,10 +172,10 @@ class RecordedNode(RawNode):
     ) -> None:
         super().__init__(config, log, loaded, applied, rng, tracer)
         self.trace, self.node_id = trace, config.node_id
-        self.base = 0  # the log is compacted up to here, as far as the trace says
+        self.base = 0  # the index up to which the trace has reported the log as compacted
         self.saving: tuple[Ready, int, NodeId] | None = None  # the Ready in flight, with its term and vote
-        self.shared_context: int | None = None  # reads that get this context again before the next Ready are one read
-        self.known = (0, 0, 0)  # how many messages, messages after the save and read results the trace has listed
+        self.shared_context: int | None = None  # until the next Ready, all reads with this context count as one read
+        self.known = (0, 0, 0)  # already in the trace: the counts of messages, messages after the save, and reads
         before = trace.nodes.get(self.node_id)
         trace.nodes[self.node_id] = self
         if before is not None:
@@ -205,7 +206,7 @@ class RecordedNode(RawNode):
         self.trace.lines.append(f"{name} {self.node_id}" if numbers is None else f"{name} {self.node_id} {numbers}")
 
     def note_compaction(self) -> None:
-        """The driver compacts the log without calling the core."""
+        """Record any log compaction in the trace. The driver compacts without calling the core."""
         base = self.raft.log.first_index - 1
         if base > self.base:
             self.base = base
@@ -216,7 +217,7 @@ class RecordedNode(RawNode):
         return self.trace.message(messages.ReadIndexResponse(self.node_id, self.node_id, 0, read.context, read.index))
 
     def note_output(self, output: "Raft | Ready") -> None:
-        """List the new messages and read results. The specification sends some kinds in actions of their own."""
+        """Write the new messages and read results to the trace. Some kinds of message become separate actions."""
         reads = output.reads if isinstance(output, Ready) else output.read_states
         early, late, results = self.known
         self.known = (len(output.messages), len(output.messages_after_save), len(reads))

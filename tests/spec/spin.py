@@ -9,7 +9,7 @@ from pathlib import Path
 
 FOLDER = Path(__file__).parent
 SPECIFICATION = (FOLDER / "raft.pml").read_text()
-ACTIONS = list(dict.fromkeys(re.findall(r"\btook\(([A-Z]\w+)\)", SPECIFICATION)))  # with their outcomes
+ACTIONS = list(dict.fromkeys(re.findall(r"\btook\(([A-Z]\w+)\)", SPECIFICATION)))  # includes the actions' outcomes
 INVARIANTS = set(re.findall(r"\binvariant\(([A-Z]\w+),", SPECIFICATION))
 MISSING = [program for program in ("spin", "gcc", "tcc") if shutil.which(program) is None]
 

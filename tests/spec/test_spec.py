@@ -83,7 +83,7 @@ def test_traces_of_the_simulator_are_accepted(program: Path, seeds: range) -> No
 
 
 def raised(position: int) -> Callable[[list[str]], list[str]]:
-    """Return a change that adds 1 to one number of a line."""
+    """Return a function that adds 1 to the number at `position` in a trace line."""
 
     def change(words: list[str]) -> list[str]:
         words[position] = str(int(words[position]) + 1)
@@ -126,7 +126,7 @@ def test_invariants_are_checked_during_a_replay(lines: list[str], tmp_path: Path
     assert verdict.rejection == "it violates ElectionSafety"
 
 
-def test_read_index_that_is_lowered_on_its_way_to_the_driver_is_rejected(
+def test_trace_is_rejected_if_a_read_index_is_lowered_before_the_driver_gets_it(
     program: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real_ready = RawNode.ready

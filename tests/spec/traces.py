@@ -11,7 +11,7 @@ from tests.spec import spin
 from tests.spec.recorder import record
 
 CONTEXT_LINES = 12  # how many lines before a rejected one are shown
-COVERING_SEEDS = 1000  # so many traces must take every action
+COVERING_SEEDS = 1000  # a run with at least this many traces must take every action
 
 
 @dataclass(frozen=True)

@@ -151,7 +151,7 @@ def test_password_change_user_deletion_and_auth_disable_invalidate_tokens(change
     assert changes.tokens == [TokenChange("ann"), TokenChange("ann"), TokenChange(None)]
 
 
-def test_no_password_user_cannot_be_given_a_password(changes: AuthChanges) -> None:
+def test_user_created_without_a_password_cannot_be_given_one(changes: AuthChanges) -> None:
     from kvstore.pb.auth_pb2 import UserAddOptions
 
     assert manage.user_add(changes, user("carl", options=UserAddOptions(no_password=True))) is None

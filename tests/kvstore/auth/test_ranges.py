@@ -52,7 +52,7 @@ def test_permission_for_one_key_does_not_cover_an_open_range_from_that_key() -> 
     assert not ranges.covers(b"a", b"a\0\0")
 
 
-def test_is_everything_only_if_the_whole_key_space_is_covered() -> None:
+def test_ranges_count_as_everything_only_if_they_cover_the_whole_key_space() -> None:
     assert Ranges([(b"\0", None)]).is_everything
     assert not Ranges([(b"\x01", None)]).is_everything
     assert not Ranges([]).is_everything

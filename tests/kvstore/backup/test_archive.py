@@ -167,7 +167,7 @@ def test_writing_stops_before_the_disk_is_full(tmp_path: Path, monkeypatch: pyte
     shutil.rmtree(tmp_path / "store")
 
 
-def test_earlier_of_two_concurrent_writers_of_a_file_fails(tmp_path: Path) -> None:
+def test_first_writer_fails_if_a_second_writes_the_same_file(tmp_path: Path) -> None:
     earlier = disk.replacing(tmp_path / "a.db")
     earlier.__enter__().write(b"earlier")
     with disk.replacing(tmp_path / "a.db") as later:

@@ -296,7 +296,7 @@ async def test_save_offers_to_pause_at_short_intervals(tmp_path: Path, monkeypat
     state = State(tmp_path / "s")
     for start in range(0, 6000, 100):
         await state.apply(*[pb.PutRequest(key=b"%d" % number, value=b"v") for number in range(start, start + 100)])
-    for _ in range(3000):  # compacting the history of this key leaves a long gap
+    for _ in range(3000):  # once compacted, these versions are a long run of rows that the save skips
         await state.put(b"0")
     await state.apply(pb.CompactionRequest(revision=8500))
     seen = most = 0

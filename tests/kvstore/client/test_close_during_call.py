@@ -64,7 +64,7 @@ async def close_during(client: Client, relay: Relay, call: Any) -> BaseException
 
 
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
-async def test_pending_done_raises_session_expired_on_close(relay: Relay, kind: str) -> None:
+async def test_closing_the_client_fails_a_pending_done_call_with_session_expired(relay: Relay, kind: str) -> None:
     client = Client(relay.address, timeout=3600)
     await client.publish(kind, "1")
     async with getattr(client, kind)(kind, topic=kind) as reader:

@@ -77,7 +77,7 @@ async def test_prefetch_limits_unacknowledged_messages_under_both_of_its_names(a
     assert asdict(group).items() >= {"readers": 1, "parked": 0}.items()
 
 
-def test_peer_answers_is_an_alias_of_is_reachable(address: str) -> None:
+def test_answers_attribute_of_a_peer_is_an_alias_of_is_reachable(address: str) -> None:
     with SyncClient(address) as client:
         [peer] = client.peers().peers
     assert peer.is_reachable is peer.answers is True

@@ -7,7 +7,7 @@ import pytest
 from kvstore.client import blocking
 
 
-def test_interrupt_right_after_a_call_completes_does_not_wait_again(monkeypatch):
+def test_caller_interrupted_just_after_its_call_completes_does_not_wait_again(monkeypatch):
     waits = []
 
     class Interrupted:

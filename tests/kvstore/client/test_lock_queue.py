@@ -55,7 +55,7 @@ class Scripted:
         await asyncio.Event().wait()
 
 
-async def test_wait_deleted_watches_from_the_next_revision_and_returns_on_compaction() -> None:
+async def test_wait_for_a_deletion_watches_from_the_next_revision_and_returns_on_compaction() -> None:
     client = Scripted([], [[events(("DELETE", b"", 8))], [errors.Compacted("compacted")]])
     await lock_queue.wait_deleted(cast(Client, client), b"e/1", 7)
     await lock_queue.wait_deleted(cast(Client, client), b"e/1", 7)

@@ -61,7 +61,7 @@ async def test_failed_read_is_retried_at_another_member(call: Call, script: Any)
         assert (len(first.arrived), len(second.arrived)) == (1, 1)
 
 
-async def test_peers_call_finds_a_member_that_supports_it_during_an_upgrade() -> None:
+async def test_listing_peers_during_an_upgrade_finds_a_member_that_supports_it() -> None:
     class Upgraded(PeersServicer):
         async def List(self, request: Any, context: Any) -> ListPeersResponse:
             return ListPeersResponse(voters_wanted=3)

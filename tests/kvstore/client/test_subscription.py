@@ -40,7 +40,7 @@ async def test_new_subscriber_resumes_at_the_stored_offset(client: Client) -> No
     assert (found.value, found.version) == (b"20", 8)
 
 
-async def test_repeated_done_submits_its_task_once(client: Client) -> None:
+async def test_calling_done_twice_submits_its_task_once(client: Client) -> None:
     await client.put("uploads/cat", "...")
     async with client.subscribe("thumbnails", "uploads/", prefix=True) as uploads:
         change = await anext(aiter(uploads))
@@ -114,7 +114,7 @@ async def test_many_acks_are_batched_into_one_offset_write(client: Client) -> No
     assert (await client.get("total")).value == b"15"
 
 
-async def test_done_raises_if_the_offset_has_passed_the_change(client: Client) -> None:
+async def test_done_call_raises_if_the_offset_is_already_past_the_change(client: Client) -> None:
     await client.txn(then=[txn.put("orders/1", "5"), txn.put("orders/2", "7")])
     async with client.subscribe("totals", "orders/", prefix=True) as orders:
         changes = aiter(orders)

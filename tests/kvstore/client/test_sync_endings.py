@@ -26,7 +26,7 @@ unfinished = messages()
 next(unfinished)
 """
 
-# The C library sleeps after the interpreter is destroyed, which ensures that a timer of the event loop falls due.
+# The process sleeps in C after the interpreter has shut down, so that a timer of the event loop fires at that point.
 SLOW_EXIT = """
 import atexit, ctypes, os, sys, threading, time
 from kvstore.client import SyncClient

@@ -179,7 +179,7 @@ def test_a_refused_upload_leaves_no_parts(saver, client, limit):
         client.remove_prefix_quota("langgraph/")
 
 
-def test_parts_are_kept_if_an_error_follows_the_write_of_their_record(saver, monkeypatch):
+def test_parts_are_kept_if_the_write_of_their_record_succeeds_but_reports_an_error(saver, monkeypatch):
     original, value = Client.txn, os.urandom(LARGE)
 
     async def refused_repeat(self, when=(), then=(), *args, **options):

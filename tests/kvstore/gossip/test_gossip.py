@@ -57,7 +57,7 @@ def test_suspicion_times_out_sooner_with_more_confirmations(accusers: int, secon
     assert abs(ends - seconds) <= 1
 
 
-def test_member_that_hears_from_no_peer_reaches_maximum_self_doubt() -> None:
+def test_member_that_hears_from_no_peer_reaches_the_worst_health_score() -> None:
     node = member()
     for tenth in range(400):
         node.tick(tenth / 10)

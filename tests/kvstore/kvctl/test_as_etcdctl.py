@@ -76,9 +76,8 @@ def test_format_specific_read_options_print_the_same_as_etcdctl(filled: Cluster,
 @pytest.mark.parametrize("subcommand", ["status", "hashkv", "health"])
 def test_endpoint_commands_print_the_same_as_etcdctl(filled: Cluster, write_out: str, subcommand: str) -> None:
     def lines(outcome: bytes) -> list[bytes]:
-        # Both tools query all members at once, and etcdctl prints health in the order of the responses, so the lines
-        # are sorted. Column widths depend on the durations, so padding is collapsed.
-        # These fields exist only in the output of etcdctl 3.6 and later.
+        # Remove the fields that only etcdctl 3.6 and later prints. Collapse the padding, because column widths depend
+        # on the durations. Sort the lines, because etcdctl prints health in the order in which the members respond.
         outcome = re.sub(rb',"(storageVersion|dbSizeQuota)":("[^"]*"|\d+)', b"", outcome)
         return sorted(re.sub(rb"[ -]+", b" ", steady(outcome)).replace(b'"health"', b'"health"').splitlines())
 

@@ -111,7 +111,7 @@ async def test_mirrored_key_gets_at_least_the_minimum_ttl(client: Client, monkey
     assert await client.ttl("d/key") > 4000
 
 
-async def test_mirrored_key_that_is_already_gone_at_the_source_expires_without_the_delete(
+async def test_mirrored_key_still_expires_if_the_source_key_disappears_during_the_copy(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def pages_then_expiry(source: Client, prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:

@@ -237,7 +237,7 @@ async def test_replay_writes_an_sqlite_file_that_agrees_with_verify(
     assert "all 1 members have the same changes" in shown
 
 
-async def test_budget_alias_of_retention_keeps_its_output(kvctl: Kvctl) -> None:
+async def test_retention_command_keeps_its_old_output_under_the_alias_budget(kvctl: Kvctl) -> None:
     assert (await kvctl("history", "budget", "--size", "10GB")).out.startswith("budget: 10 GB\n")
     assert (await kvctl("history", "retention")).out.startswith("retention: 10 GB\n")
 

@@ -131,7 +131,7 @@ def test_check_perf_fails_on_low_throughput_high_latency_or_errors() -> None:
 def test_check_datascale_reports_memory_usage(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setitem(check.SCALES, "s", (500, 50))  # 500 keys test as much as the usual 10,000
+    monkeypatch.setitem(check.SCALES, "s", (500, 50))  # 500 keys are enough here; the default is 10,000
     arguments = [f"--endpoints={','.join(cluster.endpoints)}", "check", "datascale", "--auto-compact"]
     assert not build().main(arguments, prog_name="kvctl", standalone_mode=False)
     said = capsys.readouterr().out

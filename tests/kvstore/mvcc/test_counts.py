@@ -206,7 +206,7 @@ async def test_paged_listing_at_a_past_revision_scans_for_its_count_only_once(
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("end", [pb.LeaseRevokeRequest(ID=5), pb.DeleteRangeRequest(key=b"b", range_end=b"c")])
 async def test_unswept_lease_does_not_disable_cached_counts_of_other_keys(tmp_path: Path, end) -> None:
-    """Otherwise every page of every listing would decode all keys after it, which would also starve the sweeper."""
+    """Otherwise each page of a listing would decode all later keys to count them, and starve the lease sweeper."""
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
     await state.apply(pb.LeaseGrantRequest(ID=5, TTL=9))
     for prefix, lease in (b"a", 0), (b"b", 5), (b"c", 0):

@@ -26,8 +26,8 @@ async def test_compaction_frees_the_quota_used_by_overwritten_values(tmp_path: P
     state.close()
 
 
-async def test_compaction_to_an_older_revision_frees_about_the_right_size(tmp_path: Path) -> None:
-    """The size is accurate to within the distance between two size marks."""
+async def test_compaction_to_an_older_revision_frees_about_the_right_amount(tmp_path: Path) -> None:
+    """The store records its size at intervals (size marks), so the result is accurate to within one interval."""
     state = State(tmp_path / "s")
     revisions = [await state.put(b"key%d" % (at % 3), b"v" * 10_000) for at in range(100)]
     await state.apply(pb.CompactionRequest(revision=revisions[49]))

@@ -37,7 +37,7 @@ async def test_range_over_many_keys_supports_sorting_limits_and_old_revisions(tm
     state.close()
 
 
-async def test_range_small_serves_only_small_ranges_at_the_current_revision(tmp_path: Path) -> None:
+async def test_small_range_fast_path_serves_only_small_ranges_at_the_current_revision(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=b"k%03d" % n, value=b"v") for n in range(SMALL_ROWS + 50)])
     assert range_small(state.store, pb.RangeRequest(key=b"k", range_end=b"l")) is None

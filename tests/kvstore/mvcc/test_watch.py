@@ -299,7 +299,7 @@ async def test_many_resuming_watchers_share_one_read_of_the_store(
 # Previous values
 
 
-async def test_prev_kv_is_from_the_previous_revision_if_a_key_changes_twice_in_one(tmp_path: Path) -> None:
+async def test_prev_kv_is_from_the_previous_revision_if_a_txn_changes_a_key_twice(tmp_path: Path) -> None:
     """A creation has no prev_kv. The result is the same for live events, cached events and events from the store."""
     watched = Watched(tmp_path / "s")
     await watched.put((b"a", b"1"))

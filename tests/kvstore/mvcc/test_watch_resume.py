@@ -31,7 +31,7 @@ async def outcome(watched: Watched, start: int, **options) -> list[int] | str:
     return "compacted" if responses[-1].compact_revision else [e.kv.mod_revision for r in responses for e in r.events]
 
 
-async def test_watch_passes_a_compaction_only_if_it_is_resumed_and_missed_no_event(watched: Watched) -> None:
+async def test_watch_survives_a_compaction_only_if_it_was_resumed_and_missed_no_event(watched: Watched) -> None:
     assert await outcome(watched, 3, resumed=True) == [9]
     assert await outcome(watched, 2, resumed=True, filters=[pb.WatchCreateRequest.NOPUT]) == []
     assert await outcome(watched, 2, resumed=True) == "compacted"

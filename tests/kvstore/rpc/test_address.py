@@ -10,7 +10,7 @@ from kvstore.rpc import make_server
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from kvstore.rpc.server.sockets import IDLE_SECONDS, PROBE_SECONDS, PROBES, can_listen, listen
 
-# The last is reserved for documentation (RFC 3849)
+# ELSEWHERE is never a local address, because it is reserved for documentation (RFC 3849).
 HERE, ALSO_HERE, ELSEWHERE = "127.0.0.1", "127.0.0.2", "2001:db8::1"
 
 

@@ -215,7 +215,9 @@ async def test_hanging_reverse_dns_lookup_is_bounded_by_the_handshake_timeout(
     await server.stop(0)
 
 
-def test_read_revoked_returns_serial_numbers_and_rejects_invalid_files(own: Certificates, tmp_path: Path) -> None:
+def test_reading_a_revocation_list_returns_serial_numbers_and_rejects_invalid_files(
+    own: Certificates, tmp_path: Path
+) -> None:
     crl = own.revoke(own.client, own.server)
     assert read_revoked(crl) == {own.client.serial, own.server.serial}
     wrong = tmp_path / "wrong"

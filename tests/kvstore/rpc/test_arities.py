@@ -103,7 +103,7 @@ async def test_bidirectional_stream_responds_to_each_request_immediately(ends: E
     async def stay_open(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         async for response in each_twice(requests, context):
             yield response
-        await may_finish.wait()  # a call that has finished refuses a write with another message
+        await may_finish.wait()  # keep the call open, since a finished call rejects a write with another error
 
     channel = await ends.connect(stream_stream=stay_open)
     call = method(channel, "stream_stream")()

@@ -144,9 +144,7 @@ async def test_events_of_already_closed_streams_raise_no_errors(raw: Raw, capfd:
 
 
 async def test_reset_does_not_overtake_the_status(raw: Raw) -> None:
-    """If the server finishes a stream before its client does, it sends the messages, the trailers, and then
-    the reset.
-    """
+    """If the server finishes a stream first, the reset must follow its messages and trailers."""
     front = await raw()
     async with await Client.open(front.port) as client:
         for _ in range(20):

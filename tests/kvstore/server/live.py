@@ -189,7 +189,7 @@ class Live:
         await asyncio.gather(*[member.stop() for member in self.members.values()])
 
     def all_published(self) -> bool:
-        """An initial member has its name from the bootstrap, so only its instance shows that it has published."""
+        """Return whether all members have published. Only `instance` shows that, as names exist from the bootstrap."""
         running = self.running
         return all(
             len(one.server.cluster.members()) == len(running)

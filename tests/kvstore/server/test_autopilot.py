@@ -34,7 +34,7 @@ def test_caught_up_learner_is_promoted_after_its_waiting_time() -> None:
 
 
 def test_learner_may_lag_by_at_most_one_poll_to_be_promoted() -> None:
-    # The first poll counts the learner as lagging
+    # Promotion takes one extra poll, because the first poll counts the learner as lagging.
     assert looks(Autopilot(7), range(11), voters(3), behind=99).promote is False
     assert looks(Autopilot(7), range(12), voters(3), behind=99).promote
     plan = looks(Autopilot(7), range(100), voters(3), behind=101)

@@ -51,7 +51,7 @@ async def test_member_that_lost_acknowledged_entries_exits_and_refuses_to_restar
         await leader.kv.Put(pb.PutRequest(key=b"the others go on"))
 
 
-async def test_rolled_back_member_caught_up_by_a_new_leader_exits_once_and_then_works(tmp_path: Path) -> None:
+async def test_rolled_back_member_exits_once_and_then_works_if_a_new_leader_catches_it_up(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader, member = await live.leader(), await live.follower()
         await reset_to_older_copy(member, tmp_path / "copy")
@@ -60,7 +60,7 @@ async def test_rolled_back_member_caught_up_by_a_new_leader_exits_once_and_then_
         await until(lambda: member.failed is not None, "it exits")
         assert isinstance(member.failed, RolledBack)
         assert "start it again" in str(member.failed)
-        # The member does not mistake the publish entry of the lost start for its own
+        # The log has a publish entry from the start that was rolled back. The member must not take it for its own.
         assert not member.server.published.is_set()
         await member.stop()
         await restart(member)

@@ -47,7 +47,10 @@ async def start(*members: LiveMember) -> None:
 
 
 async def connected(*members: LiveMember) -> None:
-    """Wait for the channels of version queries, which reconnect later than Raft's. Until then, the gate refuses."""
+    """Wait until the members can query each other's versions, which the feature gate requires.
+
+    The channels for these queries reconnect later than Raft's.
+    """
 
     async def all_respond() -> bool:
         ids = [member.id for member in members]
@@ -151,7 +154,7 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
 async def test_cluster_bootstrapped_with_an_older_member_stays_at_feature_level_0(live: Live) -> None:
     first, second, _ = live.members.values()
     report_without(first, "feature_level")
-    report_without(second, "feature_level")  # whichever member leads sees an older peer
+    report_without(second, "feature_level")  # so that the leader sees an older peer, whichever member leads
     await start(first, second)
     assert levels(live) == {0}
     for member in (first, second):  # upgrading the members does not raise the level

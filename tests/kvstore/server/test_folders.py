@@ -47,7 +47,7 @@ def test_new_state_folder_is_used_only_once_the_current_file_names_it(tmp_path: 
     assert again.installed_index == 120
 
 
-def test_remove_orphans_deletes_only_leftovers_of_snapshots(tmp_path: Path) -> None:
+def test_orphan_removal_deletes_only_leftovers_of_snapshots(tmp_path: Path) -> None:
     folders = StateFolders(tmp_path)
     folders.find().mkdir()
     folders.state(7).mkdir()
@@ -85,7 +85,7 @@ def test_current_file_of_a_newer_format_is_refused(tmp_path: Path) -> None:
 
 
 def test_state_folders_without_a_current_file_are_refused_and_kept(tmp_path: Path) -> None:
-    """CURRENT is written before any state folder, so it must have been deleted, and the folder in use is unknown."""
+    """CURRENT is written before any state folder. If it is missing, it was deleted, and the right folder is unknown."""
     (tmp_path / "state-0").mkdir()
     (tmp_path / "state-31").mkdir()
     with pytest.raises(FolderError, match="has state-0, state-31 but no CURRENT"):

@@ -22,7 +22,7 @@ def voter(id_: int, priority: int, **fields: Any) -> Seen:
 def handovers(seconds: int, others: Callable[[int], list[Seen]], *, fail: bool = False) -> list[tuple[int, int]]:
     """Poll every second as a leader of priority 1, and return the time and the target of each handover.
 
-    Each handover fails, or else this member is elected again at once.
+    With `fail`, each handover fails. Otherwise it succeeds, and this member is elected again at once.
     """
     rule, pilot, term, found = LeaderPriority(1), Autopilot(7), 1, []
     for now in range(seconds):
@@ -68,12 +68,12 @@ def test_backoff_is_forgotten_after_an_hour() -> None:
     assert found == [(10, 2), (51, 2), (4010, 2)]
 
 
-def test_leader_that_an_operator_chose_stays_for_ten_minutes() -> None:
+def test_leader_chosen_by_an_operator_stays_for_ten_minutes() -> None:
     # The former leader restarts after five seconds, and no longer reports the operator's choice.
     assert handovers(601, lambda now: [voter(2, 2, chosen_term=int(now < 5))]) == [(600, 2)]
 
 
-def test_choice_of_an_operator_ends_with_its_term() -> None:
+def test_operators_choice_of_leader_holds_for_only_one_term() -> None:
     rule = LeaderPriority(0)
     members = [voter(2, 2, chosen_term=1)]
     assert not rule.look(0, 1, members, {2: 0})[0].lead

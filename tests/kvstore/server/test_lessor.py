@@ -113,7 +113,7 @@ def test_lease_is_unknown_until_it_is_granted(leader: Leader) -> None:
 
 def test_time_to_live_counts_down_and_never_shows_more_than_was_granted() -> None:
     leader = Leader(leases={1: 10})
-    # Although the new leader extends the lease to 11 seconds
+    # A new leader extends the lease to 11 seconds, but reports only the granted 10.
     assert leader.lessor.time_to_live(1, leader.now) == (10, 10)
     leader.run(3.5)
     assert leader.lessor.time_to_live(1, leader.now) == (7, 10)

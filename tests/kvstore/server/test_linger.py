@@ -40,7 +40,7 @@ class World:
             callback()
 
 
-def test_batch_lingers_until_the_served_clients_have_joined_the_queued_ones() -> None:
+def test_batch_lingers_until_the_clients_that_just_got_a_response_send_again() -> None:
     world = World()
     assert not world.linger.should_wait(1), "nobody was answered yet"
     world.linger.answered(3, waiting=4)

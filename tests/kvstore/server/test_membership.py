@@ -372,7 +372,7 @@ async def test_membership_change_fails_without_a_quorum(tmp_path: Path) -> None:
 
 
 async def test_member_exits_on_cluster_id_mismatches_but_not_on_member_id_mismatches(tmp_path: Path) -> None:
-    """After a restart the member list dates from the last flush, so most peers may have been replaced since."""
+    """Member IDs may differ for a good reason: a restarted member's list is only as recent as its last flush."""
     async with Live(tmp_path, 3) as live:
         member = await live.follower()
 
@@ -392,7 +392,7 @@ async def test_member_exits_on_cluster_id_mismatches_but_not_on_member_id_mismat
         await member.stop()
 
 
-# The refusal messages of older releases, whose members search for these texts in the refusals that they receive.
+# The refusal messages of older releases. Members of those releases recognize a refusal by these texts.
 OLD_REMOVED = (
     "this member has been removed from the cluster, for ever; move its data directory away. To bring it back, add "
     "it as a new one (kvctl member add) and start it with an empty --data-dir and --initial-cluster-state=existing"

@@ -147,7 +147,7 @@ async def test_reads_of_all_rounds_in_flight_time_out_or_fail_at_a_stop() -> Non
     await world.close()
 
 
-async def test_rounds_in_flight_are_limited_and_later_reads_share_the_next() -> None:
+async def test_rounds_in_flight_are_limited_and_later_reads_share_the_next_round() -> None:
     world = await pipelined(*map(str, range(IN_FLIGHT_MAX)))
     for name in "ab":
         world.ask(name)

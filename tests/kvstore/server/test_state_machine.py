@@ -76,7 +76,7 @@ async def test_log_is_compacted_only_up_to_the_index_of_a_finished_flush() -> No
     task.cancel()
 
 
-async def test_applied_bytes_trigger_a_flush_and_bytes_during_it_count_towards_the_next() -> None:
+async def test_applied_bytes_trigger_a_flush_even_if_they_arrive_during_the_previous_flush() -> None:
     housekeeper, store, _, task = await started(entries_max=1000, bytes_max=100)
     housekeeper.applied(entries(1, 100), 0)
     await settle()
@@ -88,7 +88,7 @@ async def test_applied_bytes_trigger_a_flush_and_bytes_during_it_count_towards_t
 
 
 async def test_time_spent_applying_entries_triggers_a_flush() -> None:
-    """A restart after a crash has to apply the unflushed entries again, which takes as long."""
+    """This limits the restart time after a crash, since the unflushed entries must be applied again."""
     housekeeper, store, _, task = await started(entries_max=1000)
     housekeeper.applied(entries(1), 3.0)
     await settle()

@@ -15,7 +15,7 @@ from kvstore.server.timeout_advice import SETTLED_SECONDS, TimeoutAdvice
         (9.0, SETTLED_SECONDS, ["--heartbeat-interval=5000 --election-timeout=50000"]),
     ],
 )
-def test_settled_leader_warns_once_with_valid_settings(
+def test_established_leader_warns_once_and_suggests_valid_settings(
     round_trip: float, leader_for: float, advised: list[str]
 ) -> None:
     advice = TimeoutAdvice(election_timeout_ms=1000)

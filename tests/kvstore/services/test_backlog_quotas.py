@@ -191,13 +191,13 @@ async def test_rate_limited_acknowledgement_does_not_use_up_an_attempt(
         refused = sum(server.user_quotas.rate_limited.values())
         done = asyncio.create_task(messages.done(message, [txn.put("sent", "")]))
         await until(lambda: sum(server.user_quotas.rate_limited.values()) > refused)
-        # The run timeout is suspended
+        # Wait until the attempt's run timeout is suspended.
         await until(lambda: not any(one.at for one in server.tasks.ledger.held.values()))
         await client.remove_user_quota("*")
         assert await done
 
 
-async def test_a_full_queue_refuses_all_new_tasks_but_no_transaction_that_creates_none(
+async def test_full_queue_refuses_new_tasks_but_accepts_a_txn_that_creates_none(
     client: Client, backlog: Measure
 ) -> None:
     await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=1000)

@@ -46,7 +46,7 @@ async def first(stream: Any) -> Any:
     return await asyncio.wait_for(anext(aiter(stream)), 10)
 
 
-async def test_state_at_returns_the_keys_at_a_revision_or_time(peer: Peer) -> None:
+async def test_past_state_can_be_read_at_a_revision_or_time(peer: Peer) -> None:
     async def state(**wanted: Any) -> tuple[int, list[tuple[bytes, bytes]], bool]:
         answers = [answer async for answer in peer.history.StateAt(StateAtRequest(**EVERYTHING | wanted))]
         assert len({answer.revision for answer in answers}) == 1
@@ -126,7 +126,7 @@ async def test_follow_sends_past_changes_then_live_changes_and_heartbeats(
 
 
 async def test_follow_sends_accumulated_changes_in_one_response(peer: Peer) -> None:
-    """A reader that took one step for each write, and was no faster than the writer, would never catch up."""
+    """With one response per write, a reader that is no faster than the writer would never catch up."""
     sizes: list[int] = []
     is_live = False
     async for answer in service.follow(peer.server.hub, FollowRequest(**EVERYTHING)):

@@ -247,7 +247,7 @@ async def test_topic_limits_are_merged_validated_and_removed(client: Client, mon
     assert (await client.quotas()).topics == ()
 
 
-def test_sampled_series_of_many_messages_keeps_slightly_more_than_the_limit() -> None:
+def test_limit_keeps_slightly_more_messages_once_their_revisions_are_sampled() -> None:
     series = Series()
     for revision in range(1, 50_001):
         series.add(schema.event_row(revision, 0), 10)
@@ -323,7 +323,7 @@ async def test_a_limit_lets_a_consumer_finish_the_message_that_it_holds(
     assert (await kept(client), gaps(member)) == ([1], 0)
 
 
-async def test_a_limit_does_not_make_a_history_that_fits_its_policy_count_as_too_large(
+async def test_topic_limit_does_not_inflate_the_measured_size_of_the_history(
     member: RunningMember, client: Client, limiter: TopicLimiter
 ) -> None:
     await client.set_topic_limits("orders", max_messages=1)

@@ -276,10 +276,10 @@ async def test_idle_subscriptions_are_not_rewritten_at_every_pruning(member: Run
     assert entries == [4, 1, 1], "three batches of checks, and then only the pruning"
 
 
-async def test_below_level_2_unread_messages_are_kept_and_a_gap_is_reported_only_for_missed_ones(
+async def test_unread_messages_are_kept_and_gaps_are_exact_below_feature_level_2(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Older members would exit at the entries that record a check for unread messages, so none is written."""
+    """No entry records the check for unread messages, because older members would exit on applying it."""
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
         monkeypatch.setattr(member.server.features, "prefer_level", AsyncMock())
         await client.set_history_retention(0)

@@ -221,7 +221,8 @@ async def test_new_leader_finishes_counting_the_keys_of_a_prefix_quota(
         first = await live.leader(healthy=False)
         term = first.server.raft_term
         await first.stop()
-        # Without this wait, the new leader could apply an old step with the new size, and finish before its follower.
+        # Wait before changing STEP_KEYS. Otherwise the new leader could apply an old counting step with the new value,
+        # and finish before its follower.
         await until(lambda: all(one.server.store.applied_term > term for one in live.running), "a new term")
         monkeypatch.setattr(quota_commands, "STEP_KEYS", 10)
         tables = [one.server.store.quotas for one in live.running]

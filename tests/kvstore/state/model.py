@@ -48,7 +48,7 @@ class Model:
         if request.min_create_revision:
             kvs = [kv for kv in kvs if kv.create_revision >= request.min_create_revision]
         if request.limit > 0 and request.sort_order == pb.RangeRequest.NONE and not self.bounded(request):
-            # Without a sort order, the keys are cut to the limit first and then still sorted
+            # Without a sort order, the limit is applied first. The remaining keys are still sorted below.
             kvs = kvs[: request.limit + 1]
         field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
         kvs.sort(key=lambda kv: getattr(kv, field), reverse=request.sort_order == pb.RangeRequest.DESCEND)

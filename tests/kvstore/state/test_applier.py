@@ -265,7 +265,7 @@ async def test_put_fast_path_produces_the_same_state_as_the_general_path(tmp_pat
     for state, prev_kv in zip(states, (False, True), strict=True):
         await state.apply(pb.LeaseGrantRequest(ID=5, TTL=60), pb.PutRequest(key=b"a\0b", value=b"1", lease=5))
         delete = pb.DeleteRangeRequest(key=b"c")
-        ranged = pb.TxnRequest()  # after a range in the write group, later puts must be sorted in for the next range
+        ranged = pb.TxnRequest()  # sent twice: the second range must see the puts since the first, in key order
         ranged.success.add().request_range.CopyFrom(pb.RangeRequest(key=b"a", range_end=b"z"))
         puts = [pb.PutRequest(key=key, value=key * 70, prev_kv=prev_kv) for key in (b"c", b"a\0b", b"d" * 200, b"c")]
         requests = [*puts, delete, pb.PutRequest(key=b"c", prev_kv=prev_kv), ranged, *puts, ranged]

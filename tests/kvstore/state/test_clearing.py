@@ -82,7 +82,7 @@ async def test_one_timer_request_clears_a_bounded_number_of_messages(
     cluster.state.close()
 
 
-async def test_is_ordered_is_ignored_below_its_feature_level(tmp_path: Path) -> None:
+async def test_ordered_flag_of_a_subscription_is_ignored_below_its_feature_level(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "s")
     await cluster.ask(set_subscription={"subscription": {"name": "mail", "key": b"k", "is_ordered": True}})
     await cluster.work(queues=(MAIL,))

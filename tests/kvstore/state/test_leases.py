@@ -138,7 +138,7 @@ async def test_put_moves_a_key_to_its_new_lease(state: State) -> None:
     assert [key for key in (b"a", b"b", b"c") if state.store.get_latest(key)] == [b"a", b"b"]
 
 
-async def test_lease_is_granted_used_revoked_and_granted_again_in_one_entry(state: State) -> None:
+async def test_lease_can_be_granted_used_revoked_and_granted_again_in_one_entry(state: State) -> None:
     """Each request sees the lease changes of the earlier requests in its entry."""
     results = await state.apply(
         pb.PutRequest(key=b"a", lease=5),

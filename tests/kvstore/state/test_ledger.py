@@ -171,8 +171,8 @@ def test_restarted_ledger_makes_the_same_assignments(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_offering_new_items_together_equals_offering_each(seed: int) -> None:
-    """Members of earlier versions offer each item, and all members must store the same bytes."""
+def test_offering_items_in_a_batch_equals_offering_them_one_by_one(seed: int) -> None:
+    """Members of earlier versions offer items one by one, and all members must store the same bytes."""
     random, now = Random(seed), 10 * SECOND
     together, each = Member(restarts=False), Member(restarts=seed % 2 == 0)
     for step in range(150):

@@ -72,7 +72,8 @@ async def compare_events(state: State, model: Model, handed_over: bool) -> None:
     for revision in [one for one in read if one.revision >= first] if not handed_over else state.sinks.revisions:
         for at, event in enumerate(revision.events):
             if any(earlier.key == event.key for earlier in revision.events[:at]):
-                # The key changed twice in one revision, so prev (last change) and prev_kv (last revision) differ
+                # Skip a key's second change in one revision. Its prev is the first change, whereas prev_kv comes from
+                # the previous revision.
                 continue
             before = model.past[revision.revision - 1].get(event.key)
             assert event.prev == (before and before.SerializeToString()) or not handed_over

@@ -128,7 +128,7 @@ async def test_fast_path_stores_the_same_receipt_as_the_general_path(pair: Pair)
 
 @pytest.mark.parametrize("start", ["one opaque start/", timed_key(START_MS, "")])
 async def test_idempotency_keys_with_a_common_prefix_share_a_row_until_it_is_full(pair: Pair, start: str) -> None:
-    # reversed, so that a later key may be a prefix of an earlier one
+    # The order is reversed, so that a later idempotency key may be a prefix of an earlier one.
     writes = [(PUT, f"{start}{at}") for at in reversed(range(200))]
     first = await pair.apply(*writes[:20]) + await pair.apply(*writes[20:40])
     assert len(pair.rows()) == 1

@@ -165,7 +165,7 @@ def test_invalid_failure_and_deadline_options_are_refused(options, text: str) ->
 
 
 @pytest.mark.parametrize("outcome", ["complete", "fail"])
-async def test_a_member_of_a_dismissed_group_does_not_count_for_a_new_group_with_its_id(
+async def test_task_of_a_dismissed_group_does_not_count_for_a_new_group_with_the_same_id(
     cluster: Cluster, outcome: str
 ) -> None:
     def group(*members: str) -> list[Task]:

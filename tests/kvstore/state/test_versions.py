@@ -82,6 +82,6 @@ async def test_cluster_version_only_grows_without_a_downgrade(tmp_path: Path) ->
     state.close()
 
 
-def test_parse_minor_returns_major_and_minor_or_none() -> None:
+def test_version_is_parsed_into_major_and_minor_or_none() -> None:
     assert parse_minor("3.6.12") == (3, 6)
     assert parse_minor("3.6.x") is None

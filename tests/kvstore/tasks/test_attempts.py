@@ -157,7 +157,7 @@ async def test_unstoppable_functions_are_abandoned_up_to_a_limit(app: App, monke
         await until(lambda: not worker.abandoned)
 
 
-async def test_task_controls_its_retries_with_retry_and_non_retryable(app: App, member: RunningMember) -> None:
+async def test_task_can_raise_to_request_or_prevent_a_retry(app: App, member: RunningMember) -> None:
     @app.task(retries=5)
     def choosy() -> None:
         raise Retry("not yet", after=600) if current().number == 1 else NonRetryable("never")
@@ -386,7 +386,7 @@ async def test_read_in_a_task_survives_an_outage(app: App, run_timeout: float, m
     assert len(runs) == (2 if run_timeout else 1)
 
 
-def test_retry_and_non_retryable_are_honoured_inside_an_exception_group() -> None:
+def test_retry_and_non_retryable_exceptions_work_inside_an_exception_group() -> None:
     final = Failure.of(ExceptionGroup("", [Retry(), ExceptionGroup("", [NonRetryable()])]))
     assert (final.is_final, final.is_requested) == (True, False)
     later = Failure.of(ExceptionGroup("", [Retry(after=1), Retry(), Retry(after=60)]))

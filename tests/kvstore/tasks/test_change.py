@@ -45,7 +45,7 @@ async def app(tmp_path):
         yield app
 
 
-async def test_keep_ttl_keeps_the_ttl_of_an_earlier_expire(app):
+async def test_keep_ttl_option_keeps_a_ttl_set_earlier_in_the_transaction(app):
     async with app.transaction() as change:
         change.put("key", "1", keep_ttl=True)
         change.expire("key", 400)

@@ -187,7 +187,7 @@ def pay(session: str, amount: Decimal, note: str = "") -> list[str]:
     return [repr(amount), repr(note)]
 
 
-def test_wrappers_named_parameters_map_positional_arguments_to_annotations() -> None:
+def test_positional_arguments_are_matched_to_annotations_by_the_wrappers_parameter_names() -> None:
     @App().task
     @functools.wraps(pay)
     def wrapper(amount: Any, note: str = "") -> list[str]:
@@ -196,7 +196,7 @@ def test_wrappers_named_parameters_map_positional_arguments_to_annotations() -> 
     assert InlineAttempt().run(wrapper, Decimal(5), "12") == ["Decimal('5')", "'12'"]
 
 
-def test_ambiguous_positional_arguments_of_a_wrapper_advise_using_keywords() -> None:
+def test_error_for_a_wrappers_ambiguous_positional_arguments_suggests_keywords() -> None:
     @App().task
     @functools.wraps(pay)
     def wrapper(*args: Any, **kwargs: Any) -> list[str]:

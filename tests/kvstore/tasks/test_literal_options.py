@@ -83,7 +83,9 @@ async def test_stored_error_text_counts_towards_the_quota_until_it_is_cleared(me
         assert totals.bytes == before
 
 
-async def test_queues_accepts_a_string_and_state_dead_finds_dead_letters(member: RunningMember) -> None:
+async def test_queues_option_accepts_a_string_and_the_state_named_dead_finds_dead_letters(
+    member: RunningMember,
+) -> None:
     async with App(member.url) as app, working(app, queues="images", ttl=2.5):
         fail = app.task(name="fail", queue="images", retries=math.inf)(lambda: 1 / 0)
         handle = await app.submit(fail.using(retries=0))

@@ -739,7 +739,7 @@ def test_a_key_with_its_old_value_but_another_ttl_is_not_shown_as_restored(
     assert client.ttl("permanent") is None
 
 
-def test_an_empty_diff_does_not_deny_a_change_of_ttl(browser: Browser, client: SyncClient) -> None:
+def test_empty_diff_says_that_ttls_are_not_compared(browser: Browser, client: SyncClient) -> None:
     first = client.put("token", "same", ttl=9000).header.revision
     client.put("token", "same")
     go(browser, f"#/changes?key=token&from={first}&show=diff")
@@ -772,7 +772,7 @@ def test_metrics_view_shows_cpu_and_memory(browser: Browser) -> None:
     browser.wait_text("MiB")
 
 
-def test_members_show_what_the_shipped_log_can_restore(chromium: Browser, tmp_path: Path) -> None:
+def test_members_view_shows_how_far_the_shipped_log_can_be_restored(chromium: Browser, tmp_path: Path) -> None:
     with embedded.Member(backup_dir=str(tmp_path / "backups")) as member, pytest.MonkeyPatch.context() as patch:
         chromium.open(f"http://{member.address}/ui/")
         chromium.wait_text("The shipped log can be restored up to 20")

@@ -114,7 +114,7 @@ def test_stall_counts_against_the_lease() -> None:
 def test_a_larger_drift_makes_the_lease_shorter() -> None:
     """Thesis 6.4.1: the lease is shortened by the bound on clock drift."""
     bench = renewed(lease_leader(lease_read_drift=0.5))  # type: ignore[arg-type]
-    bench.tick(3)  # (10 - 1) * 0.5 - 1 = 3.5
+    bench.tick(3)  # the lease lasts (10 - 1) * 0.5 - 1 = 3.5 ticks
     assert bench.raw.status().lease
     bench.tick(1)
     assert not bench.raw.status().lease

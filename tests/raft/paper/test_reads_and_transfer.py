@@ -202,8 +202,9 @@ def test_read_contexts_are_never_reused() -> None:
 
 
 def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
-    """Scenario S-38: contexts start at a random number, so an old context may be higher and would confirm all lower
-    ones.
+    """Scenario S-38: a response confirms all reads with lower contexts.
+
+    Contexts start at a random number, so one from before a restart may be higher than the current ones.
     """
     bench = Bench("1@1 2@1", term=1)
     for _ in range(4):
@@ -227,7 +228,7 @@ def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
         ((1,), (2,), True),
     ],
 )
-def test_read_of_a_follower_needs_no_round_if_it_and_the_leader_are_a_quorum(
+def test_follower_read_needs_no_heartbeat_round_if_follower_and_leader_are_a_quorum(
     voters: tuple[int, ...], learners: tuple[int, ...], is_answered: bool
 ) -> None:
     bench = leader(voters=voters, learners=learners)
@@ -238,7 +239,7 @@ def test_read_of_a_follower_needs_no_round_if_it_and_the_leader_are_a_quorum(
 
 
 def test_read_of_a_follower_waits_for_the_first_commit_of_the_term() -> None:
-    """Scenario S-37."""
+    """Scenario S-37: until then, the leader's commit index may be out of date."""
     bench = leader()
     bench.step(ReadIndex(1, 2, 1, 77))
     assert bench.sent_of(ReadIndexResponse) == []

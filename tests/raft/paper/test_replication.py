@@ -105,9 +105,7 @@ def test_leader_sends_its_commit_index_to_followers() -> None:
 
 
 def test_follower_that_acknowledges_late_is_sent_the_commit_index_immediately() -> None:
-    """Thesis 3.5: a follower may only be told to commit entries that it has, so its late acknowledgement triggers the
-    update.
-    """
+    """Thesis 3.5: the leader may tell a follower to commit an entry only once that follower has acknowledged it."""
     bench = leader()
     bench.step(ack(2, 1, 1), ack(3, 1, 1))
     bench.work()

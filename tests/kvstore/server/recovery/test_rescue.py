@@ -99,7 +99,7 @@ def test_uncommitted_entries_are_restored_unless_the_source_was_their_leader(sou
     assert f"left out entries {first + 1} to {first + 1}, which this leader could not commit" in done.said
 
 
-def test_before_index_leaves_out_an_entry_that_cannot_be_applied(source: Path, tmp_path: Path) -> None:
+def test_before_index_flag_leaves_out_an_entry_that_cannot_be_applied(source: Path, tmp_path: Path) -> None:
     index = append(source, put("x", 1), b"\x08\x63", put("y", 2), committed=3) + 1
     assert f"`kvstore restore --before-index {index}`" in restore(tmp_path, source).refusal()
     done = restore(tmp_path, source, f"--before-index={index}")
@@ -258,7 +258,7 @@ def test_force_new_cluster_survives_a_crash_while_switching_state_folders(
 
 
 @pytest.mark.parametrize("remedy", ["start without the flag", "delete the file"])
-def test_force_new_cluster_left_set_does_not_remove_members_added_later(source: Path, remedy: str) -> None:
+def test_leftover_force_new_cluster_flag_does_not_remove_members_added_later(source: Path, remedy: str) -> None:
     """Members added after the forced start may hold the only copies of acknowledged writes."""
 
     def members(**settings: str) -> int:

@@ -60,7 +60,8 @@ def test_lost_backup_files_raise_the_shipping_lag_until_a_new_base_backup(
             s3.files[last if "part" in fault else base] = b"rotten"
         wait_for(lambda: metric(member, "lag_seconds") > 0, "the loss is noticed")
         assert metric(member, "restorable_timestamp_seconds") < newest
-        # Only for these commands: with this setting, the time since the last listing also counts as lag.
+        # Set STALE_SECONDS to 0 only for these commands, because it also makes the time since the last listing count as
+        # lag.
         with monkeypatch.context() as patch:
             patch.setattr(shipper, "STALE_SECONDS", 0)
             code, said = kvctl(*status)
