@@ -58,7 +58,7 @@ CONFIGURATION: Final = 2  # the kind of entry that carries a Raft configuration,
 # A write group is committed after the entry that brings it to this size. Writing that much takes 2 to 3 ms.
 GROUP_BYTES: Final = 256 << 10
 
-_WARMED_KEYS_MAX: Final = 4096  # the most keys prefetched at once; checking whether they are cached takes about 10 ms
+_WARMED_KEYS_MAX: Final = 4096  # the most keys prefetched at once; their cache lookups take about 10 ms
 _NO_MEMBER: Final = -1  # no member has this id
 
 _PAUSE_MASK: Final = 15  # on the fast path, check the time slice only every 16 requests
@@ -85,7 +85,7 @@ def _no_configurations(data: bytes) -> tuple[bool, bytes]:
 
 
 class ApplySinks(Protocol):
-    """Callbacks that run after each commit, in the order below; `results` may run earlier. They must not raise."""
+    """Callbacks that run after each commit, in the order below, except as `results` says. They must not raise."""
 
     @property
     def watched(self) -> bool:
@@ -169,13 +169,12 @@ class Applier:
         group.has_subscriptions = bool(self.tasks.ledger.sources)
         await fail_async("applyBeforeCommit")
         await group.settle()
-        # To deliver a message, the member reads it and the consumer's permissions from the store. So assignments may
-        # have to wait for the commit.
+        # Assignments must wait for the commit if it may change what a delivery reads from the store: the message, or
+        # the consumer's permissions.
         must_wait = self.tasks.ledger.assigned and (has_changes or group.auth.table.enabled)
         if group.has_data_only and not must_wait:
-            # Send assignments and responses now, because the commit takes as long as all the work before it. Sending
-            # early is safe: the entry is durable on a quorum, and no read can run on this member until the commit
-            # below.
+            # Send assignments and responses before the commit, which takes as long as all the preceding work. That is
+            # safe: the entry is durable on a quorum, and no read can run on this member before the commit below.
             self.tasks.announce()
             if results:
                 self._sinks.results(results)
@@ -221,8 +220,8 @@ class Applier:
     ) -> list[tuple[int, Result]]:
         """Apply an entry of plain or guarded puts that no quota refuses, with the same outcome as `_apply_batch`.
 
-        The revision of each put is appended to `revisions`. These may have gaps, because a put over an expired key
-        first deletes the key in a revision of its own.
+        The revision of each put is appended to `revisions`. They need not be consecutive, because a put over an expired
+        key first deletes that key in a separate revision.
         """
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
@@ -410,7 +409,7 @@ class Applier:
 
 
 def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
-    """Prefetch the keys of puts if the first request is a put, or each first compared key if it is a txn."""
+    """Prefetch keys, guided by the first request: the key of each put, or the first compared key of each txn."""
     if requests[0].HasField("put"):
         group.read_ahead([one.put.key for one in requests])
     elif requests[0].HasField("txn"):
@@ -431,7 +430,7 @@ def _named_keys(requests: list[Request]) -> list[bytes]:
 
 
 def _password_hash(request: Request) -> bytes:
-    """Return the password hash to store in a receipt. services/auth.py checks a repeat's password against it."""
+    """Return the password hash to store with an idempotency key, so that a retry's password can be verified."""
     return (request.auth_user_add.hashedPassword or request.auth_user_change_password.hashedPassword).encode()
 
 

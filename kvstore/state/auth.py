@@ -128,9 +128,8 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:
     """Check that the user may write all keys of a lease.
 
-    The cost is bounded: the check reads one key in each range that the user may write, and skips the rest of that
-    range. A key outside these ranges causes a refusal, unless it no longer belongs to the lease and only its index row
-    is left.
+    To bound the cost, only one key is read in each range that the user may write. A key outside these ranges causes a
+    refusal, unless the lease's index is stale and the key no longer belongs to the lease.
     """
     budget = group.budget()
     keys = group.leases.keys(lease) if group.has_lease(lease) else iter(())

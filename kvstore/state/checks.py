@@ -32,7 +32,8 @@ BAD_TTL: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: ttl_ms must be from 1 
 TTL_AND_PERSIST: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_ms or persist")
 BAD_BOUNDS: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the minimum of an increment is above its maximum")
 
-_MANY_READS: Final = 8  # a txn that reads this many stored values is costly, since each may be as large as a request
+# A txn that reads this many values counts as costly, since each value may be as large as a whole request.
+_MANY_READS: Final = 8
 _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 
@@ -195,9 +196,9 @@ def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], list[bytes]]:
     """Check that no key is put twice, or both put and deleted. Returns the put keys and the deleted intervals.
 
     The order is that of etcd's checkIntervals: first the deletes of this level, then the nested txns one by one, then
-    the puts of this level. So a nested put may be followed by a nested delete of the same key. The range end "\\0" is
-    taken literally here and not as an open end, so that range is empty: clients may therefore delete all keys from one
-    key on, and put some of them again.
+    the puts of this level. So a nested put may be followed by a nested delete of the same key. The open range end "\\0"
+    is compared literally, which makes such a range empty here. So a txn may combine an open-ended delete with puts in
+    that range.
     """
     deleted = [op.request_delete_range for op in ops if op.HasField("request_delete_range")]
     deletes: list[bytes] = []

@@ -11,7 +11,7 @@ from kvstore.pb.command_pb2 import TimeCorrection, TimeCorrections
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
-CORRECTIONS_MAX: Final = 100  # this many corrections fit into one small row
+CORRECTIONS_MAX: Final = 100  # the most time corrections, so that all of them fit into one small row
 
 
 def time_offset(rows: TaskRows) -> int:
@@ -20,7 +20,7 @@ def time_offset(rows: TaskRows) -> int:
 
 
 def correct(rows: TaskRows, revision: int, now: int, time: int) -> None:
-    """Make `time` the cluster time at log time `now`, unless that would move it forward. Raises KvError."""
+    """Record that the cluster time is `time` at log time `now`. A forward correction is ignored. Raises KvError."""
     corrections = parse_corrections(rows.get(ROW))
     offset = (now - time) // MILLISECOND * MILLISECOND
     if time <= 0 or offset <= offset_of(corrections):

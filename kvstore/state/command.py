@@ -159,9 +159,9 @@ def parse_batch(data: bytes) -> RequestBatch:
 
 
 def _readable_part(data: bytes) -> RequestBatch:
-    """Parse a batch, leaving out the requests that protobuf cannot read. No member can have applied those.
+    """Parse a batch without the requests that protobuf cannot read, which no member can ever have applied.
 
-    Members refuse such requests on arrival, but earlier releases logged txns that were nested too deeply to be read.
+    Such requests occur only in old logs: earlier releases accepted txns that were nested too deeply to be read.
     """
     try:
         encoded = EncodedBatch.FromString(data)

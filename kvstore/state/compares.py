@@ -49,7 +49,7 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
         if kv is None:
             return holds_for_none(compare)
         if allowance is not None:
-            # Charge only bytes, because the size of a log entry already limits how many single keys it can compare.
+            # Count only bytes. The number of single-key compares is already limited by the size of a log entry.
             allowance.charge(0, len(kv))
         return compares(compare, KeyValue.FromString(kv))
     scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))

@@ -21,7 +21,7 @@ _SHOWN_BYTES: Final = 100  # how much of a key an error shows
 
 
 def _refusal(kind: str, key: bytes, problem: str) -> KvError:
-    """Build an error that omits the key's value, because a stored error would keep the value after an erasure."""
+    """Build an error without the key's value. Errors are stored for retries, and an erasure would miss that copy."""
     return KvError(Code.FAILED_PRECONDITION, f"{kind}the value of {repr(key[:_SHOWN_BYTES])[1:]} {problem}")
 
 
@@ -44,8 +44,8 @@ def _next_number(request: IncrementRequest, kv: bytes | None) -> int:
 def new_values(reader: Reader, ops: Iterable[AnyOp]) -> dict[bytes, bytes]:
     """Return what the increments among a txn's operations will write, by key. Raises KvError if one is refused.
 
-    Validation (checks.py) rejects a txn that writes a key before incrementing it, except by a delete of all keys from
-    some key on. So only such deletes are considered here.
+    Of the txn's earlier writes, only open-ended range deletes are taken into account. Validation (checks.py) rejects
+    any other earlier write to an incremented key.
     """
     values: dict[bytes, bytes] = {}
     deleted_from: bytes | None = None

@@ -11,7 +11,7 @@ from kvstore.pb.keys_pb2 import ExpireRequest, KeysExpiry
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
 
-# The most that one expiry request deletes, whatever limit the leader has put into it.
+# Hard limits on what one expiry request deletes. They override the limit in the request.
 EXPIRED_KEYS_MAX: Final = 1000
 EXPIRED_BYTES_MAX: Final = 4 << 20
 

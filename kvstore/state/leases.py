@@ -33,7 +33,7 @@ def apply_grant(group: WriteGroup, request: Request) -> AppliedResult | errors.K
 
 
 def _draw(group: WriteGroup, request: Request) -> int:
-    """A free positive id, computed from the request's identity, so that every member gets the same one."""
+    """Return an unused positive lease id. It is derived from the request, so every member gets the same id."""
     attempt = 0
     while True:
         identity = _IDENTITY.pack(request.member, request.boot, request.sequence, attempt)

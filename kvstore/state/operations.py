@@ -85,7 +85,7 @@ def _apply_compaction(group: WriteGroup, revision: int) -> Result:
     return AppliedResult(group.current_revision, b"")
 
 
-# Handlers of the requests that never need to pause. Their last argument is the entry's term.
+# Handlers of the requests that are quick enough to be synchronous. Their last argument is the entry's term.
 _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "compaction": lambda group, request, _: _apply_compaction(group, request.compaction.revision),
     "keys_expiry": _apply_expiry,

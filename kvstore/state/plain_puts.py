@@ -56,8 +56,8 @@ class Run:
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         self.tags: list[bytes] = []  # the idempotency tags of the puts that have one
-        self.tagged: list[int] = []  # the positions of these puts
-        self.guards: dict[int, Guard] = {}  # by position; guarded puts with an idempotency tag take the slow path
+        self.tagged: list[int] = []  # the positions in `keys` of the puts that have a tag
+        self.guards: dict[int, Guard] = {}  # the compares of the guarded puts, by position in `keys`
 
 
 def is_plain_put(raw: bytes) -> bool:

@@ -47,7 +47,7 @@ from kvstore.state.topics.subscriptions import (
 )
 from kvstore.state.txn import AppliedResult
 
-# These limits apply from LEVEL_GUARDED on. Tasks beyond them wait for the leader's next proposal
+# The next two limits apply from LEVEL_GUARDED on. A task that they hold back waits for the leader's next proposal
 # (server/tasks/timers.py).
 STARTS_MAX: Final = 10_000  # the most attempts that one entry starts
 RUNNING_MAX: Final = 100_000  # the most attempts that run at a time; every member keeps them in memory
@@ -74,7 +74,7 @@ class Tasks:
         self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
         self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # called by `announce`; must not raise
         self._is_announced = False
-        self.mark = 0  # the id of the current entry's `mark` command, which forces a commit; 0 if it has none
+        self.mark = 0  # the id of a pending `mark` command (see task_hashes.py), or 0
         self.on_mark: list[Callable[[int], None]] = []  # called with that id right after the commit; must not raise
         # No stored timer sorts before this row key. The leader advances it, so that its scans skip deleted timers.
         self.timers_from = TIMERS
@@ -218,7 +218,7 @@ def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: 
     tasks.schedules.delete(wanted.name, tasks.ledger.totals)
 
 
-# Handlers of the commands that never need to pause. Their last argument is the entry's time.
+# Handlers of the commands that are quick enough to be synchronous. Their last argument is the entry's time.
 _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "fail": attempts.fail,
     "due": timers.fire,

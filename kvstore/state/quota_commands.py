@@ -146,7 +146,7 @@ def _remove(quotas: QuotaChanges, wanted: RemoveQuotaRequest) -> bool:
 
 
 async def _count_more(group: WriteGroup, quota: PrefixQuota) -> None:
-    """Add the next batch of uncounted keys to the usage. Only live keys decide its size, so all members agree."""
+    """Add the next batch of uncounted keys to the usage. The batch depends only on live keys, so all members agree."""
     if not quota.HasField("uncounted"):
         return
     budget, scan = group.budget(), group.scan_latest(quota.uncounted, prefix_bounds(quota.prefix)[1])

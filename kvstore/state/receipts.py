@@ -24,8 +24,8 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.state.txn import AppliedResult
 
 DIGEST_BYTES: Final = 8
-# In the idempotency tag of a key that has no timestamp, these bytes take the place of the generation (the key's period
-# of time).
+# An idempotency tag normally contains the retention period of its key's timestamp. If the key has no timestamp, the tag
+# contains these bytes instead.
 OPAQUE: Final = b"\xff" * GENERATION_BYTES
 INLINE_BYTES_MAX: Final = 512  # a response up to this size is always stored for repeats
 RESPONSES_BYTES_MAX: Final = 128 << 20  # The most bytes of separately stored responses in one retention period.
@@ -69,9 +69,9 @@ class Receipts:
             self.rows.keep_only(self._kept)
 
     def _names(self, tag: bytes, user: str) -> list[bytes]:
-        """Return the names under which the tag's receipt may be stored; a new receipt is stored under the first.
+        """Return the row names under which the tag's receipt may be stored. A new receipt gets the first name.
 
-        The list is empty if the time in the idempotency key is outside the generations that are kept.
+        The list is empty if the timestamp in the idempotency key is too old or too far in the future.
         """
         generation = tag[DIGEST_BYTES:_KEY_AT]
         if user:
@@ -115,7 +115,7 @@ class Receipts:
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
     def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
-        """Store a refusal, so that another attempt still in flight cannot succeed after the caller has been refused."""
+        """Store a refusal, so that a duplicate still in flight cannot succeed after the caller has seen the error."""
         if error.code not in _PASSING and error != errors.AUTH_OLD_REVISION:
             self._put(self._names(tag, user)[0], tag, int(error.code), 0, error.message.encode())
 
@@ -141,7 +141,7 @@ class Receipts:
     # The fast path for plain puts, which have no user and an empty response
 
     def new_names(self, tags: list[bytes]) -> list[bytes] | None:
-        """Return the name under which to store each tag's receipt, or None if a key is repeated or has a bad time."""
+        """Return a row name for each tag's receipt, or None if an idempotency key is a repeat or has a bad time."""
         names = looked = [tag[DIGEST_BYTES:] for tag in tags]
         generation = min(names)[:GENERATION_BYTES]
         if not (generation in self._kept and max(names).startswith(generation)):

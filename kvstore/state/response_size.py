@@ -23,7 +23,7 @@ class Read(NamedTuple):
 
     key: bytes
     range_end: bytes
-    is_past: bool  # Whether the read is at an older revision. During an erasure, old values may differ between members.
+    is_past: bool  # whether it reads an old revision; an erasure can make members differ there
     written: list[int]  # the sizes of what the request itself may write in this range before the read
 
 

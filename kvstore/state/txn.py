@@ -153,8 +153,8 @@ def _on_path(request: AnyTxn, path: Iterator[bool]) -> Iterator[AnyOp]:
 def _check_path(reader: Reader, ops: list[AnyOp]) -> None:
     """Raise the first error among the operations that will run, before anything is changed (etcd checkTxn).
 
-    Validation (checks.py) allows a put after a delete of all keys from some key on. If that put has ignore_value or
-    ignore_lease, it needs a key that the delete has removed. etcd does not check that, and crashes.
+    A put may follow an open-ended delete of its key. With ignore_value or ignore_lease, that put needs the deleted key
+    and is refused here. etcd lacks this check, and crashes.
     """
     deleted_from: bytes | None = None
     for op in ops:
@@ -175,10 +175,10 @@ def _check_path(reader: Reader, ops: list[AnyOp]) -> None:
 
 
 def _refuse_revision(reader: Reader, revision: int) -> KvError | None:
-    """The error for the revision of a range in a txn (etcd checkRange).
+    """Return the error for an invalid revision of a range in a txn, or None (etcd checkRange).
 
-    In a plain Range, any revision below 0 means the newest. In a txn it is compared as a number. Before the first
-    compaction, etcd's compact revision is -1 and ours is 0.
+    Unlike in a plain Range, a negative revision is compared with the compact revision. Before the first compaction,
+    that is -1 in etcd and 0 here.
     """
     if revision > reader.current_revision:
         return errors.FUTURE_REVISION
@@ -189,8 +189,8 @@ class TxnOutcome(NamedTuple):
     """A txn that has been carried out."""
 
     succeeded: bool  # whether its compares held; the same on every member
-    # An error if this member cannot send the response. That differs between members, so the state must not depend on
-    # it.
+    # The result, or an error if this member cannot send the response. The state must not depend on such an error, since
+    # it differs between members.
     result: AppliedResult | KvError
 
 
@@ -366,7 +366,7 @@ def try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
 def try_guarded_put(
     group: WriteGroup, key: bytes, value: bytes, mod_revision: int, answer: bool
 ) -> AppliedResult | None:
-    """Put the key if it has this mod revision, as a fast path for such txns. If not, return None and do nothing."""
+    """The fast path for a txn that puts a key if it has this mod revision. On None, nothing has changed."""
     kv = group.get_unexpired(key)
     parsed = None if kv is None else KeyValue.FromString(kv)
     if mod_revision != (0 if parsed is None else parsed.mod_revision) or (kv is not None and len(kv) > SHARE_BYTES):
@@ -394,7 +394,7 @@ async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResu
 
 @final
 class _Run:
-    """Carries out one request's operations. If the response becomes too costly, it is dropped and the writes go on."""
+    """Carries out one request's operations. A response that grows too costly is dropped, but the writes continue."""
 
     def __init__(self, reader: Reader, meter: Meter | None) -> None:
         """`meter` is None if no caller on this member waits for the response."""

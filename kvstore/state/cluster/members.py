@@ -45,8 +45,7 @@ _VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 by
 _INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
 _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
 _TIMELINE: Final = schema.CLUSTER + b"timeline"  # the timeline's name; missing until a member ships the log
-# Where a cluster came from, if it was restored or forced to a new membership (backup/complete/lineage.py). Apply
-# ignores this row.
+# The timelines that a restored or forced cluster descends from (backup/complete/lineage.py). Apply ignores this row.
 _LINEAGE: Final = schema.CLUSTER + b"lineage"
 
 OTHER_INSTANCE: Final = KvError(

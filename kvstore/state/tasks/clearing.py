@@ -25,9 +25,9 @@ def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
 
 
 def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
-    """Remove the next messages, running ones first, so that their consumers can no longer complete them."""
+    """Remove the next batch of messages. Running ones go first, so that their consumers can no longer complete them."""
     ledger = tasks.ledger
-    # Earlier timers in this entry may have finished messages. Enqueue the next message of each of their keys first.
+    # Messages that finished earlier in this entry may have successors. Enqueue those first, to clear them too.
     tasks.match(now)
     queue = ledger.queues.get(name)
     if queue is None or not queue.row.clearing:
@@ -79,7 +79,7 @@ def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int
 
 
 def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
-    """Delete a dequeued message. Enqueue the next message with its ordering key, so that clearing finds that one."""
+    """Delete a dequeued message, and enqueue its successor with the same ordering key, to be cleared in turn."""
     ledger = tasks.ledger
     ledger.totals.bytes -= tasks.rows.delete_large(TASKS + delivery.item.encode()) + TASK_BYTES + delivery.error_bytes
     tasks.ended.append(delivery.item)

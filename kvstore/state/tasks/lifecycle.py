@@ -73,7 +73,7 @@ class Lifecycle:
         self.ledger.match(now)
 
     def _release_successors(self, now: int) -> None:
-        for delivery in self.gone:  # the list grows if a successor was cancelled in the meantime
+        for delivery in self.gone:  # the loop itself appends each cancelled successor to this list
             following = self.ledger.next_turn(delivery)
             if following is not None and following.task.is_cancelled:
                 self.ledger.withdraw(following)
@@ -233,12 +233,12 @@ class Lifecycle:
             self._create_once(handler, end.time)
 
     def counts_failure(self, id_: str, then: str) -> bool:
-        """Whether `then`, the final task of the group of `id_`, is waiting and accepts that `id_` has failed."""
+        """Whether the group's final task `then` is still waiting, and counts the failure of `id_` as a completion."""
         is_waiting = self.has_transactions and self.groups.left(then) is not None
         return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
 
     def group_identity(self, last: str) -> str | None:
-        """Return a string that distinguishes this final task's group from other groups that had its id (groups.py)."""
+        """Return a unique identity for the group whose final task is `last`, since task ids can be reused."""
         queue = queue_of(self.rows, last)
         return None if queue is None else queue + self.groups.serial(last)
 
@@ -250,9 +250,8 @@ class Lifecycle:
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
         """Update a group after one of the tasks that its final task waits for has finished."""
         if state != DONE and not self.counts_failure(id_, then):
-            # Fail the group's final task through a timer. That task may itself be in another group, so failing it
-            # directly could recurse without limit. The branch below cannot recurse like that, because a final task that
-            # allows failures is in no other group.
+            # Fail the group's final task through a timer. That task may itself belong to a group, so a direct call
+            # could recurse without limit.
             self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
         elif self.groups.one_done(then):
             task, end = read_options(self.rows, then), read_end(self.rows, then)

@@ -45,12 +45,11 @@ def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
     if new := {name for name in queues if name not in ledger.queues}:
         counts.append((len(ledger.queues) + len(new), QUEUES_ALL_MAX, "queues"))
     for count, limit, what in counts:
-        # The members' own job queues may go up to three times the limit, so that backups still run after users have
-        # reached the limit.
+        # The queues of built-in jobs get three times the limit, so that backups run even when users have reached it.
         if count > limit and not (count <= 3 * limit and all(map(is_job_queue, queues))):
             raise KvError(Code.INVALID_ARGUMENT, f"kvstore: the limit of {limit} {what} has been reached")
 
 
 def has_room_later(ledger: Ledger, queue: str) -> bool:
-    """Whether there is room for the queue of a task that was accepted earlier. Twice the usual limit applies."""
+    """Whether a task that was accepted earlier may create its queue now. Such tasks get twice the limit on queues."""
     return queue in ledger.queues or len(ledger.queues) < 2 * QUEUES_ALL_MAX

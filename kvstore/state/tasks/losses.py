@@ -17,11 +17,11 @@ from kvstore.state.tasks.reads import read_options
 
 WORKER_GONE: Final = "the worker is gone"
 COUNT_MAX: Final = 2**32 - 1
-# After this many lost consumers, a message is suspected of killing them. Suspects run one at a time, but so do all of a
-# consumer's messages.
+# After this many lost consumers, a message is suspected of killing them, and must run alone. That costs nothing, since
+# a consumer handles one message at a time anyway.
 MESSAGE_LOSSES: Final = 1
-# After this many lost workers, a task is suspected of killing them. Suspects run one at a time, so with 1, a single
-# crash would make all of that worker's long tasks run in sequence.
+# After this many lost workers, a task is suspected of killing them, and must not run beside other suspects. With a
+# value of 1, a single crash would make all of that worker's tasks run in sequence.
 TASK_LOSSES: Final = 2
 
 

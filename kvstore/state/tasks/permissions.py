@@ -57,7 +57,7 @@ def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader
 
 
 def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger) -> KvError | None:
-    """Submitting, cancelling and retrying need write permission on the queue's key; working needs read permission."""
+    """Return why the command is forbidden, or None. Writing tasks needs write access, and working read access."""
     if command.HasField("set_queue"):
         return table.refuse_root(who)
     refused = table.refuse_stale(who)
@@ -84,7 +84,7 @@ def refuse_work(table: AuthTable, queues: Iterable[str], who: Identity, ledger: 
 def refuse_guarded(
     table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger
 ) -> KvError | None:
-    """Apply the rules of `refuse`, and those that keep the users of one queue from affecting another."""
+    """Like `refuse`, plus the rules that keep the users of one queue from affecting another queue."""
     refused = refuse(table, command, who, rows, ledger)
     worker = ledger.workers.get(command.work.worker)
     is_registration = not (command.work.is_beat or command.work.is_closed)
@@ -107,7 +107,7 @@ def refuse_guarded(
 
 
 def refuse_work_guarded(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
-    """Apply `refuse_work`. A consumer also needs write permission, since it takes messages away from the others."""
+    """Like `refuse_work`, but a consumer also needs write permission, since it takes messages from other consumers."""
     distinct = list(dict.fromkeys(queues))
     refused = refuse_work(table, distinct, who, ledger)
     for queue in distinct:
@@ -141,7 +141,7 @@ def _written(command: TaskCommand, rows: TaskRows) -> list[str]:
 
 
 def _awaiting(command: TaskCommand, rows: TaskRows) -> list[str]:
-    """Return the queues of the existing groups that a request adds tasks to."""
+    """Return the queues of the existing groups' final tasks, for the groups that the request adds tasks to."""
     tasks = _made(command)
     named = {task.then for task in tasks if task.then} - {task.id for task in tasks if task.waits_for}
     return [queue for id_ in sorted(named) if (queue := queue_of(rows, id_)) is not None]

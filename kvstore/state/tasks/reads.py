@@ -19,8 +19,7 @@ PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends with the item t
 _ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
 _FIELD_HEAD_BYTES: Final = 6  # a tag and a length
 
-# For each task state, the row prefix to scan. These rows cover all tasks in that state and few others. Any other state
-# needs a scan of all tasks.
+# The row prefix to scan when listing the tasks in a given state. For any other state, all tasks are scanned.
 _LISTED: Final = {
     TaskState.WAITING: DELIVERIES,
     TaskState.DELAYED: DELIVERIES,

@@ -48,7 +48,7 @@ class TaskRows:
         self.size_bytes += len(row) + len(value or b"")
 
     def drop(self, row: bytes) -> None:
-        """Delete a row that was written only once. If this write group wrote it, no tombstone is needed."""
+        """Delete a row that was never overwritten. If the current write group created it, no tombstone is written."""
         self._cached.pop(row, None)
         if self.changes.pop(row, None) is None:
             self.put(row, None)
@@ -90,7 +90,7 @@ class TaskRows:
         return value
 
     def peek_large(self, row: bytes) -> bytes:
-        """Return an existing value without adding to `large_bytes`, since that count must agree on all members."""
+        """Read an existing value without counting it in `large_bytes`, which must be equal on all members."""
         piece = self.get(row)
         return piece if piece is not None and len(piece) < PIECE_BYTES else self.get_part(row, 0)
 

@@ -100,9 +100,9 @@ class Schedules:
         return schedule, task
 
     def made(self, schedule: TaskSchedule, id_: str, task: Task, totals: LedgerTotals, number: int) -> None:
-        """Record a run of the schedule, and set its next timer under `number`.
+        """Record a run of the schedule, and set its next timer, whose id is `number`.
 
-        If `id_` is not the id of `task`, the task was not created, and the run counts as skipped.
+        `id_` is what creating `task` returned. If it is not the task's own id, the run counts as skipped.
         """
         if id_ == task.id:
             schedule.last_id = id_

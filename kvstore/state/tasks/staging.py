@@ -73,7 +73,7 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, 
 
 
 def _check_ids(tasks: Lifecycle, key: str, wanted: TaskSubmitRequest, isolates: bool) -> None:
-    """Raise KvError if a task id in this part is taken, unless the request repeats an earlier group's submission."""
+    """Raise KvError if a task id in this part is taken, unless the whole group is a retry of an earlier submission."""
 
     def exists(task: Task) -> bool:
         return tasks.is_known(id_in_queue(tasks.rows, task.queue, task.id) if isolates else task.id)

@@ -44,7 +44,7 @@ NOT_DISMISSIBLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be dismissed"
 )
 REPLACED_MAX: Final = 16  # the most cancelled tasks with large payloads that one request may replace
-# How long the record that a submission's txn has run is kept. Clients stop retrying a request sooner.
+# How long the cluster remembers that a submission's txn has run. This is longer than clients keep retrying.
 RECEIPT_MS: Final = 600_000
 
 _RECEIPTS: Final = b"r"
@@ -58,8 +58,8 @@ async def submit(
         staged = submit_part(tasks, group, wanted, user)
         if staged is not None:
             return staged
-        # No earlier part is staged. That is valid only if the group was begun at a lower feature level, which creates
-        # tasks at once, so that the group's final task exists.
+        # No earlier part is stored. That is valid only for a group begun at a lower feature level, where each part's
+        # tasks were created immediately. Its final task then exists.
         if not tasks.is_known(wanted.tasks[0].then):
             raise PART_LOST.fresh()
     if tasks.isolates(group):
@@ -72,8 +72,8 @@ async def submit(
             response.MergeFrom(TaskSubmitResponse(ids=_repeated_ids(tasks, wanted.tasks), repeated=True))
             return response.SerializeToString()
         if txn_of(wanted) is not None and any(map(tasks.unique_key_owner, new)):
-            # Skip the txn, since a task's unique key is taken. That task would not be created, so a retry of this
-            # request would not be recognised, and would run the txn a second time.
+            # Skip the txn, since a task's unique key is taken. The task would not be created, so nothing would keep a
+            # retry of this request from running the txn again.
             return with_txn(response, txn_field(wanted, b""))
     is_limited = group.quotas is not None and not _moves_offset(group, wanted)
     limited = [task for task in new if not tasks.unique_key_owner(task)] if is_limited else []
@@ -115,7 +115,7 @@ def _new_tasks(tasks: Lifecycle, wanted: TaskSubmitRequest) -> Sequence[Task]:
 
 
 def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[Task]:
-    """Drop the tasks of groups that already exist, or the group would count them in place of its original tasks."""
+    """Drop the tasks of groups that already exist, so that they are not counted towards those groups' completion."""
     known = {task.id for task in wanted if task.waits_for and tasks.is_known(task.id)}
     return [task for task in wanted if task.then not in known] if known and tasks.has_delivery else wanted
 
@@ -123,8 +123,8 @@ def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[
 def _create(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task], now: int) -> list[str]:
     """Create the new tasks, and return an id for each task of `wanted`.
 
-    Below LEVEL_TRANSACTIONS, a task that shares its unique key with an earlier task of the request is still created, if
-    that earlier task does not own the key.
+    Below LEVEL_TRANSACTIONS, all of `wanted` is passed on and not just `new`. So of two tasks with the same unique key,
+    the second is created if the first does not own the key.
     """
     kept = new if tasks.has_transactions else _without_known_groups(tasks, wanted)
     ids = tasks.create_all(kept, now)
@@ -157,8 +157,8 @@ def _repeated_ids(tasks: Lifecycle, wanted: Sequence[Task]) -> list[str]:
 def _receipt(tasks: Lifecycle, wanted: TaskSubmitRequest) -> str:
     """Return the name under which to record that the request's txn has run, or "" if no record is needed.
 
-    If one of the request's tasks has a short retention and is deleted, a retry looks like a new request with some known
-    ids. Only this record then keeps the txn from running twice.
+    A retry is normally recognised because all its task ids exist. A task with a short retention may already be deleted
+    by then, and only this record keeps the txn from running twice.
     """
     has_txn = txn_of(wanted) is not None and not (tasks.has_transactions and wanted.skip_duplicates)
     if len(wanted.tasks) > 1 and has_txn and any(0 < one.keep_ms < RECEIPT_MS for one in wanted.tasks):

@@ -117,8 +117,8 @@ def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full:
         schedule, task = found
         if tasks.is_guarded:
             task.id = id_in_queue(tasks.rows, task.queue, task.id)
-        # A lagging member may set a schedule's next run to the one that has just happened. Compare with `last_id`,
-        # because that run's task may already be deleted, and would then be created and run again.
+        # A lagging member may reschedule the run that has just happened. Detect that through `last_id`, because the
+        # run's task may already be deleted.
         is_repeated = tasks.is_guarded and task.id == schedule.last_id
         if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # a full store still runs backups
             id_ = ""

@@ -17,8 +17,8 @@ from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.submission import cancel
 
-# A task that reports pruned messages (a gap) has this sub-revision in its id. No real change has it, so older clients
-# treat the task as a pruned message.
+# The sub-revision in the id of a task that reports pruned messages (a gap). No real change has this sub-revision, so
+# older clients see such a task as a pruned message.
 _GAP_SUB: Final = 999_999_999
 _GAP_PRIORITY: Final = 255
 
@@ -93,7 +93,7 @@ def _move_past(offset: Place, revision: int) -> None:
 
 
 def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:
-    """Cancel an unassigned task that reports pruned messages, so that it can be merged with the next such report."""
+    """Cancel the previous gap report if no consumer has it yet, so that the new report can include its gap."""
     delivery = tasks.ledger.find(id_)
     if delivery is None or delivery.holder or delivery.queue != queue:
         return False

@@ -28,7 +28,7 @@ def _offset_in(kv: KeyValue) -> Place | None:
 
 
 def offset_of(reader: Reader, source: Subscription) -> Place:
-    """Return the offset up to which changes are processed or, for a group, enqueued. Revision 0 is the beginning."""
+    """Return how far the subscription has read: processed if ordered, enqueued if a group. Revision 0 is the start."""
     if not source.is_ordered:
         return source.place
     found = stored_offset(reader, source.name)

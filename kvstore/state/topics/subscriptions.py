@@ -97,8 +97,7 @@ async def _set_ordered(
     if known is not None and request.keep:
         _check_keys(source, known)
         source.MergeFrom(consumer_groups.options_of(known))  # a subscriber may only add options that are not set
-    # A connecting subscriber's start position applies only if no offset is stored, for example because the offset key
-    # was deleted.
+    # A subscriber that connects (`keep`) can set the start position only if no offset is stored.
     if request.keep:
         is_seek = has_start(request) and not has_offset and not await subscribers(group, source.name)
     else:
@@ -144,7 +143,7 @@ def _put_offset(group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
 
 
 async def _interrupt(group: WriteGroup, name: str, count: int | None) -> None:
-    """Fence off the first `count` subscribers (all if None) by deleting their lock keys, which older clients obey."""
+    """Fence off the first `count` subscribers (all if None). Deleting their lock keys also stops older clients."""
     for kv in (await subscribers(group, name))[:count]:
         _delete_key(group, kv.key)
 

@@ -41,7 +41,7 @@ from raft.varint import varint
 
 DELIVERIES: Final = b"d"  # row prefixes
 HELD: Final = b"h"
-SHARE: Final = 10  # how many tasks of each queue may run even when the global limit is reached
+SHARE: Final = 10  # the number of running tasks that each queue is allowed despite the global limit
 
 TOTALS: Final = b"n"
 _LAST: Final = b"l"
@@ -75,7 +75,7 @@ class Ledger:
         self.load()
 
     def limit(self, starts: int, held: int) -> None:
-        """Allow at most `starts` more assignments. Once `held` tasks run in total, limit each queue to SHARE."""
+        """Allow at most `starts` more assignments. Once `held` tasks are running, each queue may run only SHARE."""
         self._starts_left, self._held_max = starts, held
 
     def _has_share(self, queue: Queue) -> bool:
@@ -102,7 +102,7 @@ class Ledger:
         self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
         self._dirty_queues: set[str] = set()  # the queues whose rows `flush` must write
         self._dirty_workers: set[int] = set()
-        self._is_behind = True  # whether the limits set by `limit` may have held back a task
+        self._is_behind = True  # whether a global limit (see `limit`) may have held back a task
         self.sources: dict[str, Subscription] = {}  # by queue
         for row, value in all_rows(self._rows, b"q"):
             name = row[1:].decode()
@@ -175,7 +175,7 @@ class Ledger:
         self.write(delivery)
 
     def offer_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
-        """Offer new items that have no options but a run timeout. This has the outcome of `offer`, in less time."""
+        """Enqueue new items whose only option is a run timeout. This is a faster equivalent of calling `offer`."""
         queue = self._touch(name)
         is_free = not (queue.row.waiting or queue.row.rate or queue.row.concurrency) and queue.is_open(now)
         for item in items[self._assign_new(queue, items, hold_ms, now) if is_free else 0 :]:
@@ -184,7 +184,7 @@ class Ledger:
     def _assign_new(self, queue: Queue, items: list[str], hold_ms: int, now: int) -> int:
         """Assign new items while workers have capacity, and return how many were assigned.
 
-        Setting a Delivery's fields one by one would take most of the time. So it is encoded first, and then parsed.
+        Each Delivery is encoded by hand and then parsed, which is much faster than setting its fields one by one.
         """
         head, token, count = Delivery(queue=queue.name).SerializeToString(), self.totals.number, 0
         tails: dict[int, bytes] = {}  # by worker: the encoded fields after `number`
@@ -196,7 +196,7 @@ class Ledger:
                 tail = Delivery(hold_ms=hold_ms, since=now)
                 _set_holder(tail, worker, now)
                 tails[worker.id] = tail.SerializeToString()
-            token, count = token + 2, count + 1  # `offer` draws a number for the wait, and another for the token
+            token, count = token + 2, count + 1  # skip one number, to match `offer`, which draws two per item
             id_ = item.encode()
             encoded = b"".join([head, field(b"\x12", id_), _FIRST_ATTEMPT, varint(token), tails[worker.id]])
             self._hold(Delivery.FromString(encoded), encoded, id_, token, queue, worker)

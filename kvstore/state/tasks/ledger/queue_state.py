@@ -40,9 +40,8 @@ class Queue:
         self.window: list[tuple[bytes, bytes]] = []  # caches the first waiting items as (row, item), in order
         # The row key from which waiting items are not cached in `window`, or None if all are cached.
         self.bound: bytes | None = self.low if row.waiting else None
-        # A heap of (the worker's last fencing token, worker id), with the longest idle worker on top. It holds every
-        # worker with spare capacity, and possibly others. An outdated entry has too low a token, so it reaches the top
-        # early and is corrected then.
+        # A min-heap of (last fencing token, worker id), so the worker that has been idle longest is on top. It holds
+        # every worker with spare capacity, and possibly others. Stale entries are corrected when they reach the top.
         self.free: list[tuple[int, int]] = []
         self.listed: set[int] = set()  # the workers in `free`
 
@@ -113,7 +112,7 @@ class Worker:
         self.id = id_
         self.held: dict[int, Delivery] = {}  # by token
         self.row = row
-        # Copies of the row's fields, which are slow to read. The row's `last` is updated only when the row is written.
+        # Copies of the row's fields, because protobuf fields are slow to read. `encode` copies `last` back to the row.
         self.queues = tuple(row.queues)
         self.capacity = row.capacity
         self.last = row.last

@@ -1,4 +1,4 @@
-"""What the ledger (assignment.py) needs of the storage that holds its rows."""
+"""The storage interface through which the ledger (assignment.py) reads and writes its rows."""
 
 from collections.abc import Iterator
 from typing import Final, Protocol
