@@ -78,7 +78,7 @@ def _query(resolver: "Resolver", record_name: str) -> list[str]:
         response: Any = resolver.resolve(record_name, "SRV", lifetime=QUERY_SECONDS, search=False)
     except (NXDOMAIN, NoAnswer):
         return []
-    except DNSException as error:  # the record may exist, so falling back to http would be a downgrade
+    except DNSException as error:  # https records may exist, so do not fall back to http
         raise DiscoveryError(f"could not look up the SRV record {record_name}: {error}") from None
     records = sorted(response, key=lambda record: (record.priority, -record.weight, record.target, record.port))
     found = [(record.target.to_text(omit_final_dot=True), record.port) for record in records]

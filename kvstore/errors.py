@@ -153,8 +153,8 @@ RESPONSE_MEMORY_FULL: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: other responses have used up --max-response-memory-bytes on this member: try again later",
 )
-# When the RPC server drops a response, it does not know whether the request changed anything. So the text says only
-# that the request was carried out.
+# The RPC server, which drops responses, does not know whether a request changed anything. So this text says only that
+# the request was carried out.
 RESPONSE_DROPPED: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: the request was carried out, but its response was dropped: unread responses have used up "

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 HOST: Final = "127.0.0.1"
 POLL_SECONDS: Final = 0.5
-START_SECONDS: Final = 120.0  # a busy machine takes a minute to load three members
+START_SECONDS: Final = 120.0  # a busy machine can take a minute to start three members
 STOP_SECONDS: Final = 10.0
 LAST_LINES: Final = 5
 LAYOUT_FILE: Final = "local.json"
@@ -128,7 +128,7 @@ def _readable(line: str) -> str:
 
 
 def _prepare_child() -> None:
-    """Make a member exit even if its parent is killed with SIGKILL, and survive a SIGHUP during its startup."""
+    """Set up a member's process to exit when its parent dies, even by SIGKILL, and to survive an early SIGHUP."""
     hangups.hold()
     assert LIBC is not None
     LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

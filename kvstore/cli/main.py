@@ -12,9 +12,9 @@ from kvstore.cli.process import end
 from kvstore.common import hangups
 from kvstore.settings.flags import SETTINGS
 
-# GRPC_VERBOSITY: by default, grpc also logs to stderr each error that it raises.
+# GRPC_VERBOSITY: keeps grpc from also logging to stderr each error that it raises.
 #
-# GRPC_ENABLE_FORK_SUPPORT: only child processes that use grpc need its fork handlers, and there are none.
+# GRPC_ENABLE_FORK_SUPPORT: grpc's fork handlers are not needed, since no forked child uses grpc.
 GRPC_ENVIRONMENT: Final = {"GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT": "0"}
 
 

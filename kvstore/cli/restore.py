@@ -209,7 +209,7 @@ def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump:
 def _check_unpacked(file: Path, name: str) -> None:
     """Raise BackupError for an empty or compressed file.
 
-    The hash check would fail too, but wrongly advise --skip-hash-check.
+    The later hash check would reject it too, but with the misleading advice to use --skip-hash-check.
     """
     with file.open("rb") as opened:
         start = opened.read(8)

@@ -91,7 +91,7 @@ def worker(
     sources = Sources() if reload else None
     found = _find(app) if sources is None else sources.restart_on_error(partial(_find, app))
     worker_log.enable()
-    found.around_worker(worker_log.enable)  # registered last, because the app's hooks may disable loggers too
+    found.around_worker(worker_log.enable)  # runs after the app's hooks, which may disable kvstore's loggers
     if endpoints:
         found.endpoints = endpoints
     made = Worker(

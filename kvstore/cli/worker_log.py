@@ -29,7 +29,7 @@ def set_up(level: str | None, package: str) -> object:
     """
     _buffer_lines("stdout")
     _buffer_lines("stderr")
-    logs.set_up(level or "info", "auto", with_caller=False)  # `JsonLines` omits the caller too: finding it is too slow
+    logs.set_up(level or "info", "auto", with_caller=False)  # looking up the caller of each log line is too slow
     if level is None:
         logging.getLogger("kvstore").setLevel(logging.NOTSET)  # so that the app's level for the root logger applies
     label_records()
@@ -69,12 +69,10 @@ def _is_printed_by_app(record: logging.LogRecord, ours: logging.Handler) -> bool
 
 
 def _yield_to_basic_config(handler: logging.Handler) -> None:
-    """Make a call of `logging.basicConfig` replace the worker's handler.
+    """Patch `logging.basicConfig` to replace the worker's handler. Normally it does nothing if a handler exists.
 
-    Normally the call does nothing if the root logger has a handler.
-
-    It is not enough to add the worker's handler after the app is imported. A `logging.info` during the import would
-    then choose the format, and a `basicConfig` in a hook would still be ignored.
+    Adding the worker's handler only after the app's import would not work instead. A `logging.info` during the import
+    would then install a default handler, and a `basicConfig` in a hook would still be ignored.
     """
     basic_config = logging.basicConfig
 

@@ -58,7 +58,7 @@ def run(app: App, worker: Worker, sources: Sources | None) -> int:
         if is_signalled:
             os._exit(1)
         is_signalled = True
-        with suppress(RuntimeError):  # the loop is closed
+        with suppress(RuntimeError):  # the loop may be closed already
             loop.call_soon_threadsafe(worker.stop)
 
     async def work() -> None:

@@ -76,10 +76,10 @@ class Client(
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
-        self._connect_again = None  # a caller's own channels may not work on another event loop
+        self._connect_again = None  # stays None with `make_channel`, whose channels may not work on another loop
         if make_channel is None:
             self._connect_again = partial(Client, endpoints, tls=tls, user=user, password=password)
-            # grpcio cannot be told to accept any certificate.
+            # Only the native transport can skip certificate verification; grpcio cannot.
             transport = "native" if tls is not None and not tls.verify else None
             make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=transport)
         self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)

@@ -42,7 +42,7 @@ async def commit(
         wanted = TaskSubmitRequest(tasks=tasks, skip_duplicates=True, **txn_field(request))
         for task in wanted.tasks:
             if idempotency_key and is_generated(task.id):
-                task.id = ""  # the cluster chooses the id, since a retry with a new id would be a different request
+                task.id = ""  # let the cluster choose the id, so that a repeated request is identical
         return _with_tasks(then, await write(lambda e: e.tasks.Submit, wanted, timeout))
     call: Callable[..., Any] = calls.read if txn.reads_only(request) else write
     if not isinstance(request, KeysTxnRequest):

@@ -148,8 +148,8 @@ class Consumer:
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
-        # Send pending acknowledgements before delivering this message. Otherwise, if it kills the process, the cluster
-        # would also suspect the messages that were already handled.
+        # Send pending acknowledgements before delivering this message. If this message kills the process, the cluster
+        # must not blame the messages that were already handled.
         if self._flushing is not None and self._inbox.is_start_stored:
             await asyncio.wait([self._flushing])
         return message
@@ -190,7 +190,7 @@ class Consumer:
         """Acknowledge a message without writes and without waiting for the cluster. Acknowledgements are batched.
 
         If this consumer crashes before the batch is sent, the message is redelivered. If the cluster rejects a batch
-        for a reason that retrying cannot cure, the next `ack`, the next iteration or the end of the block raises it.
+        permanently, the error is raised by the next `ack`, the next iteration, or the end of the `with` block.
         """
         self._inbox.check()
         self._inbox.handled(message.token)

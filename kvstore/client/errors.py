@@ -97,10 +97,10 @@ class FutureRevision(RevisionError):
 
 
 class MessagesPruned(RevisionError):
-    """A subscription has a gap: messages that it had not read were pruned. Its next start continues after the gap.
+    """Messages were pruned before the subscription read them. When restarted, it continues after this gap.
 
     subscription: the name of the subscription.
-    first_revision, last_revision: the missed messages were made in these revisions, inclusive.
+    first_revision, last_revision: the inclusive range of revisions that held the missed messages.
     """
 
     def __init__(self, subscription: str, first_revision: int, last_revision: int) -> None:
@@ -205,8 +205,8 @@ class QuotaExceeded(ClientError):
 class ResponseDropped(ClientError):
     """The request was executed, but its response exceeded the member's memory limits. A read can be retried.
 
-    A write was applied. Its `outcome_unknown` is True, so that code which checks only that attribute does not treat the
-    write as rejected.
+    A write that gets this error was applied. `outcome_unknown` is still True, so that code which checks only that
+    attribute does not treat the write as rejected.
     """
 
     code = Code.RESOURCE_EXHAUSTED
@@ -315,7 +315,7 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
     too_large = _TOO_LARGE.search(message) if code == Code.RESOURCE_EXHAUSTED else None
-    # The message names a limit below the client's limit on responses, so it must be the server's limit on requests.
+    # If the exceeded limit is below the client's limit on responses, it is the server's limit on requests.
     if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:
         return RequestTooLarge(message, code)
     for prefix, refusal in _BY_PREFIX.items():
@@ -324,6 +324,6 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
     if issubclass(cls, Compacted):
         return cls(message, code)
-    # RESOURCE_EXHAUSTED does not prove a refusal: gRPC also reports it for a write's oversized response.
+    # RESOURCE_EXHAUSTED does not prove that a write was refused: gRPC also reports it if the response is too large.
     refused = code in _REFUSALS or issubclass(cls, Overloaded) or message.startswith(table.NOT_APPLIED)
     return cls(message, code, outcome_unknown=mutation and not refused)

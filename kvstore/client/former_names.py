@@ -39,7 +39,7 @@ CLIENT_ALIASES: Final = {
 
 
 def client_alias(module: str) -> Callable[[str], Any]:
-    """Return a `__getattr__` that provides a module's alias of `Client`. A plain import would be an import cycle."""
+    """Return a module `__getattr__` for that module's alias of `Client`. Importing `Client` there would be a cycle."""
 
     def find(name: str) -> Any:
         if name != CLIENT_ALIASES[module]:

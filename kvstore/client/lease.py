@@ -290,8 +290,8 @@ class LeaseHub:
                 read = read or asyncio.ensure_future(call.read())
                 done, _ = await asyncio.wait([read], timeout=POLL_SECONDS)
                 if not done:
-                    # The timeout applies to the time since the last response, not to each renewal. So the client stays
-                    # with a member that is slow but still responds.
+                    # Measure the timeout from the last response of any kind, not from each renewal, so that the client
+                    # stays with a member that is slow but alive.
                     timeouts = [kept.patience for kept in self._all() if kept.waits]
                     waited = waited + POLL_SECONDS if timeouts else 0.0
                     if timeouts and min(timeouts) <= waited:

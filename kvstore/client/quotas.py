@@ -27,8 +27,8 @@ class PrefixQuota:
     max_keys: int
     used_bytes: int
     used_keys: int
-    counting: bool  # True while the keys that predate the quota are being counted; usage is too low until then
-    backlog_bytes: int = 0  # bytes of unread messages and their ids, or of tasks; separately limited to `max_bytes`
+    counting: bool  # True while existing keys are still being counted, so that the usage is too low
+    backlog_bytes: int = 0  # bytes of tasks, or of unread messages and their ids; also limited to `max_bytes`
 
     @classmethod
     def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":

@@ -87,7 +87,7 @@ class Subscription:
             only_new=only_new,
             **options,
         )
-        # Derive the topic's key range here, because the cluster does so only if it registers the subscription.
+        # Derive the topic's key range here, because the cluster cannot do so for an unregistered subscription.
         if topic:
             source = self._request.subscription
             try:
@@ -143,9 +143,7 @@ class Subscription:
         return self._active
 
     async def _register(self) -> None:
-        """Create the subscription unless it exists. If no topic or keys were given, a new subscription reads
-        all keys.
-        """
+        """Create the subscription unless it exists. Without a topic or keys, a new subscription reads all keys."""
         if not self._has_keys:
             with suppress(NotFound):
                 self._is_registered = await self._open(self._by_name()) is not None

@@ -333,7 +333,7 @@ def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | Non
         began = monotonic()
         if (result := client._direct_gets.get(thread, args[0], seconds)) is not None:
             return result
-        # Subtract the time spent on the shortcut. Round it, because members process identical timeout headers faster.
+        # Subtract the time spent on the direct get. Round it, because members process identical timeouts faster.
         timeout = seconds - min(round(monotonic() - began, 2), seconds / 2)
     return thread.run(client.get(*args, timeout=timeout, **options))
 

@@ -12,7 +12,7 @@ from kvstore.pb.tasks_pb2 import Task
 log = Logger(__name__)
 
 _GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
-# An id whose timestamp is older than this does not count as generated, even if it was. That mistake is harmless.
+# `is_generated` treats an older id as chosen by the program, even if `new_id` made it. That mistake is harmless.
 _GENERATED_NS_MAX: Final = 3600 * 10**9
 
 
@@ -30,8 +30,7 @@ def is_generated(id_: str, age_ns_max: int = _GENERATED_NS_MAX) -> bool:
 def warn_if_reused(duplicates: Iterable[Task]) -> None:
     """Log a warning for each task that was skipped as a duplicate although it has a generated id and no unique key.
 
-    The program expects such a task to be new, and would not learn otherwise that it was skipped: the result of `done`
-    cannot say so.
+    The program expects such a task to be new, and the result of `done` does not report skipped tasks.
     """
     for task in duplicates:
         if is_generated(task.id) and not task.unique_key:
@@ -39,7 +38,5 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
 
 
 def is_chosen(id_: str) -> bool:
-    """Whether the program certainly chose the id. An id from `new_id` does not count as chosen, even if it is years
-    old.
-    """
+    """Whether the program certainly chose the id. Ids from `new_id` are recognized for ten years."""
     return bool(id_) and not is_generated(id_, 10 * 365 * 86_400 * 10**9)

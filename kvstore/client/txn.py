@@ -35,7 +35,7 @@ AnyRequest: TypeAlias = (
     | keys_pb2.TimeToLiveRequest
     | keys_pb2.KeysTxnRequest
 )
-Operation: TypeAlias = AnyRequest | Task  # what the `then` of an outermost transaction may hold
+Operation: TypeAlias = AnyRequest | Task  # tasks are allowed only in the `then` of the outermost transaction
 SortBy: TypeAlias = Literal["key", "version", "create", "mod", "value"]
 Order: TypeAlias = Literal["none", "ascend", "descend"]
 
@@ -190,7 +190,7 @@ def message(
     """Build an operation that publishes a message. A transaction can publish one message per topic and key."""
     headers = dict(headers) if headers else {}
     for name, text in headers.items():
-        if not isinstance(text, str):  # consumers would mistake the headers for a part of the body
+        if not isinstance(text, str):  # consumers could not decode such headers, and would see them as body
             raise InvalidOption(f"the header {name!r} must be a str, not {type(text).__name__}")
     body = topics.encode(_message_part("value", value), headers)
     return rpc_pb2.PutRequest(key=topics.topic_key(topic, _message_part("key", key)), value=body)

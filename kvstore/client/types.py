@@ -226,7 +226,7 @@ class Event:
     kv: KeyValue  # for a DELETE, only `key` and `mod_revision` are set
     prev_kv: KeyValue | None
     expired: bool = field(default=False, repr=False)  # a DELETE because the key's TTL ran out
-    ttl: float | None = field(default=None, repr=False)  # seconds: the TTL that a PUT set, or that caused a DELETE
+    ttl: float | None = field(default=None, repr=False)  # in seconds: the TTL that a PUT set, or that has expired
     ttl_user: str = field(default="", repr=False)  # the user who set that TTL
 
     @classmethod
@@ -306,7 +306,7 @@ class _LazyChange:
 
     __slots__ = ("_encoded_change",)
 
-    if not TYPE_CHECKING:  # type checkers would accept any attribute
+    if not TYPE_CHECKING:  # hidden from type checkers, which would otherwise accept any attribute
 
         def __getattr__(self, name: str) -> Change:
             if name != "change":
@@ -320,7 +320,7 @@ class _LazyChange:
 
 @dataclass(frozen=True, slots=True)
 class Message(_LazyChange):
-    """A message of a topic. `Message.of(change)` converts a change; an ordinary key has no topic or headers."""
+    """A message of a topic. `Message.of` converts a `Change`; for an ordinary key, topic and headers are empty."""
 
     change: Change
     topic: str
@@ -342,7 +342,7 @@ class Message(_LazyChange):
         kv = change.event.kv
         message = cls._of_key(None, kv.key, kv.value, attempt.number, attempt.task.id, attempt.token)
         object.__delattr__(message, "change")
-        # The protobuf object would keep the whole response in memory.
+        # Keep the change as bytes, because the protobuf object would keep the whole response in memory.
         object.__setattr__(message, "_encoded_change", change.SerializeToString())
         return message
 
@@ -464,7 +464,7 @@ class PeerLink:
 
 @dataclass(frozen=True, slots=True)
 class Shipping:
-    """The status of log shipping, as one member has determined by listing the shipped files."""
+    """The status of log shipping, which a member determines by listing the shipped files."""
 
     is_standby: bool  # another member ships to the same URL
     restorable_time_ns: int  # Unix time of the newest state that can be restored, or 0 if there is none

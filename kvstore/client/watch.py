@@ -244,7 +244,7 @@ class WatchHub:
         for watch in list(self._watches):
             watch.close()
         if task is not None:
-            task.cancel()  # closing the watches does not stop the task if the server has cancelled the last one
+            task.cancel()  # the task may still be running if the server has cancelled the last watch
             with suppress(asyncio.CancelledError):
                 await task
 

@@ -18,10 +18,10 @@ from contextlib import suppress
 from enum import Enum
 from typing import Final
 
-RESERVE_MAX: Final = 2048  # descriptors that clients may not use, but never more than half of the limit
+RESERVE_MAX: Final = 2048  # the most descriptors that are denied to clients; at most half of the limit
 LIMIT_MAX: Final = 1 << 20  # Linux's usual maximum; it stands in for "unlimited"
 _MACOS_LIMIT_MAX: Final = 10_240  # macOS reports no hard limit, but may refuse more than this
-_STORE_FILES_RESERVED: Final = 512  # how many of the store's files can be open within a full reserve (RESERVE_MAX)
+_STORE_FILES_RESERVED: Final = 512  # the store's open files that fit into the descriptors denied to clients
 _STORE_FILES_DEFAULT_MAX: Final = 8192  # enough for 30 GB of compressed large values
 
 _uses_grpcio = False
@@ -31,11 +31,12 @@ _store_files = 0  # the configured number of open store files, or 0 for the defa
 class Callers(Enum):
     """The kinds of caller that connect to a listener.
 
-    The value is how many sixteenths of the reserve they may use. The reserve is the descriptors denied to clients.
+    Some descriptors are reserved, so that clients cannot use them. Each value is the share of that reserve that these
+    callers may use, in sixteenths.
     """
 
     CLIENTS = 0
-    METRICS = 2  # descriptors beyond the clients' limit, so that liveness probes pass even while clients are refused
+    METRICS = 2  # lets liveness probes pass even while clients are refused
     PEERS = 6
 
 

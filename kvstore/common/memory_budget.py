@@ -164,9 +164,7 @@ class Reservation:
         self.size = 0
 
     def add(self, size: int) -> None:
-        """Reserve `size` more bytes, or release some if `size` is negative. Raises KvError if the budget has
-        no room.
-        """
+        """Reserve `size` more bytes, or release some if `size` is negative. Raises KvError if they do not fit."""
         total = self.size + size
         if size > 0 and total > 2 * SMALL_BYTES and (total > self._budget.limit or not self._budget.has_room(size)):
             raise self._budget.refusal(total)
@@ -179,9 +177,7 @@ class Reservation:
 
 @final
 class Backlog:
-    """The bytes that one call or stream holds: a response that is still unread, or a request that is still
-    incomplete.
-    """
+    """The bytes that one call or stream holds: an unread response, or a partly received request."""
 
     __slots__ = ("_abort", "_budget", "size")
 

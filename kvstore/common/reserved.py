@@ -2,7 +2,7 @@
 
 from typing import Final
 
-# Key prefixes. "+ name" says what follows a prefix.
+# Key prefixes. In the comments below, "+ x" means that x follows the prefix in a key.
 TOPIC_KEYS: Final = b"kvstore/topics/"  # + topic: its messages (topics.py)
 # + subscription name: the key that holds the subscription's offset. Permissions on this key control access to the
 # subscription.
@@ -16,7 +16,7 @@ MEMBER_QUEUE: Final = "kvstore/member/"  # + member id: jobs that only this memb
 BACKUP_QUEUE: Final = "kvstore/backup"
 
 # Task ids
-QUALIFIED_ID: Final = "kvstore/id/"  # + a hash of the queue, a slash and the requested id (task_rules.py)
+QUALIFIED_ID: Final = "kvstore/id/"  # for id clashes: + a hash of the queue, "/", the requested id (task_rules.py)
 
 # Request ids
 # Marks a worker's request for a lease, which is granted even if the store is full.

@@ -7,8 +7,8 @@ from typing import Final
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import Task
 
-# The size and nesting of failure handlers are limited. Applying a log entry reads each handler along with its task's
-# other options, and one entry may dead-letter thousands of tasks.
+# Limits on the size and nesting of a task's failure handler. They bound the time to apply a log entry, which may
+# dead-letter thousands of tasks and reads the handler of each.
 HANDLER_BYTES_MAX: Final = 8 << 10
 HANDLER_DEPTH_MAX: Final = 3
 
@@ -42,7 +42,7 @@ def runs_at_most_once(task: Task) -> bool:
 
 
 def needs_start(task: Task, is_suspect: bool) -> bool:
-    """Whether a worker must wait, before it runs an attempt, until the cluster has recorded that the attempt starts.
+    """Whether the cluster must record an attempt's start before the worker runs it.
 
     Recording a start costs a log entry, so it is done only if a timeout or the count of attempts depends on it.
     """
@@ -55,7 +55,7 @@ def qualified(queue: str, id_: str) -> str:
 
 
 def message_prefixes(subscription: str) -> tuple[str, str]:
-    """Return the two prefixes that a subscription's message ids can have: the usual one, and that for id clashes."""
+    """Return the prefixes of a subscription's message ids: the usual one, and the one used after an id clash."""
     own = f"{subscription}/"
     return own, qualified(SUBSCRIPTION_QUEUE + subscription, own)
 

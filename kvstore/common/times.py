@@ -81,7 +81,7 @@ def _point(words: str, now: datetime) -> int | datetime:
 def _number(number: int, now: datetime) -> int | datetime:
     """Decide whether a number is a revision or a Unix time.
 
-    JSON output has times in nanoseconds, and no revision gets that large.
+    A time in nanoseconds, as in JSON output, is unambiguous, because no revision gets that large.
     """
     latest = (now + timedelta(days=366)).timestamp()
     if _UNIX_SECONDS_MIN <= number <= latest:
@@ -99,8 +99,8 @@ def _time(parts: re.Match[str], now: datetime) -> datetime:
     wall = datetime.combine(_date(day, here.date()), _clock(parts))
     if day in _DAYS and wall > here + _AHEAD:
         wall -= timedelta(weeks=1)  # today is that weekday, but the time is still to come, so last week is meant
-    # Around a daylight saving change, a local time may occur twice (the folds differ) or never (converting it to UTC
-    # and back changes it).
+    # Around a daylight saving change, a local time may occur twice or never. Try both values of `fold`, and keep those
+    # that convert back to the same local time.
     folds = sorted({datetime.fromtimestamp(wall.replace(tzinfo=zone, fold=n).timestamp(), UTC) for n in (0, 1)})
     readings = [moment.astimezone(zone) for moment in folds]
     found = [moment for moment in readings if moment.replace(tzinfo=None) == wall]

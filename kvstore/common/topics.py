@@ -32,7 +32,7 @@ def check_name(topic: str) -> None:
 
 
 def topic_key(topic: str, key: bytes = b"") -> bytes:
-    """Return the store key under which a topic's messages with the message key `key` are written. Raises ValueError."""
+    """Return the store key for a topic's messages with the message key `key`. Raises ValueError."""
     check_name(topic)
     return b"%b%b/%b" % (TOPIC_KEYS, topic.encode(), key)
 

@@ -12,7 +12,7 @@ def also_as(host: type[Exception], error: Exception) -> Exception:
 def _create(host: type, own: type, args: tuple[Any, ...], state: dict[str, Any]) -> Exception:
     kind = _combined(host, own)
     error = kind.__new__(kind)
-    # The two classes' constructors take different arguments, so only that of their built-in base can run.
+    # Call only the built-in base class's constructor, because those of the two classes take different arguments.
     builtin: Any = next(base for base in own.__mro__ if base.__module__ == "builtins")
     builtin.__init__(error, *args)
     vars(error).update(state)

@@ -43,7 +43,7 @@ def root(prefix: str) -> bytes:
 async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
     """Return the result of `call` for each item, with up to `CONCURRENT_CALLS` calls at a time.
 
-    Members batch concurrent calls, and unlike a transaction, the calls have no limit on their number or total size.
+    Members batch concurrent calls. A transaction would limit their number and total size.
     """
     results: list[R] = []
     for start in range(0, len(items), CONCURRENT_CALLS):

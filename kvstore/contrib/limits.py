@@ -106,8 +106,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def get_expiry(self, key: str) -> float:
         return (await self._client.ttl(self._key(key, "fixed")) or 0) + time.time()
 
-    # A moving window has one expiring key for each hit, and a running total of all hits. The total may grow only by the
-    # allowance that was unused when the hits were read, so concurrent hits cannot exceed the limit.
+    # A moving window has one expiring key for each hit, and a running total of all hits. The total may grow only by as
+    # many hits as were still allowed at the last read, so concurrent hits cannot exceed the limit.
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         total_key = self._key(key, "moving")
@@ -122,7 +122,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
                 txn.put(f"{total_key}/{time.time():.6f}/{secrets.token_hex(6)}", str(amount), ttl=expiry),
                 txn.expire(total_key, expiry),
             ]
-            # Concurrent hits took the unused allowance. Try again, since older hits may have expired meanwhile.
+            # OutOfBounds means that concurrent hits used up the limit. Retry, as older hits may have expired since.
             with suppress(OutOfBounds):
                 if (await self._client.txn([txn.create_revision(total_key).equals(created)], hit)).succeeded:
                     return True
@@ -136,8 +136,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         name = self._key(key, "moving")
         found = (await self._client.get(name, prefix=True)).kvs
         if len(found) > 1 and _time_of(found[1]) + expiry <= time.time():
-            # A read may show a key for a moment after it has expired, but a write never does. So read the hits again in
-            # a write that changes nothing.
+            # A plain read may briefly show an expired key, but a transaction that writes never does. So read the hits
+            # again, together with a write that changes nothing.
             done = await self._client.txn(then=[txn.get(name, prefix=True), txn.expire(f"{name}/", None)])
             found = cast(GetResult, done.responses[0]).kvs
         return (found[0], found[1:]) if found and found[0].key == name.encode() else (None, found)
@@ -223,7 +223,7 @@ def _connect(uri: str, given: dict[str, Any]) -> tuple[str, Connections]:
     """Return the key prefix and the connections that a URI and options describe. Raises `ValueError`."""
     scheme, _, rest = uri.partition("://")
     location, _, query = rest.partition("?")
-    if "@" in query:  # the password may have been split at a "?", and the errors below would quote parts of it
+    if "@" in query:  # a "?" in the password has split it, and later errors would reveal parts of it
         raise ValueError("percent-encode the characters ? and @ in the URI's password and options")
     credentials, _, hosts = location.rpartition("@")
     user, _, password = credentials.partition(":")

@@ -12,7 +12,7 @@ class Config:
     probe_timeout: float = 0.5  # the wait for a direct ping's ack, before indirect pings are requested
     helpers: int = 3  # members that are asked for an indirect ping; scaled by log10 of the cluster size
     health_max: int = 7  # the highest local health score; timeouts are multiplied by 1 + the score
-    suspicion_factor: int = 4  # a confirmed suspicion's length in probe intervals; scaled by log10 of the cluster size
+    suspicion_factor: int = 4  # a confirmed suspicion lasts this many probe intervals, times log10(cluster size)
     suspicion_stretch: int = 6  # an unconfirmed suspicion lasts this many times as long
     confirmations: int = 2  # confirmations by other members that shorten a suspicion to its minimum
     spread_interval: float = 0.2  # the time between extra messages that carry only pending updates
@@ -36,7 +36,7 @@ class Config:
     def helpers_among(self, members: int) -> int:
         """Return how many members to ask for an indirect ping.
 
-        A large cluster needs more of them, because false suspicions would otherwise crowd out the true ones.
+        A large cluster asks more members, because false suspicions would otherwise crowd out the true ones.
         """
         return round(self.helpers * max(1.0, log10(members)))
 

@@ -126,7 +126,7 @@ class Gossip:
         if now < probe.began + self.config.probe_timeout * (1 + self.health_score):
             return
         if probe.member not in self.records or self.records[probe.member].state is State.DEAD:
-            return  # no helpers are needed: a dead member that comes back announces that itself
+            return  # skip indirect pings: a dead member announces its own return
         count = self.config.helpers_among(len(self.records) + 1)
         helpers = self._choose(count, lambda one: one != probe.member and self._is_reachable(one))
         probe.helpers = len(helpers)
@@ -141,7 +141,7 @@ class Gossip:
         if probe.answered:
             self._change_health_score(-1)
         elif record.state is not State.DEAD:
-            # Each helper that has not even sent a NACK raises the score, since this member itself may be at fault.
+            # Worsen our health score for each helper that sent no NACK, since the fault may be ours.
             self._change_health_score(probe.helpers - probe.nacks if probe.helpers else 1)
             self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
 
@@ -227,8 +227,8 @@ class Gossip:
             self._suspicions[member] = _Suspicion(now, now + self._suspicion_seconds(0), {by})
         if (state is State.DEAD) != (before is State.DEAD):
             record.since = now
-        # Do not pass on the first update about a member if it changes no state. Such an update is new only to this
-        # member, which has just started.
+        # Do not forward the first update about a member if it changes no state. Other members know it already; it is
+        # new here only because this member has just started.
         if state is not before or not is_first:
             self._broadcasts.add(update)
         if state is not before and self.on_change is not None:

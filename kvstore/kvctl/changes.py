@@ -44,10 +44,9 @@ def parse_point(text: str, now: datetime) -> int | datetime:
 
 
 def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
-    """Parse a revision or a time into a client keyword argument: `from_revision` or `from_time` if `name` is "from_".
+    """Parse a revision or a time into a client keyword argument, such as `from_time` if `name` is "from_".
 
-    is_state: True if a "from_" time selects the state after all changes made at that time. By default, a "from_" time
-    starts a range of changes.
+    is_state: a "from_" time means the state after all changes at that time, and not the start of a range of changes.
     """
     if not text:
         return {}

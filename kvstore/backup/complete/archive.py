@@ -24,9 +24,9 @@ KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # the placeholders are the time and the revision
 UNCOPIED: Final = "uncopied-"  # the file name prefix of a backup that a job failed to copy to its destination
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
-_SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON can express surrogates, but they cannot be printed
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON may contain these code points, but printing them fails
 
-OnProgress = Callable[[int], None]  # called with the number of the store's bytes processed since the last call
+OnProgress = Callable[[int], None]  # called with the number of uncompressed bytes processed since the last call
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,8 +44,8 @@ class Header:
     is_current: bool  # whether a majority confirmed that the member had every acknowledged write
     files: dict[str, int]  # the size of each of the store's files, in the order in which the body holds them
     # Earlier releases do not write the following fields.
-    timeline: str = ""  # the name of the cluster's timeline, if it has one (timeline.py)
-    lineage: str = ""  # that timeline's encoded lineage (lineage.py)
+    timeline: str = ""  # the name of the cluster's shipped log, if it has one (timeline.py)
+    lineage: str = ""  # what the cluster knows about earlier shipped logs, encoded (lineage.py)
     keys: int | None = None  # the approximate number of keys; only in a base backup
     job: str = ""  # the id of the task that took the backup
     attempt: int = 0  # the attempt number of that task
@@ -170,7 +170,7 @@ def job_files(bucket: Bucket) -> list[Stored]:
 
 
 def describe(bucket: Bucket, name: str) -> Listed:
-    """Read the header of a backup. A corrupt, missing or archived file is reported as a problem. Raises BucketError."""
+    """Read a backup's header, or set `problem` if it is corrupt, missing or archived. Raises BucketError."""
     try:
         with bucket.open(name) as file:
             archive = Archive(file, bucket.url(name))

@@ -36,7 +36,7 @@ T = TypeVar("T")
 ATTEMPTS: Final = 4
 RETRY_SECONDS: Final = 0.1  # the delay before the second attempt; it triples with each further attempt
 TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the lower and upper limit of a small request's timeout
-WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # limits of Link.window; the upper one bounds the memory of log shipping
+WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # the range of Link.window; the maximum bounds log shipping's memory
 WINDOW_SECONDS: Final = 2.0
 DOWNLOADS: Final = 8  # how many small files are downloaded in parallel
 CHUNK_BYTES_MIN: Final = 5 << 20  # the smallest chunk of a multipart upload that S3 accepts
@@ -114,8 +114,8 @@ class Bucket:
         try:
             put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
         except TimedOut:
-            # Count this as a slow upload, which shrinks `link.window`. A raised timeout would not last, since the next
-            # small request resets it.
+            # Count this as a slow upload, which lengthens the deadlines of large requests. Raising the base timeout
+            # would not help, since the next small request resets it.
             self.link.timed_out(max(chunk_bytes, self.link.window))
             raise
 
@@ -128,7 +128,7 @@ class Bucket:
 
         try:
             put()
-        except Transient:  # Retry once: the failure has adjusted the deadline, or turned checksums on.
+        except Transient:  # a retry may work, since the failure has extended the deadline or enabled checksums
             put()
 
     @contextmanager
@@ -192,7 +192,7 @@ class Bucket:
 
 
 def _whole_if_below(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[bytes]:
-    """Join the pieces if they total at most `limit` bytes, so that a small file is one request and can be retried."""
+    """Join the pieces if they total at most `limit` bytes, so that a small file is sent in one retryable request."""
     start: list[bytes] = []
     for piece in pieces:
         start.append(piece)

@@ -34,7 +34,7 @@ _ADVICE: Final = (
     "restart on empty disks."
 )
 _FILES_MAX: Final = 100  # how many of the newest backup files are compared with the timelines
-_HEADERS_MAX: Final = 3  # how many of the newest base backups are tried in search of a readable header
+_HEADERS_MAX: Final = 3  # the most base backups that are tried, newest first, to find a readable header
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,14 +79,14 @@ class Summary:
 
 
 class File(NamedTuple):
-    """A backup file outside the timelines' folders. It may be newer than the timelines, if shipping has stopped."""
+    """A standalone backup file. If log shipping has stopped, it may be newer than every shipped log."""
 
     name: str  # its path or URL
     header: Header
 
     @property
     def source(self) -> str:
-        """The name by which a lineage (lineage.py) refers to this backup: its timeline, or else its file name."""
+        """The name of this backup in a Lineage: its timeline's name, or its file name if it has no timeline."""
         return self.header.timeline or self.header.file_name
 
     @property
@@ -96,9 +96,8 @@ class File(NamedTuple):
     def is_covered_by(self, one: Summary) -> bool:
         header = self.header
         if not header.timeline and header.time_ns < started_at(one.name):
-            # An earlier release wrote this file before the timeline began, so the file names no timeline. Compare it
-            # with the first base backup instead. A cluster that began empty fails this test, since its index and
-            # revision are lower.
+            # This file names no timeline, because an earlier release wrote it. It counts as included if the timeline's
+            # first base backup has at least its index and revision, which is not so for a cluster that began empty.
             if any(base.last >= header.index and base.revision >= header.revision for base in one.bases[:1]):
                 return True
             return one.lineage.settles(self.source, self.end)
@@ -142,9 +141,9 @@ class Catalog:
         return [one for one in self.files if not one.is_covered_by(chosen)]
 
     def _complete(self, time: int | None) -> Summary | None:
-        """Return a timeline whose cluster restored or deliberately discarded all writes of the other timelines.
+        """Return a timeline that accounts for all writes of the others, or None if there is none.
 
-        Returns None if there is no such timeline.
+        A write is accounted for if the timeline's cluster restored it or deliberately discarded it.
         """
         begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
         for one in reversed(begun):
@@ -163,7 +162,7 @@ def read_catalog(location: str) -> Catalog:
     root = Bucket(location)
     parent, _, name = root.location.rpartition("/")
     if is_name(name) and parent.rpartition("/")[2] == FOLDER:
-        with suppress(Forbidden):  # credentials may be limited to one timeline
+        with suppress(Forbidden):  # the credentials may allow listing only this timeline's folder
             return replace(_catalog(split_location(parent)[0]), named=name)
     return _catalog(root)
 

@@ -25,7 +25,7 @@ BLOCK_BYTES_MAX: Final = 4 << 20  # a header must fit into one block
 _VERSION: Final = 1
 _FIRST_LINE: Final = re.compile(rb"kvstore ([a-z]+) ([0-9]+)\n")
 _BLOCK_HEAD: Final = Struct(">IQ")
-_LEVEL: Final = -1  # the best Zstandard level without entropy coding, which would halve the speed
+_LEVEL: Final = -1  # the strongest Zstandard level that skips entropy coding, which halves the speed
 _COPY_LEVEL: Final = -100_000  # a Zstandard level that hardly looks for matches, and so is nearly a plain copy
 KEYS_MAX: Final = 100  # the most keys in a key file
 _SAMPLE_BYTES: Final = 16 << 10
@@ -41,7 +41,7 @@ class KeyNeeded(BackupError):
 
 
 def missing_key(location: str) -> BackupError:
-    """Return the error for a member that has no key and would add plaintext to an encrypted destination."""
+    """Return the error for a member without a key that tries to write to an encrypted destination."""
     return BackupError(
         f"{location} is encrypted, but this member has no --backup-key-file; "
         "to stop encrypting, use another destination"
@@ -121,9 +121,7 @@ class _Chain:
 
 @final
 class Encoder:
-    """Turns compressed data into a file. The caller writes `start`, each result of `add`, and the result of
-    `finish`.
-    """
+    """Builds a file from compressed data. Write `start`, then each result of `add`, then that of `finish`."""
 
     def __init__(self, kind: str, header: dict[str, Any], key: bytes | None) -> None:
         first_line = f"kvstore {kind} {_VERSION}\n".encode()
@@ -210,7 +208,7 @@ class Decoder:
 
         if not self._keys:
             raise KeyNeeded(f"{self.name} is encrypted; give its key with --key-file")
-        # The encrypted body begins with a key commitment, so wrong keys are rejected before any data is decrypted.
+        # The encrypted body begins with a check value for its key, so wrong keys are rejected before any decryption.
         decryptors = {key: Cobblestone256Decryptor(key, self._context) for key in self._keys}
         for block in chain(self.blocks(), [b""]):
             for key, decryptor in list(decryptors.items()):

@@ -80,7 +80,7 @@ class Driver(Protocol):
         """Store a file durably. It becomes visible only when it is complete."""
 
     def get(self, path: str, offset: int, seconds: float) -> Iterator[Any]:
-        """Yield a file in buffers, from `offset` on. Here `seconds` limits each pause in the data."""
+        """Yield a file's content in buffers, from `offset` on. `seconds` is the longest wait for the next data."""
 
     def files(self, folder: str, after: str, seconds: float) -> list[Stored]:
         """Return the files directly in a folder whose names sort after `after`. A missing folder has none."""
@@ -163,7 +163,7 @@ class ObjectDriver:
         with self._errors("s3:PutObject"):
             if isinstance(pieces, bytes):
                 self._client(seconds).put(path, pieces, use_multipart=False)
-            else:  # obstore does the retries here, because only obstore can retry a single chunk
+            else:  # let obstore retry a multipart upload, because only obstore can resend a single chunk
                 client = self._client(seconds, retries=_CHUNK_RETRIES)
                 client.put(path, iter(pieces), chunk_size=chunk_bytes, max_concurrency=CHUNKS_AT_ONCE)
 
@@ -193,7 +193,7 @@ class ObjectDriver:
             self._client(seconds).delete(path)
 
     def _client(self, seconds: float, *, retries: int = 0, is_download: bool = False) -> "ObjectStore":
-        """Return a cached client. Each timeout needs a client with its own connections, so timeouts are rounded up."""
+        """Return a cached client for this timeout. The timeout is rounded up, so that few clients are needed."""
         from obstore.store import from_url
 
         timeout = timedelta(seconds=2 ** math.ceil(math.log2(seconds)))

@@ -27,8 +27,8 @@ class Lineage:
     def settles(self, name: str, end: Position) -> bool:
         """Whether all writes of the timeline `name`, which ends at `end`, were restored or deliberately discarded.
 
-        Terms are compared too, because a new cluster that was forced from one member's data may have kept entries that
-        a later leader had replaced.
+        Terms are compared too: a cluster that was recreated from one member's data may have kept entries that a later
+        leader had replaced.
         """
         known = self.settled.get(name)
         return known is not None and end.entry <= known.entry and end.term <= known.term

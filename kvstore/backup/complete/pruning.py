@@ -19,10 +19,10 @@ from kvstore.backup.complete.archive import UNCOPIED, Header, describe, job_file
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.timeline import Base, Part, Timeline, started_at
 
-# The number of base backups that are kept, so that no data is lost if one is corrupt. Fewer are kept after an erasure,
-# or if disk space is short.
+# At least this many base backups are kept, in case one is corrupt. An erasure or a lack of disk space can lower that
+# number.
 BASES_MIN: Final = 2
-DISK_SHARE: Final = 4  # a timeline takes at most a quarter of the space that would be free without it
+DISK_SHARE: Final = 4  # a shipped log may use 1/DISK_SHARE of the disk space that is available to it
 RESERVE_BYTES_MAX: Final = 2 << 30
 ABANDONED_SECONDS: Final = 600.0
 _BLOCK_BYTES: Final = 4096  # the disk space that even the smallest file takes
@@ -39,8 +39,8 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
     """Delete this cluster's backup files, except for those of the last `keep` jobs. Raises BackupError.
 
     A job that fails to copy its backup to the destination leaves a file with the prefix UNCOPIED. Such files are
-    counted separately, and with `has_failed` only such files are deleted. Files dated after `newest` are kept and not
-    counted, so that files dated by a wrong clock cannot displace the really newest backups.
+    counted separately, and with `has_failed` only they are deleted. Files dated after `newest` are kept but not
+    counted, since their dates may come from a wrong clock.
     """
     # `kept[True]` counts the kept files of failed jobs, and `kept[False]` those of successful jobs.
     later, kept = newest, Counter([has_failed])
@@ -71,10 +71,10 @@ def _is_same_cluster(header: Header, own: Header) -> bool:
 
 
 def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Container[str] = ()) -> Base | None:
-    """Delete the files that no restore to cluster time `since` or later needs, and more if disk space is short.
+    """Delete the files that are not needed to restore to cluster time `since` or later.
 
-    If a lack of space forced the deletion of more base backups, returns the oldest remaining one, and otherwise None.
-    Raises BackupError, OSError.
+    If disk space is short, delete more base backups and return the oldest one left. Otherwise return None. Raises
+    BackupError, OSError.
     """
     bases, parts = timeline.bases(), timeline.parts()
     usable = [base for base in bases if base.size and base.name not in unusable]
@@ -93,7 +93,7 @@ def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Contai
 
 
 def drop_before(timeline: Timeline, index: int) -> None:
-    """Delete what a restore from the base backup of entry `index` does not need. Raises BackupError, OSError."""
+    """Delete the files that precede the base backup at log index `index`. Raises BackupError, OSError."""
     _delete_before(timeline, index, timeline.bases(), timeline.parts())
     if timeline.bucket.folder is not None:
         _remove_abandoned(timeline.bucket.folder, 0)

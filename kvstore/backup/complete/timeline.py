@@ -61,8 +61,8 @@ class Part(NamedTuple):
 class PartHeader(NamedTuple):
     """The header of a part, which is a file of consecutive log entries.
 
-    An entry's fingerprint is TERM/TIME. Different fingerprints at one index show that two histories have diverged, for
-    example because the cluster was cloned.
+    An entry's fingerprint is the text TERM/TIME. Two fingerprints for the same index show that two histories have
+    diverged, for example because the cluster was cloned.
     """
 
     timeline: str
@@ -72,7 +72,7 @@ class PartHeader(NamedTuple):
 
 
 class Span(NamedTuple):
-    """A period in which every moment can be restored: from the backup `base` to the last entry of the file `end`."""
+    """A period in which any moment can be restored. It runs from the backup `base` to the end of the file `end`."""
 
     base: Base
     end: Base | Part
@@ -106,12 +106,12 @@ def timeline_names(root: Bucket) -> list[str]:
 
 
 def has_log(root: Bucket) -> bool:
-    """Whether a folder is a destination with a shipped log, or one timeline of it."""
+    """Whether a folder holds a shipped log: either in subfolders for its timelines, or directly."""
     return bool(timeline_names(root) or Timeline(root).bases())
 
 
 def chain_after(index: int, parts: Iterable[Part]) -> list[Part]:
-    """Select the parts that continue after entry `index`, up to the first missing entry."""
+    """Return the log files that hold the entries after `index`, in order, up to the first gap."""
     chain: list[Part] = []
     for part in sorted(parts, key=lambda part: (part.first, -part.last)):
         if part.first <= index + 1 <= part.last:
@@ -135,7 +135,7 @@ class Timeline:
     """The files of one timeline."""
 
     def __init__(self, bucket: Bucket, name: str = "") -> None:
-        """`name` is "" if the files are not in a folder that is named like a timeline."""
+        """`name` is the timeline's name, or "" if its folder has some other name."""
         self.bucket = bucket
         self.name = name
 
@@ -149,7 +149,7 @@ class Timeline:
         return sorted(Base(*numbers) for numbers in self._list(_BASE, BASES))
 
     def parts(self, after: int = 0) -> list[Part]:
-        """Return the parts that have entries after index `after`, ordered by their last entries."""
+        """Return the log files that have entries after index `after`, ordered by their last entries."""
         return sorted(Part(*numbers) for numbers in self._list(_PART, PARTS, f"{after + 1:020}"))
 
     def _list(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
@@ -184,7 +184,7 @@ class Timeline:
 
 
 def body_of(part: Part, decoder: codec.Decoder) -> bytes:
-    """Read a part's entries.
+    """Read the entries of a log file.
 
     Fails if they exceed the size in the file name, because a few compressed bytes can expand to gigabytes.
     """

@@ -29,7 +29,7 @@ class Findings:
 
 @final
 class Verifier:
-    """Verifies backups. A corrupt file becomes a finding, and a failure of the object store raises BucketError."""
+    """Verifies backups. Corrupt files are listed in `findings`; a failure of the object store raises BucketError."""
 
     def __init__(self, keys: Sequence[bytes], *, is_deep: bool, on_progress: OnProgress) -> None:
         """is_deep: whether to unpack each backup and read its rows. on_progress gets the size of each file."""
@@ -83,7 +83,7 @@ class Verifier:
         self._on_progress(size)
         try:
             result = read()
-        except Missing:  # the file was pruned meanwhile; if it was needed, the gap is reported
+        except Missing:  # the file was pruned meanwhile; any resulting gap in the log is reported
             return None
         except BackupError as error:
             if not is_fault_of_file(error):
@@ -111,9 +111,7 @@ class Verifier:
             return header
 
     def _can_decode(self, decoder: Decoder) -> bool:
-        """Whether the body can be decoded. An encrypted body without a key cannot, so its checksums are
-        checked here.
-        """
+        """Whether the body can be decoded. If it is encrypted and there is no key, verify only its checksums."""
         if self._keys and not decoder.is_encrypted:
             self._warn("some files are not encrypted, so the key does not prove who wrote them")
         if self._keys or not decoder.is_encrypted:

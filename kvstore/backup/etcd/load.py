@@ -42,7 +42,7 @@ TERM: Final = 1
 TTL_MAX: Final = 9_000_000_000  # the same limit as etcd's
 _BATCH_BYTES: Final = 1 << 20
 _CHUNK: Final = 1024
-_ROW_BYTES: Final = 40  # roughly what the rows of a change take, beside its key and value
+_ROW_BYTES: Final = 40  # the approximate bytes that a change takes in the store besides its key and value
 
 M = TypeVar("M", bound=Message)
 
@@ -86,7 +86,7 @@ class _Loading:
         self._leases: set[int] = set()
         self._format = rows.FORMAT_INITIAL
         self._revision = 1
-        # For the quota: the bytes of the keys as of the compact revision, and the bytes written after that revision.
+        # For the quota: the size of all keys at the compact revision, and the bytes written since.
         self._base_bytes = self._written = 0
 
     def run(self, bump: int) -> Loaded:
@@ -114,7 +114,7 @@ class _Loading:
         # This row tells readers of the history that the authors and times of the loaded revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
         self._batch.put(rows.record_row(revision), record.SerializeToString(deterministic=True))
-        # Older store formats get this row later, from the log entry that raises the feature level.
+        # With an older store format, this row is written later, when the feature level is raised.
         if self._format >= rows.FORMAT_TRANSACTIONS:
             self._batch.put(rows.TTLS_UNRECORDED, rows.pack_u64(revision))
         self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact))
@@ -157,9 +157,9 @@ class _Loading:
             self._put(alarm_row(alarm), b"")
 
     def _put_live(self, keys_bytes: int, revision: int, *, is_compacted: bool) -> None:
-        """Write the live size, which the quota counts (mvcc/live.py).
+        """Store the size of the live data, which counts towards the quota (mvcc/live.py).
 
-        The size at the compact revision is known too, because the snapshot file has the keys as of that revision.
+        The size at the compact revision is stored too, because the snapshot file has the keys as of that revision.
         """
         keys = keys_bytes + len(self._leases) * LEASE_BYTES
         if is_compacted:
@@ -237,10 +237,10 @@ class _Loading:
             self._put(rows.META_FORMAT, rows.pack_u64(needed))
 
     def _load_messages(self, meta: dict[bytes, bytes], compact: int) -> None:
-        """Add the compacted messages to the history."""
+        """Load into the history the messages that are older than the compact revision."""
         if meta.get(schema.MESSAGES_COMPACTION) != schema.pack_u64(compact):
-            # etcd has compacted this database since kvstore wrote the messages, and may have dropped later deletions of
-            # their keys. So do not load the messages.
+            # etcd has compacted this database since kvstore saved the messages, and may have dropped later deletions of
+            # their keys. Loading the messages could then bring deleted keys back.
             return
         for row, value in self._rows(schema.MESSAGES):
             revision, sub, is_tombstone = schema.split_revision(row)

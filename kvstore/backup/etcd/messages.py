@@ -29,7 +29,7 @@ from kvstore.state.tasks.reads import UNSUCCESSFUL
 from kvstore.state.topics.offsets import offset_of
 
 _CHUNK: Final = 256
-_QUEUES: Final = b"q"  # the prefix of the queues' rows among the rows of tasks
+_QUEUES: Final = b"q"  # among the store's task rows, those with this prefix describe queues
 
 Needed = tuple[bytes, bytes | None, int]  # a key range [low, high), and the first revision needed in that range
 
@@ -64,8 +64,8 @@ class Messages:
 
     def intervals(self) -> Iterable[tuple[int, int]]:
         """Return intervals [low, high) of revisions that together contain all messages."""
-        # If an earlier release has deleted old rows of the key index, `find` has missed their revisions. The interval
-        # then has to cover all revisions.
+        # `find` relies on the key index. If an earlier release has deleted old rows of that index, `find` has missed
+        # some revisions, so return all of them.
         is_indexed = self._view.indexed_revision <= self._view.first_revision
         return self._revisions.intervals() if is_indexed else [(0, self._end)]
 
@@ -84,7 +84,7 @@ class Messages:
             if queue.HasField("source"):
                 registered.add(queue.source.name.encode())
                 yield *range_bounds(queue.source.key, queue.source.range_end), self._first_unread(queue.source)
-        # Older clients store an ordered subscription's offset but not its key range, so assume that it reads all keys.
+        # Older clients do not store the key range of an ordered subscription, so assume that it reads all keys.
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
             if hides(self._view.ended, value):
                 continue

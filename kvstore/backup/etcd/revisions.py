@@ -16,7 +16,7 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 
 _BLOCK: Final = 4096  # revisions in one bitmap
-_GAP: Final = 64  # reading through a gap of up to this many revisions is cheaper than a seek
+_GAP: Final = 64  # intervals are merged across gaps up to this size, as reading on is cheaper than a seek
 
 
 @final
@@ -45,7 +45,7 @@ class RevisionSet:
                     yield from [first + bit for bit in range(8) if byte & 1 << bit]
 
     def intervals(self) -> Iterator[tuple[int, int]]:
-        """Yield short intervals [low, high) that together cover the set and few other revisions."""
+        """Yield intervals [low, high) that cover the set. They may also include short gaps between its revisions."""
         low = high = -1
         for revision in self:
             if low < 0:

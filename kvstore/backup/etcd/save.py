@@ -47,7 +47,7 @@ log = structlog.get_logger(__name__)
 
 BLOB_BYTES: Final = 32 << 10  # the bytes in each message to the client, as in etcd
 FILES_MAX: Final = 4  # limits the files that are being made or sent at the same time
-FILE_PREFIX: Final = "snapshot-file-"  # the name prefix of temporary files, visible briefly on some file systems
+FILE_PREFIX: Final = "snapshot-file-"  # the prefix of temporary files, on file systems that name them
 ROOM_BYTES: Final = DISK_RESERVE_BYTES
 _PIECE_BYTES: Final = 1 << 20  # bytes that are read or written at once
 _CHUNK: Final = 256  # rows that are read from the store at once
@@ -146,7 +146,7 @@ class Pinned:
         if self.has_messages:
             found[schema.MESSAGES_COMPACTION] = schema.pack_u64(state.compact_revision)
         if state.compact_revision:
-            # The compaction is also marked as finished, because the file has no rows left for it to remove.
+            # Mark the compaction as finished too, because the file already omits the rows that it would remove.
             compacted = schema.revision_row(state.compact_revision, 0)
             found |= {schema.SCHEDULED_COMPACTION: compacted, schema.FINISHED_COMPACTION: compacted}
         return found
@@ -181,7 +181,7 @@ class Pinned:
             yield [(row[len(rows.TASK) :], value) for row, value in found]
 
     def key_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
-        """All changes that the last compaction leaves, in the order of revisions."""
+        """Yield all changes that survive the last compaction, in the order of revisions."""
         newer = (self.view.compact_revision + 1, self.view.current_revision + 1)
         return self._event_rows(chain(self._survivors.revisions.intervals(), [newer]), self._survivors.holds)
 
@@ -236,7 +236,7 @@ class SnapshotFiles:
 
     @asynccontextmanager
     async def file(self) -> AsyncIterator[SpooledFile]:
-        """Yield a complete file of the state at some moment after the call. Raises KvError, StoreError, OSError."""
+        """Make and yield a snapshot file that is at least as new as this call. Raises KvError, StoreError, OSError."""
         if len(self.open) >= FILES_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         self.open.add(label := f"{FILE_PREFIX}{next(self._numbers)}")

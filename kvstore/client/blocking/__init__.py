@@ -39,8 +39,8 @@ READ_AHEAD_MAX: Final = 100
 class _Handover(Generic[R]):
     """A coroutine that runs on the loop while another thread waits for it.
 
-    This is `asyncio.run_coroutine_threadsafe` with one lock in place of its two chained futures and their condition,
-    which cost as much as the call itself.
+    It replaces `asyncio.run_coroutine_threadsafe`, whose two futures and condition variable cost as much as a client
+    call. This class needs only one lock.
     """
 
     __slots__ = ("_call", "_task", "ended", "error", "has_ended", "result")
@@ -95,8 +95,8 @@ class LoopThread:
             loop.call_soon_threadsafe(handover.start, loop)
             handover.ended.acquire()
         except BaseException:
-            # Wait only for an unfinished coroutine. After a finished one, this thread may already hold the lock
-            # `ended`, and would block on it.
+            # Wait for `ended` only if the coroutine is unfinished. Otherwise this thread may already have acquired that
+            # lock, and would block on it.
             if not handover.has_ended:
                 loop.call_soon_threadsafe(handover.cancel, loop)
                 handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
@@ -106,7 +106,7 @@ class LoopThread:
         try:
             raise handover.error
         finally:
-            # The error's traceback refers to this frame. Break that reference cycle, which would keep the client alive.
+            # Break the reference cycle between the error and this frame, which would keep the client alive.
             handover.error = None
 
     async def run_async(self, call: Coroutine[Any, Any, R]) -> R:

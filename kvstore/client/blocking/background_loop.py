@@ -43,7 +43,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 def _fastest_loop() -> asyncio.AbstractEventLoop:
-    if has_greenlets():  # the loop's thread may be a greenlet, and only asyncio's loop lets other greenlets run
+    if has_greenlets():  # with greenlets, use asyncio's loop, because uvloop would block the other greenlets
         return asyncio.new_event_loop()
     try:
         import uvloop

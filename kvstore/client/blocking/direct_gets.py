@@ -18,13 +18,13 @@ from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 
 GETS_MIN: Final = 100  # the shortcut opens its connection after this many consecutive gets
-# A longer pause between gets closes the connection and restarts the count, since an idle connection may break
-# unnoticed.
+# After this long without a get, the direct connection is closed and the count of gets restarts. An idle connection
+# might otherwise break unnoticed.
 IDLE_SECONDS: Final = 30.0
-# How long the shortcut is disabled after a failure. The pause also keeps a client from evading a rate limit by
-# reconnecting, since each new connection is limited separately.
+# After a failure, gets avoid the direct connection for this long. That also keeps a client from evading a
+# per-connection rate limit by reconnecting.
 PAUSE_SECONDS: Final = 60.0
-WAIT_SHARE: Final = 0.25  # the fraction of `slow_seconds` that the shortcut waits for a response
+WAIT_SHARE: Final = 0.25  # a direct get waits for this fraction of `slow_seconds`, and then uses the loop
 
 _RANGE: Final = "/etcdserverpb.KV/Range"
 
@@ -51,8 +51,8 @@ class DirectGets:
         except BaseException as error:
             self._drop()
             self._paused_until = time.monotonic() + PAUSE_SECONDS
-            # A TimeoutError that comes long before the socket's timeout was raised by the program's own signal handler,
-            # so it is passed on to the caller.
+            # Re-raise a TimeoutError that comes long before the socket's timeout. It comes from the program's own
+            # signal handler.
             is_early = time.perf_counter() < began + wait_seconds / 2
             if isinstance(error, OSError) and not (is_early and isinstance(error, TimeoutError) and not error.errno):
                 return None

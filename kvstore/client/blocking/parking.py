@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, final
 
-PARK_SECONDS_MAX: Final = 1.0  # the longest wait for the loop to park, so that a stuck callback cannot block the exit
+PARK_SECONDS_MAX: Final = 1.0  # the longest wait at exit for the loop's thread to block, in case it is stuck
 
 
 @final
@@ -27,8 +27,8 @@ class Parking:
         self._loop = loop
         self._resumed = threading.Event()
         if not isinstance(loop, asyncio.BaseEventLoop):  # asyncio's own loops are safe
-            # Only the argument matters: `atexit` frees it after all handlers have run, and `_Trigger.__del__` then
-            # parks the loop.
+            # `id` is a dummy handler. `atexit` frees its argument after all handlers have run, and `_Trigger.__del__`
+            # then blocks the loop's thread.
             atexit.register(id, _Trigger(self))
 
     def park(self) -> None:
@@ -44,7 +44,7 @@ class Parking:
 
     @contextmanager
     def lifted(self) -> Iterator[None]:
-        """Let the parked loop run during the `with` block, for a destructor that uses a client at exit."""
+        """Unblock the loop's thread during the `with` block, for a destructor that uses a client at exit."""
         self.parked_by = None
         self._resumed.set()
         try:
@@ -60,8 +60,8 @@ class _Trigger:
         self._process = os.getpid()
 
     def __del__(self) -> None:
-        # At exit, no Python frame calls this method. If one does, a library is only clearing the `atexit` handlers, and
-        # the loop must keep running.
+        # At exit, this method has no calling Python frame. If it has one, the program is not exiting: a library is
+        # clearing the `atexit` handlers.
         has_caller = sys._getframe().f_back is not None
         if self._process == os.getpid() and not has_caller:  # a forked child lacks the loop's thread
             self._parking.park()

@@ -107,8 +107,8 @@ class Calls:
     def repeat_without_key(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
-        """Like `repeat`, but without an idempotency key. For frequent writes whose retries the cluster detects by an id
-        in the request.
+        """Send an idempotent write, with retries but without an idempotency key. This suits frequent writes that carry
+        their own id, by which the cluster detects a retry.
         """
         return self._call(Write, method, request, timeout, True)
 
@@ -172,8 +172,8 @@ class Calls:
             return first
 
         call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
-        # Retry a failed login only for `dial_timeout`. `timeout` is too long for that: it may be minutes, because a
-        # member can be slow to build the first message.
+        # Retry a failed login only for `dial_timeout`, and not for `timeout`. The latter may be minutes, to give the
+        # member time to build the first message.
         call.waits_for_login = False
         return await call.run()
 

@@ -38,11 +38,11 @@ R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 Headers: TypeAlias = list[tuple[str, str]] | None
 
-# A timeout may be infinite, but grpcio treats a deadline after the year 2262 as expired. This is about 30 years.
+# Timeouts are capped at about 30 years, because grpcio treats a deadline after the year 2262 as expired.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
-# An error with one of these codes is the final result of a write. Any other error leaves open whether an earlier
-# attempt was applied, because a member returns it before looking up the idempotency key.
+# An error with one of these codes is the final result of a write. A member may return any other error before it looks
+# up the idempotency key, so an earlier attempt may still have been applied.
 _OUTCOME_CODES: Final = frozenset(
     {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
 )
@@ -60,7 +60,7 @@ class Method(Protocol[Q, R]):
 @final
 @dataclass(frozen=True, slots=True)
 class Begun(Generic[R]):
-    """A first attempt that was sent without a `Call`, and has failed or is slow."""
+    """A first attempt that was sent on the fast path, before any `Call` existed, and has failed or is slow."""
 
     endpoint: Endpoint
     response: Awaitable[R]
@@ -86,7 +86,7 @@ class Call(Generic[Q, R]):
     """A read, and the base class of writes."""
 
     is_idempotent = True  # applying the request twice has the same effect as applying it once
-    # Whether a login is retried until the call's deadline, or only for `dial_timeout`. Logins fail during elections.
+    # If True, a failed login (as during an election) is retried until the deadline, not just for `dial_timeout`.
     waits_for_login = True
 
     def __init__(
@@ -141,8 +141,8 @@ class Call(Generic[Q, R]):
         return left if left > 0 else 0.0
 
     def _share(self, seconds: float) -> float:
-        """Return the part of `seconds` that one member gets. The rest is kept for another member, in case the first
-        never responds.
+        """Return how many of `seconds` to spend on one member. If there are other members, half is kept for them, in
+        case this one never responds.
         """
         return seconds / 2 if len(self._pool.endpoints) > 1 else seconds
 
@@ -234,7 +234,7 @@ class Call(Generic[Q, R]):
         left = self._left
         if isinstance(error, RateLimited):
             on_rate_limit.get()()
-            # Add jitter, but keep at least half of the time that remains after `wait` for the next attempt.
+            # Add jitter to the wait, but leave the next attempt at least half of the time that it would have had.
             wait = error.retry_after
             return min(with_jitter(wait), (wait + left) / 2) if wait < left else None
         if left and not self._pool.is_closed and self._may_retry(error):
@@ -253,7 +253,7 @@ class Call(Generic[Q, R]):
 
 @final
 class SmallRead(Call[Q, R]):
-    """A read that is cheap for a member. A slow response suggests a fault, so the read also goes to the next member."""
+    """A read that is cheap to serve. If a member is slow, it is probably faulty, so the next member is tried too."""
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         return self._send_hedged(endpoint)
@@ -279,7 +279,7 @@ class Write(Call[Q, R]):
     def _final(self, error: ClientError) -> ClientError:
         if self._doubt is None or error.outcome_unknown:
             return error
-        if isinstance(error, Unavailable):  # Unavailable would imply that nothing was sent, so report the earlier error
+        if isinstance(error, Unavailable):  # this error would wrongly imply that no attempt was sent
             return self._doubt
         error.outcome_unknown = True
         return error

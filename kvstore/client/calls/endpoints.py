@@ -135,8 +135,8 @@ class Endpoint:
     ) -> T:
         """Make a call, or await `begun` if the call has already been sent. If the token is rejected, log in and retry.
 
-        Any change to a user or role invalidates all JWTs, so a token that is rejected for that reason is replaced again
-        and again until the timeout.
+        Any change to a user or role invalidates all JWTs. After a rejection for that reason, logging in is repeated as
+        often as needed, until the timeout.
         """
         loop = asyncio.get_running_loop()
         end, is_repeated = loop.time() + timeout, False
@@ -293,7 +293,7 @@ def with_jitter(seconds: float) -> float:
 async def wait_for_quota(refusal: ClientError) -> None:
     """Pause before reopening a stream that was rejected because the user has too many streams open.
 
-    The wait may make room: another stream may close, and a broken stream soon stops counting towards the quota.
+    Meanwhile another stream may close, or the member may notice a broken stream and stop counting it.
     """
     # structlog is avoided here: by default it writes to standard output, where the program may be printing the stream.
     log = logging.getLogger("kvstore.client.endpoints")

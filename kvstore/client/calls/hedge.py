@@ -16,8 +16,8 @@ from kvstore.rpc.wire.deadlines import Deadlines
 
 ATTEMPT_SECONDS: Final = 1.0  # the wait before the next member is tried; the shortest election takes as long
 ATTEMPTS_MIN: Final = 4  # an attempt that has used 1/ATTEMPTS_MIN of the call's timeout counts as slow
-HEDGES_MAX: Final = 100  # the most hedges of one call; bounded because cancelling their nested tasks recurses
-POLL_SECONDS: Final = 0.1  # how often a hedge looks for a member that is not busy with an attempt of this call
+HEDGES_MAX: Final = 100  # the most extra attempts of one call; cancelling more could recurse too deeply
+POLL_SECONDS: Final = 0.1  # how often to look for a member that has no attempt of this call in progress
 
 
 def slow_seconds(timeout: float) -> float:
@@ -36,7 +36,7 @@ class Hedged(Protocol):
 
 @final
 class Hedge:
-    """Starts a second attempt after a delay. If that attempt yields the final result, interrupts the slow one."""
+    """Starts a second attempt after a delay, and interrupts the slow first attempt if the second gets the result."""
 
     def __init__(
         self, call: Hedged, endpoint: Endpoint, loop: asyncio.AbstractEventLoop, timers: Deadlines, start_at: float
@@ -67,8 +67,8 @@ class Hedge:
             self._caller.cancel()
 
     def stop_waiting(self) -> bool:
-        """Call this when the slow attempt has finished. Returns True if only this hedge has cancelled the caller's
-        task.
+        """Report that the slow attempt has ended. Return True if the caller's task was cancelled by this object and by
+        nothing else.
         """
         self._is_waiting = False
         self._timers.remove(self, self._grain)

@@ -17,13 +17,13 @@ from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
-# How long a member's reported features are cached: short enough to notice an upgrade, and to limit clock drift.
+# How long a member's features and time are cached. Refreshing them detects an upgrade and limits clock drift.
 REFRESH_SECONDS: Final = 60.0
 # The length of a generated key's random part, at four bits per digit. That is enough, because a key must differ only
 # from the keys that the same user generates in the same millisecond.
 RANDOM_DIGITS: Final = 20
-# The digits of a generated key. They are characters with long Huffman codes, so that HTTP/2 sends the key uncompressed.
-# Decompressing it would cost a member a tenth of the time of a put.
+# The characters of a generated key. They have long Huffman codes, so HTTP/2 sends the key uncompressed. Decompressing
+# it would add a tenth to a member's time for a put.
 _DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
 _SUFFIXES: Final = _DIGITS[:16].decode()
 

@@ -29,8 +29,8 @@ from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTI
 from kvstore.errors import Code, KvError
 
 RETRY_SECONDS_MAX: Final = 0.25  # the longest wait between attempts, so that a write completes soon after an election
-# The longest timeout of a write with a caller's own idempotency key. Such a key has no timestamp, so a retry that
-# arrives after the cluster has forgotten the key would be applied again.
+# The longest timeout of a write whose idempotency key the caller supplies. Such a key has no timestamp, so the cluster
+# would apply a retry again once it has forgotten the key.
 OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
 
 NOT_SUPPORTED: Final = (
@@ -60,7 +60,7 @@ class KeyedWrite(Write[Q, R]):
         self._key: str | None = None  # None if the cluster does not support keys
         self._doubt = None
         self._cluster_id = 0  # a retry is recognised only by the cluster that received the first attempt
-        self._has_user = False  # a retry must be authenticated if and only if the first attempt was
+        self._has_user = False  # whether the first attempt was authenticated; retries must match
 
     def _resume(self, begun: Begun[R]) -> Awaitable[R]:
         self._key, self._cluster_id, self._has_user = begun.key or None, begun.cluster_id, begun.has_user
@@ -82,7 +82,7 @@ class KeyedWrite(Write[Q, R]):
         elif not self.is_idempotent:
             if not has_queried:  # query again before a retry: the cluster may run an older release by now
                 return self._query_and_attempt(endpoint)
-            if not keys.is_supported:  # this member may only be lagging; raising moves on to the next one
+            if not keys.is_supported:  # this member may only be lagging, so raise to try the next one
                 raise Unavailable(f"{endpoint.url} does not support idempotency keys")
         if self._key is None:
             return super()._attempt(endpoint)

@@ -47,7 +47,7 @@ class Difference:
 
     before: KeyValue | None
     after: KeyValue | None
-    before_ttl: float | None = field(default=None, repr=False, compare=False)  # seconds; 0 if none, None if unknown
+    before_ttl: float | None = field(default=None, repr=False, compare=False)  # seconds; 0: no TTL; None: unknown
     after_ttl: float | None = field(default=None, repr=False, compare=False)  # the same for `after`
 
     @property
@@ -72,7 +72,7 @@ class HistoryRetention:
 
     size: int | None  # the limit in bytes for compacted changes, or None for no limit
     age: timedelta | None  # the maximum age, or None for no limit
-    is_default: bool  # no policy was set, so the limit is derived from the quota
+    is_default: bool  # True if no policy was set, so that `size` is derived from the quota
     bytes: int  # the current size of the history
     first_revision: int  # the oldest retained revision
     first_time_ns: int  # Unix time of that revision, or 0 if it is unknown
@@ -227,7 +227,7 @@ class HistoryCalls:
         self, request: pb.ReadHistoryRequest, limit: int, timeout: float, *, has_filters: bool
     ) -> AsyncIterator[Change]:
         """Yield the changes. `has_filters` means that the request has fields that older members would ignore."""
-        # `yielded` counts the changes so far. `at_revision` counts those of `revision`, the last change's revision.
+        # `yielded` counts all changes so far, and `at_revision` those in the latest revision, `revision`.
         yielded = at_revision = revision = 0
         while True:
             # The server starts at the beginning of a revision, so the changes already yielded from that revision arrive

@@ -41,7 +41,7 @@ class EraseResult:
     values: int  # the number of past values found in the history
     keys: int  # the number of keys that had those values
     first_keys: tuple[bytes, ...]  # up to ten of these keys
-    kept: int  # the number of keys that exist, and whose current values are not erased
+    kept: int  # the number of matching keys that still exist; their current values are kept
     first_kept: tuple[bytes, ...]  # up to ten of these keys
     more: bool  # the range was too large to count, so the numbers are lower bounds
 

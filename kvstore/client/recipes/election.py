@@ -25,7 +25,7 @@ from kvstore.client.types import Bytes, KeyValue
 
 
 class Election(LockBase):
-    """A leader election, returned by `Client.election`. Enter it to campaign; observing does not require that."""
+    """A leader election, returned by `Client.election`. Campaigning needs `async with`; observing does not."""
 
     def __init__(
         self, client: KeysAndLeases, name: Bytes, ttl: int = SESSION_TTL, session: Session | None = None

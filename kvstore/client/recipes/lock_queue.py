@@ -23,7 +23,7 @@ _FIRST: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend
 
 
 class Contender:
-    """A client's entry in the queue for a lock or an election. It is a key, and its create revision is its position."""
+    """A client's place in the queue for a lock or an election: a key, ordered by its create revision."""
 
     def __init__(self, session: Session, name: Bytes) -> None:
         self._session = session

@@ -26,8 +26,8 @@ class Session:
     """A lease that is kept alive. Entering grants the lease; leaving revokes it, which deletes its keys.
 
     ttl: the seconds after which the lease expires if this process becomes unreachable.
-    outlasts_outages: count the lease as lost only when the cluster says so, and not already after `ttl` seconds without
-        a response. A new leader extends all leases. This is safe only for work that the cluster fences, unlike a lock.
+    outlasts_outages: keep trusting the lease after `ttl` seconds without a response, since a new leader extends all
+        leases. Use this only if the cluster itself rejects a stale holder's work, and so not for a lock.
     """
 
     def __init__(self, client: KeysAndLeases, ttl: int = SESSION_TTL, *, outlasts_outages: bool = False) -> None:

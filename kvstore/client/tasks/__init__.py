@@ -57,7 +57,7 @@ class Completed:
 
     completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
     txn: TxnResult | None
-    duplicates: tuple[str, ...] = ()  # as in `Submitted`, but always empty after a retry or below feature level 4
+    duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty after a retry or below feature level 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,14 +158,14 @@ class SubscriptionInfo:
     topic: str  # a name or pattern; empty if the group reads the keys from `key` to `range_end`
     key: bytes
     range_end: bytes
-    waiting: int  # unassigned messages; counts up to 1,000 that are queued and 10,000 that are not queued yet
+    waiting: int  # unassigned messages; counting stops at 1,000 in the queue plus 10,000 not yet queued
     running: int  # messages assigned to consumers
     delayed: int  # failed messages that wait for a retry
     parked: int  # the former name of `dead_letters`
     readers: int  # the former name of `consumers`
     revision: int  # the offset: messages up to this revision are processed or in the group's queue
     missed_revision: int  # unread messages before this revision were pruned; 0 if none were
-    is_ordered: bool = False  # if only older clients have subscribed, `key`, `range_end` and `waiting` are unknown
+    is_ordered: bool = False  # if only older clients have used it, `key`, `range_end` and `waiting` are unknown
     active_consumer: str = ""  # an ordered subscription's active subscriber: its host and process id, or its lease
     retries: int | None = None  # this field, `backoff` and `run_timeout` are None if they are not set
     backoff: float | None = None  # seconds
@@ -205,7 +205,7 @@ class SubscriptionInfo:
 
 
 _COMPLETED: Final = Completed(True, None)
-_PAUSE_TRIES: Final = 10  # a try fails if the schedule changes or runs between the read and the write
+_PAUSE_TRIES: Final = 10  # `pause_schedule` retries if the schedule changes or runs between its read and write
 
 
 def state_name(state: "TaskState.ValueType") -> str:
@@ -241,8 +241,8 @@ class TaskCalls:
         for task in tasks:
             if not task.id:
                 task.id = new_id()
-            # The request needs an idempotency key, because this task's id is not enough to detect a retry: the cluster
-            # may have forgotten the id by then, or may report the retry as a duplicate task.
+            # Use an idempotency key, because this task's id is not enough to detect a retry. The cluster may have
+            # forgotten the id by then, or may report the retry as a duplicate task.
             if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
         request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))
@@ -266,7 +266,7 @@ class TaskCalls:
     async def submit_group(
         self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
     ) -> str:
-        """Submit `tasks` and the final task `last`, which waits for them, all or none. Returns the id of `last`.
+        """Submit a group atomically: `tasks`, and the final task `last`, which waits for them. Returns its id.
 
         part_tasks: the maximum number of tasks in one request. `timeout` applies to each request.
         """
@@ -310,8 +310,8 @@ class TaskCalls:
         request = pb.TaskCompleteRequest(
             id=id_, token=token, result=result, tasks=tasks, **await self._field(txn, timeout)
         )
-        # A transaction with a failure branch needs an idempotency key. That branch leaves the attempt open, so a retry
-        # would still have a valid fencing token, and would run the branch again.
+        # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
+        # retry would still be accepted, and would run the branch again.
         if txn is not None and txn.failure:
             response = await self._write(lambda e: e.tasks.Complete, request, timeout)
         else:
@@ -365,7 +365,7 @@ class TaskCalls:
     async def dismiss(self, id_: str, *, timeout: float | None = None) -> None:
         """Delete a failed or cancelled task. Raises `PreconditionFailed` for a task in any other state.
 
-        A task whose group is unfinished is kept for that group, as "cancelled".
+        If the task belongs to an unfinished group, it is marked as "cancelled" instead of being deleted.
         """
         await self._calls.require_level(levels.TRANSACTIONS, "dismiss", timeout)
         await self._write(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_, dismiss=True), timeout)
@@ -389,7 +389,7 @@ class TaskCalls:
         after: str = "",
         timeout: float | None = None,
     ) -> tuple[list[TaskInfo], str]:
-        """Return a page of tasks in id order, and the `after` of the next page, which is empty on the last page.
+        """Return a page of tasks in id order, and the `after` value for the next page ("" after the last page).
 
         queue, state: return only tasks in this queue or state.
         prefix: return only tasks whose id starts with this text.

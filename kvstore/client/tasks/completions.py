@@ -19,7 +19,7 @@ class CompletionBatcher:
     """Sends the completions of one event loop iteration in a single request."""
 
     def __init__(self, calls: Calls) -> None:
-        self._write = calls.repeat_without_key  # the fencing token identifies a completion
+        self._write = calls.repeat_without_key  # no idempotency key is needed: the fencing token identifies a retry
         self._waiting: list[_Completion] = []
         self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
 

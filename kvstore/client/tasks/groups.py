@@ -15,7 +15,7 @@ PART_BYTES: Final = 512 << 10  # well below the default limit on a request
 async def submit_in_parts(
     send: Callable[[TaskSubmitRequest], Awaitable[TaskSubmitResponse]], tasks: Sequence[Task], part_tasks: int
 ) -> tuple[str, bool]:
-    """Submit a group whose final task comes first. Returns that task's id, and whether the group existed already."""
+    """Submit a group; `tasks[0]` is its final task. Returns that task's id, and whether the group existed already."""
     first, *others = _parts(tasks, part_tasks)
     if not others:
         response = await send(TaskSubmitRequest(tasks=first))
@@ -23,8 +23,8 @@ async def submit_in_parts(
     position = GroupPart(group=secrets.token_hex(16))
     response = await send(TaskSubmitRequest(tasks=first, part=position))
     position.offset = len(first)
-    # Normally the final task's id comes only with the last response. A cluster with members of an earlier version
-    # returns it with the first, because it creates the tasks of each request immediately.
+    # The final task's id normally comes with the last response. If the cluster has older members, it comes with the
+    # first, because such a cluster creates the tasks of each request immediately.
     final_id = response.ids[0] if response.ids else ""
     for part in others:
         request = TaskSubmitRequest(tasks=part, part=position)

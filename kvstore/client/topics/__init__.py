@@ -20,8 +20,8 @@ from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 ID_SECONDS: Final = 600  # the minimum time for which a message id is deduplicated
 _EVENT_DIGITS: Final = 16
-# Event numbers stay below this bound, so their 16 digits begin with four zeros. That sets them apart from most other
-# keys under the stream's prefix.
+# Event numbers stay below this bound, so their 16 digits begin with four zeros. The zeros distinguish events from most
+# other keys under the stream's prefix.
 _EVENTS_MAX: Final = 10**12
 _PAGE: Final = 1000
 
@@ -51,7 +51,7 @@ class TopicCalls:
     """The part of `Client` that publishes to topics and event streams. It uses the client's keys and leases."""
 
     _calls: Calls
-    _ids: tuple[int, float] = (0, 0.0)  # the lease for new message ids, and the loop time until which to use it
+    _ids: tuple[int, float] = (0, 0.0)  # the lease that new message ids are attached to, and until which loop time
 
     @property
     def _kv(self) -> KeysAndLeases:
@@ -103,9 +103,7 @@ class TopicCalls:
     async def _publish_once(
         self, marker: bytes, when: list[Compare], put: PutRequest, timeout: float | None
     ) -> TxnResult:
-        """Publish the message unless the key `marker`, which records its id, exists. That makes the write safe to
-        retry.
-        """
+        """Publish the message unless its id is already recorded in the key `marker`, so that a retry is safe."""
         while True:
             lease = await self._id_lease()
             reads = [txn.get(marker), *[txn.get(put.key, keys_only=True) for _ in when]]
@@ -116,9 +114,7 @@ class TopicCalls:
                 self._ids = (0, 0.0)
 
     async def _id_lease(self) -> int:
-        """Return the lease for keys that record message ids. A lease gets new keys for ten minutes, and expires ten
-        minutes after that.
-        """
+        """Return the lease for keys that record message ids. Each lease is used for ten minutes and lasts twenty."""
         now = asyncio.get_running_loop().time()
         if now >= self._ids[1]:
             self._ids = ((await self._kv.lease_grant(2 * ID_SECONDS)).id, now + ID_SECONDS)
@@ -162,8 +158,8 @@ class TopicCalls:
         except (PermissionDenied, InvalidRequest) as error:
             if isinstance(error, InvalidRequest) and error.message != TOO_MANY_OPS.message:
                 raise
-        # Either the user may not access the key that stores the version, or writing it exceeds --max-txn-ops. Retry
-        # without that key.
+        # Retry without the key that stores the stream's version. Either the user may not access that key, or writing it
+        # exceeds --max-txn-ops.
         return await append(None)
 
     async def _append(

@@ -36,7 +36,7 @@ OnGap = Callable[[MessagesPruned], object]  # a function or a coroutine function
 
 
 def check_on_gap(on_gap: object) -> None:
-    """Raise `InvalidOption` unless `on_gap` is callable or None. A mistake would otherwise show only at a gap."""
+    """Raise `InvalidOption` unless `on_gap` is callable or None, so that a mistake shows before the first gap."""
     if on_gap is not None and not callable(on_gap):
         raise InvalidOption(f"on_gap must be a function, not {on_gap!r}")
 
@@ -66,7 +66,7 @@ class PendingGap:
 
 
 def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
-    """Return the gap that a task in a consumer group's queue reports, or None if the task is a message."""
+    """Return the error if this task of a consumer group reports pruned messages, or None if it is a message."""
     match attempt.task.name.split():
         case ["gap", first, last]:
             return MessagesPruned(attempt.task.queue.removeprefix(SUBSCRIPTION_QUEUE), int(first), int(last))
@@ -76,10 +76,10 @@ def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
 async def follow_past_gaps(
     calls: Calls, name: str, request: FollowRequest, after: Offset
 ) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
-    """Like `follow_lists`, but start at an ordered subscription's offset `after`, and continue past pruned history.
+    """Yield an ordered subscription's changes after the offset `after`, and a `MessagesPruned` for each gap.
 
-    It waits while the cluster is unreachable or the user's quota has no room for the stream. After such a wait, changes
-    of the last revision may be yielded again.
+    This waits while the cluster is unreachable or the user's quota has no room for the stream. After such a wait,
+    changes of the last revision may be yielded again.
     """
     refused: RevisionError | None = None
     while True:

@@ -54,7 +54,7 @@ class Inbox:
         # meanwhile.
         self._is_stalled = False
         self._error: Exception | None = None  # a background error, which the consumer's loop raises
-        self.is_start_stored = False  # whether the cluster knows that the message from `next` has started
+        self.is_start_stored = False  # whether the cluster has recorded the start of the last delivered message
 
     async def open(self, timeout: float) -> None:
         """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
@@ -109,10 +109,9 @@ class Inbox:
         return None
 
     async def next(self) -> Message | PendingGap | None:
-        """Wait for the next message or gap, and start its attempt.
+        """Wait for the next message or gap, and start its attempt. Returns None once the `with` block has ended.
 
-        If the consumer then raises an exception, that counts as a failure only for a message, not for a gap. Returns
-        None once the consumer's `with` block has ended.
+        If the consumer then raises an exception, a message counts as failed, but a gap does not.
         """
         self._current = 0
         if not self._is_opened:
@@ -179,7 +178,7 @@ class Inbox:
             self._current = 0
 
     async def settle(self, tokens: list[int], call: Awaitable[T]) -> T:
-        """Await an acknowledgement. If it is slow, request that the cluster stop the run timeouts of these messages."""
+        """Await `call`, an acknowledgement. If it is slow, ask the cluster to suspend these messages' run timeouts."""
         if self._stream is None or not self._session.run_timeout:
             return await call
         timer = asyncio.get_running_loop().call_later(STALL_SECONDS, partial(self._stream.beat, {}, tokens))

@@ -18,12 +18,11 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import RETRY_SECONDS, Session, T
 from kvstore.client.topics.throttling import until_admitted
 
-# Without a `run_timeout`, a handler that blocks the event loop for longer is considered hung, and its lease is no
-# longer renewed.
+# The lease is no longer renewed if a handler without a `run_timeout` blocks the event loop for longer than this.
 BLOCKED_SECONDS_MAX: Final = 300.0
 PINGS_PER_TTL: Final = 10
 PING_SECONDS_MAX: Final = 0.5
-# After a renewal, the lease is trusted for only this fraction of its TTL, since the renewal may be noticed late.
+# A renewal is trusted for only this fraction of the TTL, since it may have happened earlier than it was noticed.
 TRUSTED_PART: Final = 0.8
 
 
@@ -51,8 +50,8 @@ class SubscriptionSession(Session):
         return await super().retry(lambda: until_admitted(call))
 
     async def pause(self) -> None:
-        """Yield to the event loop. Then wait until it is known whether the lease is still valid, since another consumer
-        may have taken over.
+        """Yield to the event loop. If the lease may have expired, wait until that is known, since another consumer may
+        have taken over.
         """
         await asyncio.sleep(0)
         while self._is_in_doubt() and not self.is_lost:  # noqa: ASYNC110 (either of two threads may renew the lease)

@@ -37,8 +37,8 @@ FINISHED: Final = {"done": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILE
 class KvstoreBackend(BaseTaskBackend):
     """Stores Django's tasks in kvstore's queues. `manage.py kvstore_worker` runs them.
 
-    Even the asynchronous methods run on the client's background event loop. Under WSGI, each asynchronous view has a
-    new event loop, and using that loop would need a new connection each time.
+    Even the asynchronous methods run on the client's background event loop. The caller's loop would need a new
+    connection each time, because under WSGI each asynchronous view gets a new loop.
     """
 
     supports_defer = True
@@ -139,7 +139,7 @@ class KvstoreBackend(BaseTaskBackend):
             args, keywords = json.loads(info.payload or b"[[], {}]")
         except (ImportError, SuspiciousOperation, TypeError, ValueError) as error:
             if f'"{records.ENQUEUED}":'.encode() in info.payload:
-                raise  # Django enqueued this task, so reporting "does not exist" would hide that its code is missing
+                raise  # the task exists but its code is missing, which "does not exist" would hide
             raise also_as(exceptions.TaskResultDoesNotExist, error) from error
         enqueued, kwargs = records.split(self.alias, keywords)
         value = None

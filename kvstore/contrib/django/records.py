@@ -18,15 +18,15 @@ from django.utils.module_loading import import_string
 from kvstore.client.types import GetResult
 from kvstore.contrib.django.api import base
 
-# The keyword argument that carries `Enqueued`. The rest of the payload is that of any kvstore task, so that kvctl and
-# schedules can submit Django's tasks too.
+# The name of the keyword argument that carries `Enqueued`. Otherwise the payload has kvstore's usual format, so kvctl
+# and schedules can submit Django's tasks too.
 ENQUEUED: Final = "django.tasks"
 TRACEBACKS_MAX: Final = 20  # the most tracebacks in a task's result, which must fit into one request
 
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """How Django enqueued a task. Times are Unix times, and None stands for the default of the task's function."""
+    """How Django enqueued a task. Times are Unix times. A field is None if the task function's default applies."""
 
     backend: str
     time: float | None = None

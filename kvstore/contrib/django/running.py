@@ -28,7 +28,7 @@ from kvstore.tasks.attempt.outcome import Failure
 log = Logger(__name__)
 
 RETRIES: Final = 3  # the cluster's default
-# Added to the TTL of an attempt's key. The key is written before the task finishes, and must outlast the task.
+# Added to the TTL of the key that records an attempt, since that key must outlast a task that finishes later.
 RUN_SLACK_SECONDS: Final = 86400
 
 
@@ -109,7 +109,7 @@ def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool
 
 @final
 class _Runs:
-    """The records of a task's attempts, ending with the current one. The constructor stores that attempt's start."""
+    """The records of a task's attempts, up to the current one. The constructor stores the current attempt's start."""
 
     def __init__(self, options: Options, attempt: Attempt) -> None:
         self._options = options
@@ -125,7 +125,7 @@ class _Runs:
         loop_thread().run(self._save())
 
     def complete(self) -> Sequence[Run]:
-        """Return the runs for the task's result, and have the task's completion delete their keys."""
+        """Return the attempts' records for the task's result. Their keys are deleted when the task completes."""
         if self._is_saved:
             self._attempt.delete(self._prefix, prefix=True)
         return records.shortened(self.all)

@@ -98,7 +98,7 @@ class Records:
         discard = [txn.delete(parts + upload, prefix=True)]
         try:
             keys = await self._upload(parts + upload, value, size)
-            # The first part expires first, and a deletion removes all parts, so checking the first part is enough.
+            # Check only that the first part exists: it is the first to expire, and a deletion removes all parts.
             when.append(txn.version(keys[0]).greater(0))
             then = [
                 txn.put(key, record),
@@ -134,7 +134,7 @@ class Records:
 def _nested(operations: Sequence[txn.AnyRequest]) -> txn.AnyRequest:
     """Split n operations into about sqrt(n) nested transactions.
 
-    --max-txn-ops counts only the operations on one path of nested transactions.
+    That avoids --max-txn-ops, which counts only the operations along one chain of nested transactions.
     """
     width = isqrt(len(operations))
     return txn.txn(then=[txn.txn(then=operations[at : at + width]) for at in range(0, len(operations), width)])

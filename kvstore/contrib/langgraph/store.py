@@ -110,7 +110,7 @@ class _Items:
 
     async def _refresh(self, found: Found) -> None:
         kv, fields = found
-        # A newer value may have another TTL, or none.
+        # Renew the TTL only if the item is unchanged, since a newer value may have another TTL, or none.
         await self._client.txn([txn.mod_revision(kv.key).equals(kv.mod_revision)], [txn.expire(kv.key, fields["ttl"])])
 
     async def _search(self, op: SearchOp) -> list[Found]:

@@ -93,9 +93,9 @@ class Threads:
             pass  # a concurrent write or deletion removed the uploaded parts, so try again
 
     async def put_writes(self, address: Address, task: str, writes: Sequence[Write]) -> None:
-        """Add writes of one task. At each position, the first regular write wins, but the last special write wins.
+        """Add the writes of one LangGraph task. A write at a position that is already taken is ignored.
 
-        Special writes, such as errors and interrupts, have negative positions.
+        Special writes, such as errors and interrupts, have negative positions and do replace earlier ones.
         """
         path = address.path + _PENDING + folder(task)
         stored, revision = None, 0  # assume that nothing is stored yet, since most tasks write only once
@@ -155,7 +155,7 @@ class Threads:
                 await self.put(copy, saved.state)
 
     async def keep_latest(self, threads: Sequence[str]) -> None:
-        """Delete all but the latest checkpoint of each namespace, and the ancestors that its delta channels need."""
+        """Delete old checkpoints. Keep each namespace's latest one, and the ancestors that its delta channels need."""
         for thread in threads:
             addresses = [address async for address, _ in self._summaries(Query(thread))]
             latest = {address.namespace: address for address in reversed(addresses)}
@@ -204,7 +204,7 @@ class Threads:
 
 
 def _descending(id_: str) -> bytes:
-    """Encode an id so that greater ids sort first. The tilde makes "a" sort after "ab", as that order requires."""
+    """Encode an id so that greater ids sort first. The final tilde makes "ab" sort before its prefix "a"."""
     return id_.encode().translate(_INVERTED).hex().encode() + b"~"
 
 

@@ -89,7 +89,7 @@ async def check(
 
 
 def write_labelled(session: Session, document: Any, rows: list[dict[str, str]], titles: Iterable[str]) -> None:
-    """Print rows that are dicts from title to text. A table omits each of `titles` that no row has."""
+    """Print rows, each a dict from column title to text. A table omits the columns that no row has."""
     if session.write_out is WriteOut.TABLE:
         used = [title for title in titles if any(title in row for row in rows)]
         write_table([title.upper() for title in used], [[row.get(title, "") for title in used] for row in rows])

@@ -256,7 +256,7 @@ async def history_restore(
         raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw = os.fsencode(prefix)
     client = session.client
-    past = point("", at, is_state=True)  # parsed once, since a time such as "2h ago" moves
+    past = point("", at, is_state=True)  # parse it only once, since the meaning of "2h ago" changes
     found, wanted, skipped = await _differences(client, raw, {f"from_{unit}": past[unit] for unit in past})
     for reason, count in skipped.items():
         say(f"Keys skipped because they {reason}: {count}")
@@ -311,7 +311,7 @@ async def _differences(
 
 
 async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, Any], revision: int) -> None:
-    """Print the keys that have the same value as at the point `past`, but another TTL. A diff omits such keys."""
+    """Print the keys whose TTL differs from that at `past` although their value does not. A diff omits them."""
 
     async def read_ttls(**to: Any) -> dict[tuple[bytes, int], float]:
         # Revision 1 is the empty store, so this diff lists every key with its TTL.

@@ -21,7 +21,7 @@ from kvstore.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE,
 Row = tuple[bytes, bytes]
 
 PAGE_SIZES: Final = [1 << bits for bits in range(9, 18)]
-SPAN_BYTES_MAX: Final = 256 << 20  # limits a page with its overflow; far more than any value that etcd accepts
+SPAN_BYTES_MAX: Final = 256 << 20  # the largest multi-page node; far larger than any value that etcd accepts
 DEPTH_MAX: Final = 32
 _META_BYTES: Final = PAGE.size + fmt.META.size + fmt.CHECKSUM.size
 
@@ -97,7 +97,7 @@ class BboltReader:
     # ---- the meta pages and the root
 
     def _read_meta(self) -> _Meta:
-        """Return the newest valid meta page. The first may be corrupt, so seek the second at every page size."""
+        """Return the newest valid meta page. Try every page size, since the first page, which states it, may be bad."""
         found: list[_Meta] = []
         for offset in (0, *PAGE_SIZES):
             with suppress(BboltError):
@@ -221,7 +221,7 @@ def _slice(page: _Page, start: int, size: int) -> bytes:
 def _leaf(page: _Page, last: bytes) -> list[tuple[int, bytes, bytes]]:
     """Return the elements of a leaf. Their keys must ascend, and be greater than `last`."""
     found: list[tuple[int, bytes, bytes]] = []
-    left = len(page.data)  # bytes left for keys and values; without a limit, overlapping elements could fill the memory
+    left = len(page.data)  # limits the keys and values, or overlapping elements could exhaust the memory
     for at, (flags, pos, ksize, vsize) in _heads(page, LEAF_ELEMENT):
         left -= ksize + vsize
         if left < 0:

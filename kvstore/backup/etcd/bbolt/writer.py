@@ -27,7 +27,7 @@ class _Level:
     __slots__ = ("items", "size")
 
     def __init__(self) -> None:
-        self.items: list[tuple[bytes, bytes | int, int]] = []  # (key, value or page below, flags)
+        self.items: list[tuple[bytes, bytes | int, int]] = []  # (key, value or child page ID, flags)
         self.size = 0  # the bytes of the elements with their keys and values
 
 
@@ -89,7 +89,7 @@ class BboltWriter:
         above.size += size
 
     def _write(self, level: _Level, *, leaf: bool) -> int:
-        """Encode the page of a level for `take`, and return its id."""
+        """Encode the page that `level` has collected, queue it for `take`, and return its page ID."""
         at = 16 * len(level.items)  # the distance from an element to its key
         heads: list[bytes] = []
         bodies: list[bytes] = []

@@ -16,7 +16,7 @@ from kvstore.client.topics.ordered.turn import Turn
 from kvstore.common.offsets import Offset, attempts_key
 from kvstore.pb.tasks_pb2 import Subscription
 
-# After a crash, at most this many changes are suspected of causing it. The start of each is recorded in the cluster.
+# The number of changes that are suspected after a subscriber's crash. The cluster records the start of each.
 SUSPECTS_MAX: Final = 2048
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
@@ -38,7 +38,7 @@ class Attempts:
         self._source = source
         self._key = attempts_key(source.name)
         self._is_stored = source.HasField("retries")
-        self._started: Offset | None = None  # the change that the cluster has on record as being handled
+        self._started: Offset | None = None  # the change whose start is recorded in the cluster
         self._suspects = 0
         # When the last attempt failed. After a takeover, the backoff counts from this subscriber's start.
         self._failed_at = time.monotonic()

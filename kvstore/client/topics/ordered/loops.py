@@ -26,7 +26,7 @@ class LoopGuard:
         self._loop: Callable[[], object] = lambda: None
 
     def admit(self, loop: G, task: "asyncio.Task[Any] | None" = None) -> G:
-        """Register and return `loop`, a new generator that belongs to `task`, or to this thread if `task` is None.
+        """Record that `task` (or this thread, if it is None) iterates with the generator `loop`, and return `loop`.
 
         Raises RuntimeError if another task or thread is still iterating.
         """

@@ -47,8 +47,8 @@ class Subscriber:
         self._reader: ChangeReader | None = None
         self._delivered = self._previous = turn.offset  # the offsets of the last two changes that were delivered
         self._handling: Change | None = None  # the last delivered change, until it is acknowledged or has failed
-        # True once delivery has restarted from an earlier offset. The handler may then hold changes that will be
-        # delivered again.
+        # True once delivery has restarted from an earlier offset. Changes that were delivered before the restart must
+        # then not be committed.
         self._has_gone_back = not is_first
         self._dead_letter: Offset | None = None  # the offset of the newest dead letter
         # The offset at which this subscriber regained the lock. Changes up to it can no longer be committed.
@@ -112,7 +112,7 @@ class Subscriber:
         """Begin an iteration. Changes that an earlier iteration delivered but did not commit are delivered again."""
         if self._reader is not None:
             await self.turn.flush()
-            # Keep the reader if possible, because a program that polls with a timeout begins many iterations.
+            # Reuse the reader if possible, because a program that polls with a timeout restarts often.
             if self._delivered != self.turn.offset or self._reader.error is not None:
                 await self._read_after(self.turn.offset)
 
@@ -156,9 +156,7 @@ class Subscriber:
         await self._skip((gap.last_revision, END_OF_REVISION))
 
     async def _skip(self, offset: Offset) -> None:
-        """Skip the changes up to `offset`. Commit `offset` too, unless a change that was delivered is still
-        uncommitted.
-        """
+        """Skip the changes up to `offset`. Also commit `offset`, unless a delivered change is still uncommitted."""
         before, self._delivered = self._delivered, max(offset, self._delivered)
         await self.turn.flush()
         if before <= self.turn.offset:
@@ -174,8 +172,8 @@ class Subscriber:
                 await self._skip(self._dead_letter)
             return
         if failure is not None and (backoff := self._attempts.backoff(failure)):
-            # Sleep for the backoff, but wake up if the lock is lost: `Turn.watch`, the first background task, then
-            # returns.
+            # Sleep for the backoff, but wake up if the lock is lost, which ends the first background task
+            # (`Turn.watch`).
             await asyncio.wait(self._background[:1], timeout=backoff)
         await self._attempts.start(_offset(change))
         if not self.turn.is_over and reader is self._reader and reader.pending and reader.pending[0] is change:
@@ -249,7 +247,7 @@ class Subscriber:
         return is_done
 
     def try_ack(self, change: Change | Message) -> bool:
-        """The fast path: acknowledge the change that was just delivered. Returns False in any other case."""
+        """Acknowledge `change` on the fast path if it was just delivered. Otherwise do nothing and return False."""
         if change is not self._handling or self._timer or change is self._redelivery.change or self.turn.is_over:
             return False
         self._handling = None

@@ -47,11 +47,11 @@ class Turn:
         self.session = session
         self.offset = NO_OFFSET  # the offset that the cluster stores
         self.newest_ack = NO_OFFSET  # the newest acknowledged offset, which may not be stored yet
-        self.first_revision = 0  # the cluster's revision when the turn began
+        self.first_revision = 0  # the cluster's revision when this subscriber got the lock
         self.is_over = False
         self.is_paused = False
         self.error: Exception | None = None  # why the subscriber cannot continue; iteration raises this error
-        self.changed = asyncio.Event()  # set when the turn ends, and on every other event that the subscriber awaits
+        self.changed = asyncio.Event()  # set when the lock is lost, or anything else that the subscriber awaits happens
         self._client = session.client
         self._tasks = tasks
         self._key = offset_key(name)
@@ -61,7 +61,7 @@ class Turn:
         self._unsure: Offset | None = None
         self._is_expired = False  # the lock was lost because the lease expired
         self._has_successor = False
-        self._committing = asyncio.Lock()  # each commit starts from the offset of the previous one
+        self._committing = asyncio.Lock()  # serializes commits, since each one compares the previous offset
         self._acked: Offset | None = None  # the newest acknowledged offset that still waits to be committed
         self._flushing: asyncio.Task[None] | None = None
 
@@ -76,8 +76,8 @@ class Turn:
         """Return when this subscriber loses the lock or the offset is moved back. Run this in the background."""
         error: ClientError | None = None
         try:
-            # Check the lock and the offset each time that `wait_deleted` returns. It also returns after a restore with
-            # --mark-compacted, so even an idle subscriber notices that restore.
+            # Check the lock and the offset whenever `wait_deleted` returns. It also returns after a restore with
+            # --mark-compacted, so even an idle subscriber notices such a restore.
             while (revision := await self._check()) and not await self._is_rewound():
                 deleted = partial(wait_deleted, self._client, self._contender.key, revision)
                 try:
@@ -107,7 +107,7 @@ class Turn:
         await self._contender.delete()
 
     async def pass_on(self) -> None:
-        """Call this before waiting for the lock again. Raises SessionExpired if another subscriber has taken over."""
+        """Prepare to wait for the lock again. Raises SessionExpired if another subscriber has taken over."""
         if self._is_expired:
             await self._check_not_replaced()
         self._has_successor = True
@@ -254,7 +254,7 @@ class Turn:
                 if self.offset != before:
                     return True
                 # Retry with `Client.txn`, which skips duplicate tasks instead of failing. If all tasks exist already,
-                # leave them out: `txn` with tasks needs feature level 4, which the cluster may lack.
+                # leave them out, since tasks in a `txn` need feature level 4.
                 succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
             warn_if_reused([task for task in tasks if task.id in made.duplicates])
         else:
