@@ -23,7 +23,7 @@ RETRY_SECONDS: Final = 1.0
 REFRESH_SECONDS: Final = 5.0
 REFRESH_KEYS: Final = 5000  # each poll reads this many TTLs round-robin, plus all that are about to expire
 TTL_SECONDS_MIN: Final = 30.0
-DRIFT_SECONDS: Final = 1.0  # a smaller change of an expiry time is request latency, not a renewal
+DRIFT_SECONDS: Final = 1.0  # an expiry time that moves by less is blamed on latency, and is not a renewal
 
 R = TypeVar("R")
 Change = tuple[int, KeyValue, bool]  # the revision, the source's key-value, and True for a put or False for a delete
@@ -156,8 +156,7 @@ class Mirror:
     async def _revive(self, key: bytes, deadlines: dict[bytes, float | None]) -> None:
         """Write a key to the target again, after its copy expired during an outage.
 
-        If the source has a value that the watch has not copied yet, nothing is written. The watch copies that value
-        later, so that changes stay in order.
+        If the source has a newer value, write nothing. The watch will copy that value, so changes stay in order.
         """
         for kv in (await _retried("source", lambda: self._source.get(key))).kvs:
             if kv.mod_revision <= self._revision:

@@ -37,7 +37,7 @@ GLOBAL_PARAMETERS: Final = {
     for flag, setting in OPTIONS.items()
 }
 _CONTEXT: Final = inspect.Parameter("ctx", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
-# In gRPC's error details, this precedes the reason why the last connection attempt failed.
+# In gRPC's error details, this text precedes the reason why the last connection attempt failed.
 _REASON: Final = "last error: UNKNOWN: "
 
 

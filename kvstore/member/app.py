@@ -128,7 +128,7 @@ async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[
 
 
 def _ready_again() -> None:
-    """Do nothing. This replaces `ready` after a restart for a repair, because only the first start is reported."""
+    """Do nothing. This is the `ready` callback after a restart for a repair, since only the first start is reported."""
 
 
 async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[], None], die: Die) -> bool:
@@ -198,7 +198,8 @@ def _store_options(config: ServerConfig, members: list[Member], die: Die) -> Sto
         if not members and config.repair_from_peers:
             return  # the store is being opened, and open_member repairs it
         if len(members) > 1:
-            with contextlib.suppress(OSError):  # ignore a failure to write the mark, and report the corruption
+            # Even if the directory cannot be marked for repair, report the corruption
+            with contextlib.suppress(OSError):
                 mark(config.data_dir, str(error), members, is_decided=config.repair_from_peers)
                 if config.repair_from_peers:
                     die(NeedsRepair(str(error)))

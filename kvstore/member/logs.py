@@ -83,7 +83,7 @@ def leave_to_program() -> None:
 
 
 def _add_caller(_: object, __: str, event: dict[str, Any]) -> dict[str, Any]:
-    """Add the file and line that logged the event. Compiled code has no frames, so it shows as its Python caller."""
+    """Add the file and line that logged the event. For compiled code, that is the line of its Python caller."""
     record = event["_record"]
     event["caller"] = f"{'/'.join(record.pathname.split('/')[-2:])}:{record.lineno}"
     return event

@@ -47,7 +47,7 @@ def peer_port_tls(config: ServerConfig) -> ServerTls | None:
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
-    """Return the TLS configuration for dialing peers. Their certificates need an allowed name, as on the peer port."""
+    """Return the TLS configuration for dialing peers. It checks their certificates' names, as the peer port does."""
     if files is None:
         return None
     return ChannelTls(

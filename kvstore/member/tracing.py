@@ -123,7 +123,7 @@ class Tracing:
     def _apply_ended(self, seconds: float) -> None:
         """End the spans of the writes in the batch of entries that has just been applied.
 
-        A write gets its response while it is applied, so all responses since the previous batch belong to this batch.
+        A write's response is sent while its entry is applied, so all responses since the last batch belong to this one.
         """
         apply_began = Histogram.now() - seconds
         index = self._applied_index()  # read here, because the index had not advanced yet when the responses were sent
@@ -131,7 +131,7 @@ class Tracing:
         for span, began, ended in answered:
             span.set_attribute("raft.index", index)
             own = [fsync for fsync in self._fsyncs if fsync[1] > began and fsync[2] >= index]
-            # If the histogram is updated late, `apply_began` lies after the response. So it is capped at `ended`.
+            # Cap `apply_began` at `ended`, because a late histogram update can place it after the response.
             moments = [began, *(own[0][:2] if own else ()), min(apply_began, ended), ended]
             names = ["propose", "fsync", "commit", "apply"] if own else ["propose", "apply"]
             context = trace.set_span_in_context(span)

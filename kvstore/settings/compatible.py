@@ -35,7 +35,7 @@ def _alias(flag: str, kind: str, alias: str) -> Setting:
 
 
 COMPATIBLE: Final = [
-    # Between releases, etcd has added or removed the prefix experimental-.
+    # These flags have gained or lost the prefix "experimental-" between etcd releases.
     _alias("max-learners", "int", "experimental-max-learners"),
     _alias("experimental-snapshot-catchup-entries", "int", "snapshot-catchup-entries"),
     _alias("experimental-snapshot-catch-up-entries", "int", "snapshot-catchup-entries"),  # its YAML spelling in etcd
@@ -49,9 +49,9 @@ COMPATIBLE: Final = [
     _alias("experimental-distributed-tracing-service-name", "text", "distributed-tracing-service-name"),
     _alias("experimental-distributed-tracing-instance-id", "text", "distributed-tracing-instance-id"),
     Setting("feature-gates", "text", "", "etcd 3.6's feature gates, such as LeaseCheckpoint=true.", OTHER),
-    _ignored("client-cert-file"),  # etcd's gateway uses it to dial its own server; kvstore's gateway does not dial
+    _ignored("client-cert-file"),  # etcd's gateway dials its own server with this; kvstore's gateway does not dial
     _ignored("client-key-file"),
-    # This key comes from the YAML file's client section, where it has no meaning.
+    # This key may appear in the client section of etcd's YAML file, but has no meaning there.
     _ignored("skip-client-san-verification", "bool", "false", "true"),
     _unsupported("wal-dir", "text"),
     _unsupported("enable-v2v3", "text"),

@@ -97,7 +97,7 @@ class ServerConfig:
     bootstrap_expect: int = 0  # how many members bootstrap the cluster together; `join` lists their URLs
     strict_reconfig_check: bool = True
     max_learners: int = 1
-    vote_after: float = 0.0  # seconds that this member must keep up as a learner before promotion; 0: never
+    vote_after: float = 0.0  # seconds that this learner must stay caught up to be promoted; 0: never
     learner_forwards: bool = False  # while this member is a learner, it serves clients as a follower does
     demoted_forwards: bool = True  # like learner_forwards, for a learner that was once a voter
     autopilot: bool = True
@@ -188,8 +188,8 @@ def resolve(
             notes.append(note)
     config = _build(Values(SETTINGS, found), notes)
     if "initial-cluster-token" in empty - found.keys():
-        # The file has an empty token, which means the default token. But an old data directory may have been created
-        # with the empty token itself, so skip the comparison with the data directory.
+        # An empty token in the file means the default token. An old data directory may have been created with a token
+        # that is really empty, so do not compare the two.
         return replace(config, initial_cluster_given=False)
     return config
 
@@ -223,7 +223,7 @@ def _take_file(found: Found, environment: Mapping[str, str], notes: list[str], *
         found.clear()
     for flag, (text, where) in file.items():
         counts, origin = found.get(flag, (text, where))
-        # An environment variable that overrides the file is easy to overlook.
+        # Log a note if an environment variable overrides the file, since that is easy to overlook.
         if counts != text and origin in environment:
             notes.append(f"{where} has no effect, because {origin} is set")
     _add(found, file)

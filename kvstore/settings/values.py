@@ -14,7 +14,7 @@ from kvstore.common.durations import parse_duration
 from kvstore.common.urls import peer_url_problem, unix_path, url_problem
 
 SECONDS_MAX: Final = 10**8  # three years: a larger number without a unit cannot mean seconds
-_INT_MAX: Final = 2**62  # the default upper bound, which error messages mention only if a value exceeds it
+_INT_MAX: Final = 2**62  # the default upper bound of an integer; errors mention it only if it is exceeded
 
 Found: TypeAlias = dict[str, tuple[str, str]]  # maps a flag to its raw value and that value's origin
 

@@ -75,7 +75,7 @@ class Change:
             self._check_unwritten(put.key)
         expires = self._write(put)
         if not keep_ttl:
-            # The put took an earlier write's position, so these `expire` operations run after it and must set its TTL.
+            # The put has replaced an earlier write, so these `expire` operations now follow it. Make them keep its TTL.
             for expire in expires:
                 expire.CopyFrom(ops.expire(key, ttl))
 
@@ -155,9 +155,7 @@ class Change:
         self.operations.append(operation)
 
     def _write(self, write: _Write) -> list[ExpireRequest]:
-        """Add a write, or replace the earlier write of its key. Returns the key's `expire` operations after
-        that write.
-        """
+        """Add a write, or replace an earlier write of its key. Return the `expire` operations that then follow it."""
         for delete in self._ranges:
             _check_outside(delete, write)
         earlier, expires = self._writes.get(write.key), []
@@ -169,8 +167,7 @@ class Change:
             self._append(write)
         else:
             between = [one for one in self.operations[position + 1 :] if _uses(one, write.key)]
-            # If only range deletes of this key came in between, the merged write moves to the end, so that it runs
-            # after them.
+            # If only range deletes covered this key since the earlier write, move the merged write after them.
             moves = bool(between) and all(isinstance(one, DeleteRangeRequest) for one in between)
             moves = moves and not isinstance(write, IncrementRequest)
             _check_replaceable(earlier, [] if moves else between, write)
@@ -270,7 +267,7 @@ def _uses(operation: Any, key: bytes) -> bool:
 
 
 def _check_replaceable(earlier: _Write, between: Sequence[ops.AnyRequest], later: _Write) -> None:
-    """Raise InvalidOption unless `later`, in the position of `earlier`, has the effect of both writes in turn.
+    """Raise InvalidOption unless replacing `earlier` with `later` has the same effect as running both.
 
     between: the operations on the same key that were added between the two writes.
     """
@@ -280,8 +277,8 @@ def _check_replaceable(earlier: _Write, between: Sequence[ops.AnyRequest], later
         loses_something = isinstance(earlier, AnyPut) and (earlier.ignore_value or earlier.ignore_lease)
     if loses_something:
         raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition that would be lost")
-    # The merged write runs before the operations in between. Only an `expire` is unaffected by that, and only if the
-    # key exists after both writes or after neither.
+    # Merging moves `later` before the operations in `between`. That is safe only if they are all `expire` operations,
+    # and both writes are deletes or neither is.
     keeps_existence = isinstance(earlier, DeleteRangeRequest) == isinstance(later, DeleteRangeRequest)
     if not all(isinstance(one, ExpireRequest) and keeps_existence for one in between):
         raise InvalidOption(f"cannot write {later.key!r:.200} again, because another operation uses its earlier write")
@@ -327,7 +324,7 @@ class Transaction(Change):
             return
         submitted = await client.tasks.submit(self.tasks, self.request())
         self.ids, self.result = submitted.ids, submitted.txn
-        # If a generated id exists already, an earlier attempt of this call created the task, so it is no duplicate.
+        # A generated id that exists already was created by an earlier try of this call, so it is not a duplicate.
         if not (submitted.repeated and any(is_generated(task.id) for task in self.tasks)):
             self.duplicates = submitted.duplicates
         self.succeeded = len(self.duplicates) < len(self.tasks) if self.result is None else self.result.succeeded

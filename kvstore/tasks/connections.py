@@ -17,7 +17,7 @@ def is_outage(error: ClientError) -> bool:
 
 
 class Connected(Protocol):
-    """The part of `App` that handles and attempts use."""
+    """The interface of `App` that the classes `Handle` and `Attempt` use."""
 
     @property
     def client(self) -> Client: ...

@@ -16,7 +16,7 @@ from kvstore.tasks.options import task_template
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
-BY_KEYWORD: Final[Any] = None  # the default of a positional-only parameter; it makes `given` look in the keywords
+BY_KEYWORD: Final[Any] = None  # a default that tells `given` to look for the argument among the keywords
 
 
 class TaskFunction(Generic[P, R]):
@@ -98,10 +98,9 @@ def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options
 
 
 def given(name: str, value: Any, kwargs: Any) -> Any:
-    """Return the value of a method's own argument, such as the `function` of `submit`.
+    """Return the argument `name` of a method such as `submit`, taking it out of `kwargs` if it was passed by keyword.
 
-    Such arguments are positional-only, so that a task may have parameters of the same names. If the caller passed the
-    argument by keyword instead, it is taken out of `kwargs`.
+    These methods declare their own arguments as positional-only, so that a task may have parameters of the same names.
     """
     return kwargs.pop(name, None) if value is BY_KEYWORD else value
 

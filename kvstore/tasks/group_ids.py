@@ -21,7 +21,7 @@ def group_task_id(last_id: str, number: int) -> str:
 
 
 def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
-    """Give the tasks their ids in the group of `last`, and return copies, since a task may be listed twice."""
+    """Return copies of the tasks, with their ids in the group of `last`. Copies let the same task be listed twice."""
     if isinstance(tasks, Task | None):
         raise InvalidOption(f"a group needs a list of tasks, not {type(tasks).__name__}")
     members, chosen = [], {}

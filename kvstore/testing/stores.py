@@ -17,7 +17,7 @@ from typing import Final, Self, final
 PRESTARTED: Final = 4  # the number of stores kept ready, for tests that finish faster than a store starts
 MEMORY: Final = Path("/dev/shm")  # a RAM disk for the stores' data, so that tests do not wait for a real disk
 MEMORY_BYTES: Final = 1 << 30  # the free space required to use MEMORY
-GC_THRESHOLDS: Final = (10_000, 5, 5)  # with Python's defaults, garbage collection is a tenth of the startup time
+GC_THRESHOLDS: Final = (10_000, 5, 5)  # with Python's defaults, garbage collection takes a tenth of the startup time
 
 
 @final

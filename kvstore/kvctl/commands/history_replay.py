@@ -91,9 +91,9 @@ class Replica:
         if first == 1:
             await self.replay(client.history(to_revision=revision))
             return
-        # A topic's limits can prune its history further than that of other keys. So topics start at `whole`, the
-        # revision from which every key's history is complete. Other keys start at the oldest change that a query for
-        # all keys returns.
+        # A topic's limits may have pruned more of its history than other keys have lost. So topics are replayed from
+        # `whole`, the revision from which every key's history is complete, and other keys from the oldest retained
+        # change.
         async for oldest in client.history(limit=1):
             first = min(max(oldest.revision, retention.first_revision), whole)
 

@@ -207,8 +207,8 @@ async def task_submit(
     task.id = id_ or task.id
     submitted = await session.client.tasks.submit([task])
     made = submitted.ids[0]
-    # If the client retried the request and the ID was generated, the "duplicate" is the task from the first try, so
-    # it is not reported.
+    # If the client retried a request with a generated ID, the "duplicate" is the task that its first try created. Do
+    # not report that.
     duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
     if duplicate:
         print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)

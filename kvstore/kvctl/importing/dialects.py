@@ -56,7 +56,7 @@ def _read_properties(text: str) -> Records:
     line = 1
     try:
         for element in javaproperties.parse(text):
-            # The javaproperties library and Java read the next line differently.
+            # Reject such a line, because the javaproperties library and Java disagree about the line after it.
             if element.source.lstrip(" \t\f").startswith("\\\n"):
                 yield Problem(f"line {line}", "the line has only a backslash; remove it")
             elif isinstance(element, javaproperties.KeyValue):

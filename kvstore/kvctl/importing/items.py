@@ -20,7 +20,7 @@ REQUEST_OVERHEAD_BYTES: Final = 64  # the size of a put request without its key 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    name: str  # names the item in messages and the journal: a relative path, or a place such as "line 7"
+    name: str  # for messages and the journal: a relative path, or a position such as "line 7"
     key: bytes
     size: int  # the size of the value in bytes
     stamp: int  # detects a changed value: a file's modification time, or a record's hash

@@ -24,8 +24,8 @@ _MARKS: Final = {
     codecs.BOM_UTF8: "utf-8",
 }
 _ARCHIVES: Final = (b"PK\x03\x04", b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xd0\xcf\x11\xe0")
-# Almost any bytes are valid Windows-1252, so decoding proves nothing. This pattern finds signs of another encoding:
-# UTF-8 sequences, long runs of non-ASCII bytes (other scripts), and symbols inside words (other Latin code pages).
+# Almost any bytes decode as Windows-1252, so this pattern looks for signs of another encoding: UTF-8 sequences, long
+# runs of non-ASCII bytes (other scripts), and symbols inside words (other Latin code pages).
 _NOT_WESTERN: Final = re.compile(
     rb"[\xc2-\xdb][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\x80-\xff]{4}"
     rb"|[A-Za-z][\x80-\x84\x86-\x89\xa1-\xac\xaf-\xb3\xb9\xbc-\xbf][a-z]"

@@ -35,7 +35,7 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
     while unread:
         take([one for one in await asyncio.gather(*[_get(tasks, id_) for id_ in unread[:READS_MAX]]) if one])
         del unread[:READS_MAX]
-    # Also list the ids that the cluster has prefixed, which it does if another queue already has a task's id.
+    # Also list tasks under QUALIFIED_ID, the prefix that the cluster adds if another queue already uses a task's id.
     for prefix in (prefix_of_derived, QUALIFIED_ID):
         after = prefix if len(found) < last.waits_for else ""
         while after:
@@ -43,9 +43,8 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
             take(page)
     if len(found) < last.waits_for:
         missing = next(id_ for id_ in ids if id_ not in found)
-        # Find out why a result is missing. A listing omits tasks that the user may not read, which is an error.
-        # NotFound is not an error: the group was submitted through the low-level API, whose task ids are not derived
-        # from the final task's.
+        # Find out why a result is missing. Raise an error if the listing has omitted a task that the user may not read.
+        # Ignore NotFound: a group from the low-level API does not derive its ids from the final task's id.
         with suppress(NotFound):
             with suppress(PermissionDenied):
                 await tasks.get(missing)

@@ -82,7 +82,7 @@ def _format(error: BaseException) -> list[str]:
 
 
 def _shorten(text: str, length: int, head: int = 0) -> str:
-    """Cut out the middle of a long text, after `head` characters or else after half of `length`."""
+    """Shorten a long text to about `length` by cutting out its middle. Keep its first `head` characters, or half."""
     if len(text) <= length:
         return text
     start = text[: head or length // 2] + " [...] "

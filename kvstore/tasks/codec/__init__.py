@@ -23,7 +23,7 @@ from uuid import UUID
 
 from kvstore.tasks.codec.models import encode_model, is_model
 
-# Marks base64-encoded bytes. Without it, they could not be told from a str that an older program passed for bytes.
+# The field name that marks base64-encoded bytes. It tells them apart from a str that an older program passed as bytes.
 _BYTES: Final = "$base64"
 _TYPE, _VALUE = "$type", "$value"  # the fields that name a value's type within a union, and hold its data
 _KEY: Final = "$key"  # wraps a dict key that would otherwise be decoded as a str
@@ -57,7 +57,7 @@ def is_plain(hint: Any) -> bool:
 
 
 def encode(value: Any, hint: Any) -> Any:
-    """Return JSON data for a value. A value of another type than `hint` is left unchanged, for `json` to check."""
+    """Convert a value of the type `hint` to JSON data. A value of another type is left for `json` to check."""
     hint, kind = _unwrap(hint)
     if value is None or is_plain(hint):
         return value
@@ -90,8 +90,8 @@ def decode(data: Any, hint: Any) -> Any:
 
 
 def check_keys(text: str) -> None:
-    """Raise ValueError if `json` has written two keys of a dict, such as 1 and "1", as the same text."""
-    if _CONVERTED_KEY.search(text):  # most payloads have no key that `json` converted, and skip the parse
+    """Raise ValueError if two keys of a dict, such as 1 and "1", have become the same key in the JSON `text`."""
+    if _CONVERTED_KEY.search(text):  # parse only if a key may have been converted to text, which is rare
         json.loads(text, object_pairs_hook=_dict)
 
 
@@ -260,9 +260,9 @@ def _name(hint: Any) -> str:
 
 
 def _encode_union(value: Any, members: list[Any]) -> Any:
-    """Encode a value as the first member of the union that round-trips it.
+    """Encode a value as the first type of the union that decodes back to the same value.
 
-    The data is tagged with that member's name unless the decoder would choose the member anyway.
+    The data is tagged with that type's name, unless the decoder would choose that type anyway.
     """
     if len(members) == 1:
         return encode(value, members[0])

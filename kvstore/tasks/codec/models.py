@@ -15,7 +15,7 @@ def encode_model(value: Any, kind: type[Any]) -> Any:
     """Return JSON data from which `kind` restores the model. Raises an exception if the model does not round-trip."""
     errors: list[Exception] = []
     unset = _unset(value)
-    for by_alias in (True, False):  # try field names too, since a model may not accept the aliases it writes
+    for by_alias in (True, False):  # a model may reject the aliases that it writes, so also try field names
         text = value.model_dump_json(by_alias=by_alias, round_trip=True, exclude=unset or None)
         if _MASKED in text and "Secret" in repr(value):
             raise TypeError(f"pydantic masks the secrets of a {kind.__name__}, so they would be lost")
@@ -38,10 +38,10 @@ def _parts(value: Any) -> dict[Any, Any]:
 
 
 def _unset(value: Any) -> dict[Any, Any]:
-    """Return pydantic's `exclude` for the fields that are None only by default, so that they arrive unset.
+    """Return pydantic's `exclude` for the fields that were never set and default to None, so that they stay unset.
 
-    Other defaults are sent, because they may select the member of a union, or may differ in the worker, as a timestamp
-    does.
+    Other defaults are sent, because they may select the type within a union, or may differ in the worker, as a
+    timestamp does.
     """
     parts = _parts(value)
     found: dict[Any, Any] = {key: inner for key, part in parts.items() if (inner := _unset(part))}

@@ -22,7 +22,7 @@ class Signature:
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         self._name = name
-        # A decorator may supply arguments itself, so only the outermost function says which calls are possible.
+        # Check calls against the outermost wrapper, because a decorator may supply some arguments itself.
         self._called = _signature(function, follow_wrapped=False)
         self._declared = _signature(function, follow_wrapped=True)
         inner = inspect.unwrap(function)
@@ -105,7 +105,7 @@ class Signature:
         other = "".join(self._names(Parameter.VAR_KEYWORD))
         try:
             self._declared.bind(*args, **kwargs)
-        except TypeError:  # a decorator adds arguments, so it is unknown which parameter a position stands for
+        except TypeError:  # a decorator adds arguments, so positions cannot be matched to parameters
             by_position = [""] * len(args)
         return (
             [one(name, value) for name, value in zip(by_position, args, strict=False)],

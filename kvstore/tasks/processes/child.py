@@ -56,8 +56,8 @@ class Child:
         """Have the child import the function, which also proves that the child is alive. Return a failure, or None."""
         inner = function.function
         module, qualified_name = inner.__module__, getattr(inner, "__qualname__", function.name)
-        # A `partial` cannot be imported by name. The child looks for the app that registered it in the wrapped
-        # function's module.
+        # A `partial` cannot be imported by name. Instead, the child imports the wrapped function's module, and looks
+        # there for the app that registered the task.
         if isinstance(inner, partial) and module == "functools":
             module, qualified_name = getattr(inner.func, "__module__", None) or module, f"app with {function.name!r}"
         try:

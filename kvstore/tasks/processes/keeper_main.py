@@ -19,8 +19,8 @@ import time
 from contextlib import suppress
 from typing import BinaryIO, Final, final
 
-# The format of a pulse, the worker's regular message: its lease, the earliest deadline of an attempt on its event loop,
-# and whether any attempt has a heartbeat timeout.
+# The worker's regular "I am alive" message: its lease, the earliest deadline of the attempts on its event loop, and
+# whether any attempt has a heartbeat timeout.
 PULSE: Final = struct.Struct("!qd?")
 BLOCKED_SECONDS: Final = 0.9  # the worker counts as blocked after this long without a pulse
 BLOCKED_SECONDS_MAX: Final = 300.0  # after this long, the worker counts as hung and loses its tasks
@@ -58,7 +58,7 @@ class Watched:
         return bool(self.lease) and self.is_silent and not is_hung and not self._is_stopped()
 
     def interrupt_overdue(self) -> None:
-        """Have the worker interrupt the task that blocks its loop, if that task may be past its `run_timeout`."""
+        """If the worker's loop is blocked past an attempt's `run_timeout`, signal the worker to interrupt that task."""
         if self.is_silent and time.monotonic() > self.deadline:
             os.kill(self.pid, INTERRUPT_SIGNAL)
 

@@ -11,7 +11,7 @@ from kvstore.client.tasks.work import WorkStream
 
 POLL_SECONDS: Final = 0.2
 RENEW_SECONDS: Final = 1.0
-HANDOVER_POLLS: Final = 25  # once the worker is unblocked, it has this many polls to take its stream back
+HANDOVER_POLLS: Final = 25  # how many polls an unblocked worker has to reconnect and take back its task stream
 
 
 class Watched(Protocol):
@@ -44,7 +44,7 @@ async def _hold_stream(client: Client, worker: Watched, queues: Sequence[str]) -
     while True:
         if worker.is_blocked():
             stream = client.tasks.work(worker.lease, queues, 0, reports_starts=True)
-            stream.reconnects = False  # a reconnect would take the stream from the worker again
+            stream.reconnects = False  # reconnecting would take the stream away from the recovered worker
             await _send_heartbeats(stream, worker)
         await asyncio.sleep(POLL_SECONDS)
 

@@ -42,10 +42,10 @@ BLOCKED_WARNING_SECONDS: Final = 2.0
 # If reporting an outcome takes longer than this, the cluster is told not to enforce the attempt's `run_timeout`.
 STALL_SECONDS: Final = 0.05
 POLL_SECONDS: Final = 0.1  # how often `until_empty` checks the queues
-# `until_empty` needs this many empty polls in a row, because a group's failure reaches its final task with a delay.
+# `until_empty` needs this many empty polls in a row, since a failed group's final task is updated only after a delay.
 EMPTY_POLLS: Final = 3
 RETRY_SECONDS: Final = 1.0
-ABANDONED_MAX: Final = 100  # the worker takes no tasks while this many task functions run on after being stopped
+ABANDONED_MAX: Final = 100  # the worker takes no new tasks while this many stopped functions are still running
 
 
 @final
@@ -251,7 +251,7 @@ class Worker:
             token = assigned.token
             if token not in self._jobs:  # assignments are resent after a reconnect
                 job = self._jobs[token] = Job(assigned, assigned.task, must_confirm(assigned), stopped=stopped)
-                # Attempts with a recorded start report at once, since a delayed report could cost the task an attempt.
+                # Batch the report only if no start is recorded. Otherwise a delay could cost the task an attempt.
                 if not job.must_confirm:
                     job.linger = linger
                     linger.running += 1
@@ -262,8 +262,8 @@ class Worker:
                     self._beat_faster(stream, job)
         for token in message.cancelled:
             if held := self._jobs.get(token):
-                # A cancellation just before the deadline is the run timeout, because the cluster's timer starts
-                # earlier.
+                # A cancellation shortly before the deadline means a run timeout, since the cluster's timer starts
+                # earlier than ours.
                 is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS
                 held.stop(held.timeout_failure() if is_late else STOPPED if held.started_at else NOT_STARTED)
 

@@ -13,8 +13,8 @@ from kvstore.tasks.attempt.outcome import Failure
 STOPPED: Final = Failure("the attempt was stopped")
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
-# The longest wait for other attempts, to report together. It counts from the assignment, so a longer attempt never
-# waits.
+# A finished attempt may wait until this long after its assignment, so that several attempts are reported in one
+# request.
 LINGER_SECONDS: Final = 0.005
 
 

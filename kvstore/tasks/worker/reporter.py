@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 RETRY_SECONDS: Final = 1.0
 PUT_BACK_SECONDS: Final = 0.5  # the initial delay before a task that this worker cannot run is assigned again
-# The delay after a task's commit conditions have failed twice. After the first failure, the task reruns at once.
+# The delay before a task reruns after its commit conditions have failed twice. The first rerun has no delay.
 CONFLICT_SECONDS: Final = 0.02
 DELAY_SECONDS_MAX: Final = 10.0
 CONFLICTS_MAX: Final = 100  # after this many conflicts of a task on one worker, further ones use up retries

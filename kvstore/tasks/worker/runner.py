@@ -169,8 +169,8 @@ class Runner:
 
     @contextmanager
     def interrupting(self) -> Iterator[None]:
-        """Install a signal handler with which the keeper process interrupts a coroutine that blocks the event loop
-        beyond its `run_timeout`.
+        """Install the signal handler that interrupts a coroutine which blocks the event loop beyond its `run_timeout`.
+        The keeper process sends the signal.
         """
 
         def interrupt(*_: object) -> None:

@@ -18,7 +18,7 @@ class Threads:
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], Callable[[], None]] | None] = SimpleQueue()
-        self._idle: deque[None] = deque()  # one item for each unreserved idle thread; a deque needs no lock
+        self._idle: deque[None] = deque()  # counts the idle threads; unlike an int, a deque needs no lock
         self._started = 0
 
     def start(self, call: Callable[[], Callable[[], None]]) -> None:
@@ -47,8 +47,8 @@ class Threads:
             try:
                 call = self._calls.get(timeout=POLL_SECONDS)
             except Empty:
-                # Exit with the program. If the pool was never closed, Python would otherwise wait for this thread
-                # forever.
+                # Exit once the main thread has exited. Otherwise Python would wait forever for a pool that was never
+                # closed.
                 if not threading.main_thread().is_alive() and self._reserve():
                     return
                 continue
