@@ -45,7 +45,7 @@ class _Token:
     def __init__(self, user: str, expires: float, log_expires: int) -> None:
         self.user = user
         self.expires = expires  # in seconds of the member's clock
-        self.log_expires = log_expires  # in nanoseconds of cluster time
+        self.log_expires = log_expires  # in nanoseconds of log time
 
 
 @final

@@ -157,7 +157,7 @@ class _KeyScan:
                 break
         if keys:
             self._at = schema.LATEST + keys[-1] + b"\0"
-        # The range has ended, or a read has failed silently. Go on with a checked scan, which raises on a failure.
+        # An unchecked scan also stops on a read error. Continue with a checked scan, which raises in that case.
         else:
             self._scan = StoredScan(self._engine.scan(self._at, self._high), {})
             self._unchecked, self._may_skip_checks = None, False

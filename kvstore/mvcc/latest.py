@@ -8,8 +8,8 @@ from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.scans import Scan
 from kvstore.pb.kv_pb2 import KeyValue
 
-# Maps each lease that has stale rows to delete (leases.py) to the revision of its revoke, or to 0 if only its
-# lease-to-key index rows are stale. The dict is replaced, never modified.
+# The leases with stale rows (leases.py). The value is the revision of the lease's revoke, or 0 if only its index rows
+# are stale. The dict is replaced, never modified.
 Ended = dict[int, int]
 
 

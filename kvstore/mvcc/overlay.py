@@ -56,7 +56,7 @@ class OverlayScan(LatestScan):
         self._written_end = len(written) if high is None else bisect_left(written, high)
         self._obsolete = obsolete
         self._at, self._high = schema.latest_rows(low, high)  # the stored rows before `_at` have been read
-        # Reads from `_at` to `_scan_end`, where an interval without live rows begins
+        # The current scan of stored rows. It ends at `_scan_end`, where the next interval without live rows begins.
         self._scan: LatestScan | None = None
         self._scan_end = self._high
         self._has_skipped = False  # whether rows after `_at` were read and skipped

@@ -25,8 +25,7 @@ SHARED: Final = schema.RECEIPT + b"s"
 RECEIPTS: Final = schema.RECEIPT + b"k"
 RESPONSES: Final = schema.RECEIPT + b"r"
 GENERATION_BYTES: Final = 4
-# A row that several receipts share takes no more once it has this size, so that RocksDB rarely moves it into a blob
-# file.
+# A row that receipts share counts as full at this size, so that RocksDB rarely moves it into a blob file.
 FULL_BYTES: Final = 3000
 
 # A receipt's name is split here: the first part selects a shared row, and the rest identifies the receipt within that

@@ -51,7 +51,7 @@ LEASED: Final = b"k"
 DEADLINE: Final = b"t"  # + log time + key: the order in which keys expire (ttls.py)
 TTL: Final = b"x"  # + key: the key's deadline, and the mod revision that the deadline is for
 TTL_RECORD: Final = b"y"  # + revision + key: what the history knows about the TTL of that change
-TTLS_UNRECORDED: Final = TTL_RECORD  # holds the last revision that predates TTL records; absent if there is none
+TTLS_UNRECORDED: Final = TTL_RECORD  # the row that holds the last revision without TTL records, if there is one
 
 RECEIPT: Final = b"i"  # + a row of receipts.py: the outcomes of writes with an idempotency key
 TASK: Final = b"q"  # + a row of kvstore/state/tasks/
@@ -69,7 +69,7 @@ META_STATE: Final = META + b"state"
 META_PRUNED: Final = META + b"forgotten"
 META_HORIZON: Final = META + b"horizon"  # a HistoryHorizon: like META_PRUNED, but by key range, if ranges differ
 META_COMPACTED: Final = META + b"compacted"  # how far an earlier release has deleted the rows of `versions`
-META_ERASED: Final = META + b"erased"  # the number of finished erasures, and the row that the next one has reached
+META_ERASED: Final = META + b"erased"  # the number of finished erasures, and the progress of the current one
 META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have also been removed from RocksDB's files
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
 META_ENDED: Final = META + b"ended/"  # + id of a revoked lease whose rows are not all deleted yet (leases.py)

@@ -63,8 +63,8 @@ __all__ = [
 REVISION_EMPTY: Final = 1  # the revision of an empty store, as in etcd
 READ_AHEAD: Final = 256  # how many keys are worth reading in one batch
 PAGE_BYTES: Final = 4096
-# Keys expire according to the time of the last entry, which is the same on all members. If no entry is applied for this
-# long after a deadline, as in an outage, reads use the member's own estimate of the log time instead.
+# Keys normally expire by the time of the last entry, which all members share. If no entry follows a deadline within
+# this time, as in an outage, reads use the member's own estimate of the log time.
 EXPIRY_GRACE_NS: Final = 1_000_000_000
 EXPIRED_COUNTED_MAX: Final = 256
 
@@ -431,8 +431,8 @@ class MvccStore(EngineReader):
         self.erased = int.from_bytes((self.engine.get(schema.META_ERASED) or b"")[:8], "big")
         self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
-        # An earlier release may have deleted rows of `versions`. This is non-zero until history/pruning.py has rebuilt
-        # them, and meanwhile nothing before the compact revision can be read.
+        # Non-zero while history/pruning.py rebuilds the rows of `versions` that an earlier release deleted. Until then,
+        # nothing before the compact revision can be read.
         self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)
         self.indexed_revision = max(self.first_revision, self.compacted_revision and self.compacted_revision + 1)
 

@@ -67,7 +67,7 @@ class WriteGroup(Reader):
         self._events_bytes = 0
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
-        self.is_metered = True  # False if every member must build the response, so that no memory limit may refuse it
+        self.is_metered = True  # False exempts the response from memory limits, because every member must build it
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
         self.write_receipts: Callable[[WriteBatch], None] | None = None
         self._born: list[bytes] = []  # keys that were created; `died` has those that were deleted one by one
@@ -186,8 +186,7 @@ class WriteGroup(Reader):
         self._cost = None
 
     def begin_keyed_request(self, is_metered: bool) -> None:
-        # Do not inline this reset. Compiled code that assigns None to the field assumes that it stays None, and would
-        # reject the bool that the txn stores there.
+        # Do not inline this reset: mypyc would then infer that the field stays None, and reject the txn's bool.
         self.txn_succeeded = None
         self.is_metered = is_metered
 
@@ -379,8 +378,8 @@ class WriteGroup(Reader):
     def delete_expired(self, keys: list[bytes]) -> bool:
         """Delete those of the keys that have expired, before a request puts them. Returns whether there were any.
 
-        The deletions get a revision of their own. A mirror replays each revision as a txn, which cannot change a key
-        twice.
+        The deletions get their own revision, because a mirror replays each revision as a txn, and a txn cannot change a
+        key twice.
         """
         for key in keys if self._expired_until else []:
             ttl = self.ttls.get(key)
@@ -415,8 +414,8 @@ class WriteGroup(Reader):
     def hide_lease(self, lease: int) -> None:
         """Hide the stored keys of a lease. Their rows of `latest` stay until they are swept (leases.py)."""
         self._stored = self._sub > 0
-        # A revoke that deletes no keys creates no revision, so `latest_revision` is then the current one. Recording the
-        # next revision instead would hide keys that it attaches to a new lease with the same ID.
+        # Use `latest_revision`, not the next revision. A revoke without keys creates no revision, and the next one
+        # could attach keys to a new lease with the same ID, which must not be hidden.
         self.ended = self.ended | {lease: self.latest_revision}
 
     @property

@@ -30,7 +30,7 @@ class Documents:
     def feed(self, piece: bytes) -> list[bytes]:
         """Add bytes and return the documents that they complete. Raises KvError if a document is too long.
 
-        The end of text that begins with neither a brace nor a bracket cannot be detected, so only `rest` returns it.
+        Text that is neither an object nor an array has no detectable end. Only `rest` returns such text.
         """
         self._held += piece
         found: list[bytes] = []

@@ -66,10 +66,9 @@ _LEVEL0_HELD_MAX: Final = 20
 _CACHED_READS: Final = 8  # one read in this many fills the block cache, so it holds mostly hot blocks
 _READ_AHEAD_BYTES: Final = 64 << 10
 _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
-# Bytes per second. RocksDB's rate limiter starts at a twentieth of this, and doubles the rate in 7 s when needed.
+# The upper limit in bytes per second. RocksDB's limiter starts at a twentieth of it, and can double its rate in 7 s.
 _WRITE_RATE_MAX: Final = 3200 << 20
-# Compactions move the live values out of the oldest blob files. This is the fraction of all blob files that counts as
-# oldest.
+# The fraction of the blob files, oldest first, from which compactions move the live values out.
 _BLOBS_CHECKED: Final = 0.25
 _GARBAGE_MAX: Final = 0.5  # a compaction begins if more than this fraction of the oldest blob files is garbage
 # Compactions move no values until more than this fraction of all blob files is garbage. While much of the history is
@@ -277,7 +276,7 @@ class Engine:
             raise self.unreadable(error) from error
 
     def unreadable(self, what: object, row: bytes = b"") -> StoreError:
-        """Return the error for data that is unreadable or invalid. `row` is the affected row or its predecessor."""
+        """Return the error for unreadable or invalid data. `row` is the affected row, or the row just before it."""
         if isinstance(what, DbClosedError):  # a read that arrives while the member shuts down
             return StoreError(f"the store in {self.path} is closed")
         if "blob" in str(what).lower():  # RocksDB does not say which file it is

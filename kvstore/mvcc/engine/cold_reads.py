@@ -25,8 +25,7 @@ WAITING_MAX: Final = 4096
 # The most bytes of large values that apply prefetches at once, since a txn may name gigabytes that it never reads.
 APPLY_BYTES_MAX: Final = 64 << 20
 SLOW_READ_SECONDS: Final = 0.0001
-# Prefetch threads are used only once the event loop waits this long per second for the disk, because using them slows
-# all reads down.
+# Prefetch threads slow all reads down, so they start only when the event loop waits this long per second for the disk.
 _WAITED_SECONDS_MIN: Final = 0.02
 # A disk wait shorter than _FAST_DISK_SECONDS is multiplied by _FAST_DISK_WEIGHT when it is counted. Such waits do not
 # delay other calls, and cost less than prefetching in threads unless they are very frequent.

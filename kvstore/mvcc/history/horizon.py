@@ -82,7 +82,7 @@ class Horizon:
         return Horizon(steps.keys, steps.revisions, {topic: at for topic, at in starts if at > steps.at(topic)})
 
     def held(self, holds: Sequence[tuple[int, bytes, bytes | None]]) -> "Horizon":
-        """Lower the revision of each key range, so that no history that a hold protects is pruned.
+        """Return a horizon that is lowered so that it prunes none of the history in `holds`.
 
         Each hold is (oldest revision to retain, low key, high key or None).
         """

@@ -15,12 +15,11 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.pb.kv_pb2 import KeyValue
 
-# To spare keys that are not counters, the history may exceed its size limit by 1/SPARED_PARTS of the limit.
+# The history may exceed its size limit by 1/SPARED_PARTS before keys other than counters are pruned.
 SPARED_PARTS: Final = 16
 SAMPLES: Final = 256
 HOT_SAMPLES: Final = 6  # a key or prefix that occurs in this many samples is hot
-# The most key ranges that may have their own start of history (horizon.py). It is limited because every pruning
-# rewrites the whole list.
+# The most key ranges with a pruning point of their own (horizon.py). Every pruning rewrites the whole list.
 STEPS_MAX: Final = 1024
 PREFIX_BYTES_MAX: Final = 256
 _PART: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # a segment of a key, with the separators that follow it

@@ -43,8 +43,8 @@ _EVENTS: Final = 128  # events that are read in one step
 _VERSIONS: Final = 256
 _BATCH_BYTES: Final = 32 << 10
 _HANDLED_MAX: Final = 50_000  # the most keys that are remembered as already pruned; they take a few MB
-# If the store has more rows than this per revision to prune, it is cheaper to find the keys from the events than to
-# scan all of `versions`.
+# Pruning scans all of `versions` only if the store has fewer rows than this per revision to prune. Otherwise it finds
+# the keys from the events.
 _SWEPT_ROWS_MAX: Final = 32
 
 

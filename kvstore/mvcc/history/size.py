@@ -50,8 +50,8 @@ class HistorySize:
     @property
     def bytes(self) -> int:
         """The size of the history before the compact revision, when pruned to the horizon that was measured last."""
-        # The size of the unpruned revisions comes from the running totals that live.py stores at intervals. Count from
-        # the first total after the pruned revisions, because an earlier one would include pruned changes.
+        # For the unpruned revisions, use the running totals of written bytes (live.py). Start at the first total after
+        # the pruned revisions, so that no pruned change is included.
         store = self._store
         before = written_at(store, self._horizon.highest() - 1)
         marked = written_at(store, first_with(store, before + 1, store.compact_revision))

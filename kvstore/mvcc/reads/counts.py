@@ -22,8 +22,7 @@ from kvstore.mvcc.engine import Engine
 WALKED_MIN: Final = 5_000  # fewer keys than this are quick to count, so their counts are not cached
 COUNTS_MAX: Final = 8  # the most intervals whose counts are cached
 BLOCK_MAX: Final = 2048  # the most keys in a block, which is a run of adjacent keys with one cached count
-# The counts of a scan are discarded if more keys than this change while it runs. Catching up with this many changes
-# takes 5 ms.
+# If more keys than this change during a counting scan, its result is discarded. Applying this many changes takes 5 ms.
 WAITING_MAX: Final = 10_000
 _CHUNK: Final = 256
 

@@ -8,8 +8,8 @@ from kvstore.common.memory_budget import Reservation, ResponseBudget
 from kvstore.errors import REQUEST_CANCELED, KvError
 
 _KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
-# Each part of a streamed response is in memory four times (raw, parsed, in the response message, and encoded), while
-# the next part is being read.
+# A part of a streamed response exists in four forms (raw, parsed, in the response message, encoded). The fifth copy is
+# the next part, which is being read meanwhile.
 _STREAMED_COPIES: Final = 5
 
 T = TypeVar("T")

@@ -149,8 +149,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     if known is None:
         known = count + await count_rest(source, meter, budget)
     else:
-        # Charge for the keys that were not read too, so that the cost is the same as during apply, which has no cached
-        # count and must scan them.
+        # Count the unread keys as examined too. The cost then matches apply, which has no cached count and scans them.
         meter.examine(max(0, known - count), 0)
     if sorts:
         kvs = await _sorted(kvs, request.sort_target, descending, limit + 1 if limit else None, budget)

@@ -15,7 +15,7 @@ _ROWS_MAX: Final = 256
 
 @final
 class Version:
-    """One row of `versions`. It is no NamedTuple, whose constructor would stay interpreted in the compiled build."""
+    """One row of `versions`. This is not a NamedTuple, because mypyc would not compile its constructor."""
 
     __slots__ = ("gone", "prefix", "revision", "row", "sub")
 

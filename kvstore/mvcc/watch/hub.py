@@ -295,8 +295,8 @@ class WatchHub:
         return any(watcher.stream.takes_more for watcher in self._unsynced)
 
     async def _catch_up(self, watcher: Watcher) -> None:
-        # Compacted events could still be read, but as in etcd the client gets an error instead. If they were sent, a
-        # client that lists keys and then watches could see events that are older than its list.
+        # As in etcd, cancel the watch, although the compacted events are still stored. Otherwise a client that lists
+        # keys and then watches could see events that are older than its list.
         compacted = self.store.compact_revision
         if watcher.next_revision < compacted and not self._may_pass_compaction(watcher):
             watcher.stream.cancel_compacted(watcher)
