@@ -20,7 +20,7 @@ declare(
         # Apply and the store
         "applyBeforeBatch": "an entry of requests is about to be applied",
         "applyBeforeCommit": "the changes of the entries are collected; none is visible yet",
-        "applyAfterCommit": "the changes are visible; no watcher or client has been notified",
+        "applyAfterCommit": "the changes are visible; clients may have their responses, but no watcher is notified yet",
         "applyBeforeSpill": "rows of a large request are about to be written before their commit",
         "storeBeforeWrite": "a batch is about to be written to RocksDB",
         "storeAfterWrite": "the batch is written, in memory only",
@@ -51,6 +51,6 @@ declare(
         "eraseBeforeFinish": "no file holds the erased values; the member has not recorded that yet",
         # Watches
         "watchBeforeNotify": "events of an applied batch are about to be delivered to the watchers",
-        "watchBeforeSync": "watchers that are behind are about to be caught up by a slice",
+        "watchBeforeSync": "watchers that are behind are about to be caught up",
     }
 )

@@ -33,11 +33,11 @@ responses. The reference is etcd 3.5.1 by default, or 3.4.23 with `--reference 3
 **Random cases.** Each seed generates valid, borderline and invalid requests from several clients. They cover watches,
 leases, compactions, nested transactions, users and permissions, locks, elections, membership, alarms and downgrades.
 Every response, error code and error text is compared field by field, and every watch by its sequence of events. IDs,
-terms and times are normalized first. The reference server has one member. `--members 3` sends the requests to a
-follower of three kvstore members, and `--theme` restricts them to one kind.
+terms and times are normalized first. The reference server has one member, and gets a Range in place of a RangeStream.
+`--members 3` sends the requests to a follower of three kvstore members, and `--theme` restricts them to one kind.
 
-**Failure scenarios.** Three members on each side crash, hang, shut down or fall behind, to provoke the errors that a
-healthy cluster never returns.
+**Failure scenarios.** Members crash, hang, shut down or fall behind, to provoke the errors that the random cases do not
+reach. Most scenarios have three members on each side.
 
 If a case differs, the exit code is 1, and a random case is shrunk and printed as Python. `make test` runs fixed seeds
 of the random cases. `--record` adds the result of a longer run to this page.
@@ -106,7 +106,11 @@ def _totals(runs: list[dict[str, Any]]) -> Iterator[str]:
 
 def _known(whole: dict[str, Coverage]) -> Iterator[str]:
     yield "## Known differences\n"
-    yield "In most of these, kvstore follows a newer etcd. The last column counts occurrences in the runs.\n"
+    yield (
+        "In most of these, kvstore follows a newer etcd. The column `reference` names the versions against which the\n"
+        "test allows the difference. The last column counts occurrences in the runs, and says `not counted` if the\n"
+        "case did not occur or the test does not count it.\n"
+    )
     yield "| case | etcd | kvstore | reference | seen |\n|---|---|---|---|--:|"
     for name, known in {**KNOWN, **RARE}.items():
         met = sum(coverage.excused[name] for coverage in whole.values())
@@ -122,7 +126,10 @@ def _rpcs(whole: dict[str, Coverage]) -> Iterator[str]:
 
 
 def _errors(whole: dict[str, Coverage], kinds: dict[str, Coverage]) -> Iterator[str]:
-    yield "\n## Error texts\n\nHow often etcd returned each error. A random case counts only if kvstore matched it.\n"
+    yield (
+        "\n## Error texts\n\nHow often etcd returned each error. In a random case, it counts only if kvstore returned\n"
+        "the same. In a failure scenario, it also counts if kvstore's response is a known difference.\n"
+    )
     yield f"| text | {' | '.join(BOTH)} | seen in | why not reached |\n|---|{'--:|' * len(BOTH)}---|---|"
     for text, reason in ERRORS.items():
         counts = {reference: coverage.errors[text] for reference, coverage in whole.items()}
