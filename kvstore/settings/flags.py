@@ -58,9 +58,14 @@ _MEMBER: Final = [
     ),
     Setting("config-file", "path", "", "YAML file with settings. Its keys are the names of these flags."),
     Setting("listen-client-urls", "urls", LOCAL_CLIENT, "URLs to listen on for client traffic."),
-    Setting("listen-peer-urls", "urls", LOCAL_PEER, "URLs to listen on for peer traffic."),
+    Setting(
+        "listen-peer-urls",
+        "urls",
+        LOCAL_PEER,
+        "URLs to listen on for peer traffic. With --join or --discovery-srv, the default is http://0.0.0.0:2380.",
+    ),
     Setting("listen-client-http-urls", "urls", "", "Serve HTTP/1.1 on these URLs instead of on the gRPC port."),
-    Setting("listen-metrics-urls", "urls", "", "Additional URLs that serve /metrics and /health."),
+    Setting("listen-metrics-urls", "urls", "", "Additional URLs that serve /metrics and the health checks."),
     Setting("enable-grpc-gateway", "bool", "true", "Serve the API as JSON over HTTP, under /v3/."),
     Setting("enable-ui", "bool", "true", "Serve the web UI at /ui. It requires the JSON API under /v3/."),
     Setting("enable-grpc-reflection", "bool", "false", "Let tools such as grpcurl list the services."),
@@ -82,7 +87,8 @@ _MEMBER: Final = [
         "election-timeout",
         "int",
         "1000",
-        "Milliseconds without a heartbeat after which a member starts an election.",
+        "Milliseconds without a heartbeat after which a member starts an election. Each member waits a random time "
+        "between this and twice as long.",
     ),
     Setting(
         "initial-election-tick-advance",
@@ -91,7 +97,7 @@ _MEMBER: Final = [
         "On startup, wait one heartbeat interval instead of a full election timeout before campaigning.",
     ),
     Setting("pre-vote", "bool", "true", "Use Raft's pre-vote phase to avoid disruptive elections."),
-    Setting("snapshot-count", "int", "10000", "Number of log entries between flushes of the state to disk."),
+    Setting("snapshot-count", "int", "10000", "Maximum log entries between flushes of the state to disk."),
     Setting("snapshot-catchup-entries", "int", "5000", "Maximum log entries to retain for lagging members."),
     Setting("snapshot-catchup-bytes", "int", str(64 << 20), "Maximum bytes of log to retain for lagging members."),
     Setting(
@@ -120,7 +126,8 @@ _CLUSTERING: Final = [
         "initial-advertise-peer-urls",
         "urls",
         LOCAL_PEER,
-        "This member's peer URLs, as advertised to the other members.",
+        "This member's peer URLs, as advertised to the other members. With --join or --discovery-srv, the member "
+        "finds its own address by default.",
     ),
     Setting(
         "initial-cluster",
@@ -189,28 +196,33 @@ _CLUSTERING: Final = [
         "A token that distinguishes this cluster from others with the same URLs.",
     ),
     Setting("strict-reconfig-check", "bool", "true", "Reject membership changes that would lose the quorum."),
-    Setting("experimental-max-learners", "int", "1", "Maximum number of manually added learners."),
+    Setting(
+        "experimental-max-learners",
+        "int",
+        "1",
+        "A learner cannot be added manually if the cluster already has this many learners of any kind.",
+    ),
     Setting(
         "vote-after",
         "duration",
         "10s",
         "How long this member must keep up as a learner before it is promoted to voter; 0 means never. Without "
-        "--join, the member requests promotion only if this flag is set.",
+        "--join or --discovery-srv, the member requests promotion only if this flag is set.",
     ),
     Setting(
         "learner-forwards",
         "bool",
         "true",
         "While this member is a learner, forward writes and other requests that it cannot serve to the leader. "
-        "A learner that was started without --join and has never been a voter does so only if the flag is set; "
-        "otherwise it rejects them, as in etcd.",
+        "A learner that was started without --join or --discovery-srv and has never been a voter does so only if "
+        "the flag is set; otherwise it rejects them, as in etcd.",
     ),
     Setting(
         "autopilot",
         "bool",
         "true",
-        "While this member is the leader, promote learners that request it and honour --leader-priority. If false, "
-        "`kvctl peers` only shows what the autopilot would do.",
+        "While this member is the leader, promote learners that request it, replace unreachable voters, demote "
+        "surplus ones and honour --leader-priority. If false, `kvctl peers` only shows what the autopilot would do.",
     ),
     Setting(
         "replace-after",
@@ -231,7 +243,7 @@ _CLUSTERING: Final = [
         "int",
         "0",
         "This member's priority as the leader, from 0 to 1000. The leader hands over to a voter with a higher "
-        "priority once that voter has been healthy and caught up for 10 seconds.",
+        "priority once that voter has been healthy and caught up for 10 seconds, or longer after a recent handover.",
     ),
 ]
 
@@ -361,14 +373,16 @@ _LIMITS: Final = [
         "quota-backend-bytes",
         "int",
         "0",
-        "Size of all keys and revisions above which writes are rejected. 0 means 2 GiB; negative means no limit.",
+        "Size of all keys, uncompacted revisions and tasks above which writes that need space are rejected. 0 means "
+        "2 GiB; negative means no limit.",
     ),
     Setting("max-request-bytes", "int", str(REQUEST_BYTES_MAX), "Largest request to accept, in bytes."),
     Setting(
         "experimental-enable-lease-checkpoint",
         "bool",
         "false",
-        "Checkpoint the remaining TTL of long leases, so that a new leader does not reset them to their full TTL.",
+        "Checkpoint the remaining TTL of long leases every five minutes, so that a new leader does not reset them to "
+        "their full TTL. Otherwise a lease is checkpointed only after half its TTL without a renewal.",
     ),
     Setting(
         "auto-compaction-mode",
@@ -381,7 +395,7 @@ _LIMITS: Final = [
         "text",
         "0",
         "How much to keep uncompacted: hours, a duration such as 30m, or a count in revision mode. 0 disables "
-        "auto-compaction.",
+        "this, but not --auto-compaction-at-quota.",
     ),
     Setting(
         "auto-compaction-at-quota",
@@ -404,7 +418,8 @@ _CHECKS: Final = [
         "repair-from-peers",
         "bool",
         "false",
-        "Repair a corrupt member automatically from a healthy one. Otherwise the CORRUPT alarm stops all writes.",
+        "If a corruption check finds a corrupt member, repair it automatically from a healthy one. Otherwise the "
+        "CORRUPT alarm stops all writes, or at startup the member exits.",
     ),
     Setting(
         "experimental-initial-corrupt-check",

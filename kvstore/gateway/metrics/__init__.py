@@ -346,7 +346,7 @@ class Metrics(Collector):
         above = zip(applies.bounds, applies.counts[1:], strict=True)
         slow = sum(count for bound, count in above if bound >= SLOW_SECONDS)
         yield counter(
-            "etcd_server_slow_apply_total", "The total number of batches that took over 100 ms to apply.", slow
+            "etcd_server_slow_apply_total", "The total number of batches that took over 102 ms to apply.", slow
         )
         yield histograms(
             "etcd_server_request_duration_seconds",

@@ -20,8 +20,8 @@ def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
         if quota.backlog_bytes:
             used[name, "backlog"], limits[name, "backlog"] = quota.backlog_bytes, quota.max_bytes
     labels = ("prefix", "resource")
-    yield gauges("kvstore_prefix_quota_used", "Bytes or keys under a prefix that has a quota.", labels, used)
-    yield gauges("kvstore_prefix_quota_limit", "Bytes or keys that the prefix may hold.", labels, _nonzero(limits))
+    yield gauges("kvstore_prefix_quota_used", "Bytes, keys or backlog bytes of a prefix with a quota.", labels, used)
+    yield gauges("kvstore_prefix_quota_limit", "The limit of kvstore_prefix_quota_used.", labels, _nonzero(limits))
     yield counters(
         "kvstore_prefix_quota_refusals_total",
         "Writes refused by the prefix's quota. Every member counts those of the whole cluster.",

@@ -9,7 +9,7 @@ INTRODUCTIONS = {
         "both etcd 3.5 and 3.6."
     ),
     "Settings": (
-        "These are the flags and feature gates. Each flag is also an environment variable (`ETCD_*`) and a key of "
+        "These are the flags and feature gates. A setting can also be an environment variable (`ETCD_*`) or a key of "
         "the YAML file. A member refuses to start if a value is out of range, even where etcd would continue, or "
         "if a CA file, certificate authentication or automatic TLS is set without an https:// URL."
     ),
@@ -32,6 +32,10 @@ DIFFERENT_RPCS = {
         "Lowers the cluster version that is reported to clients, and does not convert the data directory"
     ),
     "etcdserverpb.Maintenance/Hash": "Hashes the keys; etcd hashes its database file, so its members rarely agree",
+    "etcdserverpb.Maintenance/HashKV": (
+        "The hash is not comparable with etcd's, and it changes when its revision is compacted"
+    ),
+    "etcdserverpb.Watch/Watch": "An open watch is closed when its user loses the permission to read its keys",
     "etcdserverpb.Maintenance/Snapshot": "Marks the file as 3.6, which has the same format, so that 3.6 can restore it",
 }
 
@@ -44,7 +48,7 @@ DIFFERENT_SETTINGS = {
     "config-file": (
         "Flags and environment variables override the file. `kvstore-etcd` uses only the file, as etcd does."
     ),
-    "cors": "Off by default (etcd: `*`). An origin that is not listed can do nothing under /v3/.",
+    "cors": "Off by default (etcd: `*`). Pages of other origins need to be listed to use /v3/.",
     "data-dir": "The default is `<name>.kvstore`. `kvstore-etcd` uses etcd's default.",
     "discovery-srv": (
         "All members agree on the discovered records before they bootstrap. If there are TLS records, only those "
@@ -89,7 +93,7 @@ UNSERVED_SETTINGS = {
     ".*stop-grpc-service-on-defrag|StopGRPCServiceOnDefrag": "Defragmentation blocks no request.",
     "enable-pprof": "This is Go's profiler.",
     "max-snapshots": "Snapshots are sent to other members but not kept.",
-    "max-wals": "The log is limited in bytes: see --log-segment-bytes.",
+    "max-wals": "The log is compacted after each flush: see --snapshot-count and --snapshot-catchup-bytes.",
     "socket-reuse-address": "Always on.",
     "socket-reuse-port": "Two members on one port must fail instead of sharing it.",
     "unsafe-no-fsync": "An acknowledged write is always on disk.",
@@ -160,7 +164,7 @@ DIFFERENT_METRICS = {
     "etcd_server_request_duration_seconds": "Requests that share a log entry are measured together.",
     "etcd_server_slow_apply_total": "Counts batches that took more than 102 ms.",
     "etcd_server_slow_read_indexes_total": (
-        "Counts read rounds that took more than half a second. One round serves all waiting reads."
+        "Counts read rounds that took more than half a second. One round serves many reads."
     ),
     "grpc_server_msg_sent_total": "Among unary calls, counts only the successful ones, like etcd 3.5.",
     "grpc_server_handling_seconds": "Covers unary calls only. It needs --metrics=extensive, as in etcd.",
