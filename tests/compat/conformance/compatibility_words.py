@@ -98,7 +98,7 @@ UNSERVED_SETTINGS = {
     "socket-reuse-port": "Two members on one port must fail instead of sharing it.",
     "unsafe-no-fsync": "An acknowledged write is always on disk.",
     "client-(cert|key)-file": "etcd's gateway needs these to call its own port; kvstore's gateway calls in-process.",
-    ".*skip-client-san-verification": "A client's certificate is not tied to its address.",
+    ".*skip-client-san-verification": "The client port never ties a certificate to the client's address.",
     "grpc-additional-server-options": "This is for Go programs that embed etcd.",
     "All(Alpha|Beta)": "Enable each feature gate by its name.",
     "FastLeaseKeepAlive": "The leader always confirms a lease renewal with a quorum.",
