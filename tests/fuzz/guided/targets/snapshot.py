@@ -28,7 +28,7 @@ from tests.kvstore.backup.files import save
 from tests.kvstore.state.support import State
 from tests.sim.member.engine import MemoryEngine, Rows, Table
 
-MODULES = tuple(f"kvstore.backup.{name}" for name in ("load", "quotas", "schema", "ttls"))
+MODULES = tuple(f"kvstore.backup.etcd.{name}" for name in ("load", "quotas", "schema", "ttls"))
 WORDS = (b"\xff" * 9 + b"\x01", b"\xff" * 8 + b"\x7f", b"\x7f" + b"\xff" * 7, bytes(8))
 
 BUCKETS = (
