@@ -167,6 +167,20 @@ def read_catalog(location: str) -> Catalog:
     return _catalog(root)
 
 
+def is_encrypted(root: Bucket, timeline: str) -> bool:
+    """Whether the newest backup of a job, or the newest base backup of the timeline with this name, is encrypted.
+
+    If that timeline has no base backup yet, as after a restore, the newest timeline that has one is checked instead.
+    """
+    newest = [(root, name) for name, _ in job_files(root)[-1:]]
+    names = sorted(timeline_names(root), key=lambda name: (name == timeline, name), reverse=True)
+    for one in [*[Timeline.of(root, name) for name in names], Timeline(root)]:
+        if bases := one.bases():
+            newest.append((one.bucket, bases[-1].name))
+            break
+    return any(describe(folder, name).is_encrypted for folder, name in newest)
+
+
 def _catalog(root: Bucket) -> Catalog:
     timelines = [Timeline(root), *[Timeline.of(root, name) for name in timeline_names(root)]]
     files = []

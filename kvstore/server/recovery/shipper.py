@@ -204,7 +204,7 @@ class LogShipper:
                     self._coverage = Coverage(Timeline.of(root, name), replica.now) if name else None
                     self._oldest_write = (0, 0)
                 current, self._writer = (name, term, ships), None
-                self._session.start(self._ship(self._coverage) if ships else self._stand_by(self._coverage, term))
+                self._session.start(self._ship(root, self._coverage) if ships else self._stand_by(self._coverage, term))
             self._warn_if_stale()
             await asyncio.sleep(CHECK_SECONDS)
 
@@ -276,12 +276,12 @@ class LogShipper:
         log.warning("the leader does not ship the log, so this member does; check its --backup-url")
         self._stepped_in = (term, replica.now() + STEP_IN_SECONDS)
 
-    async def _ship(self, coverage: Coverage | None) -> None:
+    async def _ship(self, root: Bucket, coverage: Coverage | None) -> None:
         if coverage is None:
             await self._retry(lambda: self._begin_timeline(""), RETRY_SECONDS_MAX)
             return
         writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._session)
-        await self._retry(writer.resume, RETRY_SECONDS_MAX)
+        await self._retry(lambda: writer.resume(root), RETRY_SECONDS_MAX)
         self._writer = writer
         self._session.start(self._audit(writer, coverage))
         self._session.start(self._repeat(lambda: self._renew(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))

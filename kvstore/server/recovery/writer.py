@@ -8,6 +8,8 @@ from typing import Final, TypeVar, final
 import structlog
 
 from kvstore.backup.complete import pruning
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.catalog import is_encrypted
 from kvstore.backup.complete.codec import BackupError, KeyNeeded, missing_key
 from kvstore.backup.complete.drivers import Forbidden, is_fault_of_file
 from kvstore.backup.complete.timeline import Base, Part, PartHeader, Timeline, body_of
@@ -73,13 +75,17 @@ class TimelineWriter:
         self._shipping = asyncio.Lock()  # held from reading entries until their part is stored
         self._renewing = asyncio.Lock()
 
-    async def resume(self) -> None:
-        """Find where the timeline ends. Raises Diverged."""
+    async def resume(self, root: Bucket) -> None:
+        """Find where the timeline ends. `root` is the destination that holds all timelines. Raises Diverged."""
         self._keys = [(0, await in_daemon_thread(self._backups.key))]
         await self.audit()
         self.shipped = self._coverage.next_part_after or self._store.applied_index
         try:
             await self.read_back()
+            # A new timeline has no files that would show that the destination is encrypted.
+            is_new_and_plain = self._coverage.base is None and self._keys[0][1] is None
+            if is_new_and_plain and await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
+                raise missing_key(root.location)
         except Forbidden as error:
             log.warning("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
             self._wants_base = True

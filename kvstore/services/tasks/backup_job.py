@@ -19,12 +19,12 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.backup.complete import disk
-from kvstore.backup.complete.archive import UNCOPIED, Header, describe, job_files
+from kvstore.backup.complete.archive import UNCOPIED, Header
 from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.catalog import is_encrypted
 from kvstore.backup.complete.codec import BackupError, missing_key
 from kvstore.backup.complete.drivers import Forbidden
 from kvstore.backup.complete.pruning import prune_files
-from kvstore.backup.complete.timeline import Timeline
 from kvstore.common.fsync import sync_directory
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.server import KvServer
@@ -77,7 +77,7 @@ class BackupJob:
         """Raise BackupError if this member has no key, and would add plaintext to encrypted backups."""
         if self._server.config.backup_key_file is None:
             with suppress(Forbidden):  # with write-only credentials, a member cannot check this
-                if await in_daemon_thread(partial(_is_encrypted, bucket, self._server.cluster.timeline())):
+                if await in_daemon_thread(partial(is_encrypted, bucket, self._server.cluster.timeline())):
                     raise missing_key(bucket.location)
 
     async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
@@ -104,15 +104,6 @@ class BackupJob:
         finally:
             await in_daemon_thread(clear)
         return header, path
-
-
-def _is_encrypted(bucket: Bucket, timeline: str) -> bool:
-    """Whether the newest backup of a job, or the timeline's newest base backup, is encrypted."""
-    newest = [(bucket, name) for name, _ in job_files(bucket)[-1:]]
-    if timeline:
-        own = Timeline.of(bucket, timeline)
-        newest += [(own.bucket, base.name) for base in own.bases()[-1:]]
-    return any(describe(folder, name).is_encrypted for folder, name in newest)
 
 
 def _move(source: Path, target: Path) -> None:

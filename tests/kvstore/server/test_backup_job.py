@@ -12,7 +12,7 @@ from kvstore.backup.complete.archive import KIND, UNCOPIED, Archive, Header, lis
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.pruning import prune_files
-from kvstore.backup.complete.timeline import new_name
+from kvstore.backup.complete.timeline import Base, Timeline, new_name
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.services.tasks import backup_job
 from tests.kvstore.server.live import Live, LiveMember
@@ -88,6 +88,16 @@ async def test_member_without_the_key_refuses_to_add_an_unencrypted_backup(
     with pytest.raises(BackupError, match="this member has no --backup-key-file"):
         await back_up(member)
     assert len(names(tmp_path / encrypted)) == 1
+
+
+async def test_member_without_the_key_adds_no_backup_beside_the_encrypted_log_of_another_cluster(
+    member: LiveMember, tmp_path: Path
+) -> None:
+    encrypted = Path((await back_up(member))["file"])
+    Timeline.of(Bucket(tmp_path / "other"), new_name(1, DAY)).bucket.upload(Base(1, 1, DAY).name, encrypted)
+    member.server.config = replace(member.config, backup_key_file=None, backup_dir=tmp_path / "other", backup_url="")
+    with pytest.raises(BackupError, match="this member has no --backup-key-file"):
+        await back_up(member)
 
 
 async def test_trial_restore_of_an_encrypted_backup_stays_in_the_data_directory(

@@ -100,6 +100,17 @@ def test_a_member_without_the_key_does_not_continue_an_encrypted_log(tmp_path: P
     assert files_of(folder) == before
 
 
+def test_a_restored_member_without_the_key_does_not_ship_beside_an_encrypted_log(tmp_path: Path) -> None:
+    (key := tmp_path / "key").write_text("ab" * 32)
+    with running(tmp_path / "data", backup_dir=str(folder := tmp_path / "backups"), backup_key_file=str(key)) as client:
+        put_shipped(client, folder, "a")
+    before, restored = files_of(folder), restore(tmp_path, folder, f"--key-file={key}")
+    assert restored.keys() == ["a"]
+    with capture_logs() as logs, Member(restored.data_dir, backup_dir=str(folder)):
+        wait_for(lambda: "no --backup-key-file" in str(logs) or len(timelines(folder)) > 1, "an attempt to ship")
+    assert files_of(folder) == before
+
+
 def test_hanging_base_backup_upload_does_not_block_log_parts(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (600, 600))
     monkeypatch.setattr(writer, "RENEW_PARTS", 1)
