@@ -114,7 +114,7 @@ def test_corrupt_member_fails_its_initial_check_and_exits(tmp_path: Path, kind: 
         assert alarms(cluster.members[0]) == []
 
 
-def test_a_corrupt_task_is_detected(tmp_path: Path) -> None:
+def test_a_corrupt_task_raises_the_alarm_and_kvctl_check_repairs_it(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, flags=["--corrupt-check-time=300ms"]) as cluster:
         leader = cluster.wait_leader()
         task = Task(id="a", payload=b"right")
@@ -128,6 +128,14 @@ def test_a_corrupt_task_is_detected(tmp_path: Path) -> None:
         damaged.wait_ready()
         expected = [(damaged.member_id, pb.AlarmType.CORRUPT)]
         wait_for(lambda: alarms(leader) == expected, "the alarm")
+        found = kvctl(cluster, "check")
+        assert (found.returncode, found.stdout.count(b"alarm: CORRUPT")) == (1, 1), found
+        # The command fails until every member has reconnected to the one that restarted.
+        wait_for(lambda: kvctl(cluster, "check", "--repair").returncode == 0, "the repair begins")
+        wait_for(lambda: damaged.log().count(READY) == 2, "it serves again", 60)
+        wait_for(lambda: alarms(leader) == [], "the alarm is cleared")
+        with SyncClient(damaged.client_url, timeout=30) as client:
+            assert client.tasks.get("a").payload == b"right"
 
 
 @pytest.mark.parametrize("kind", ["l", "el"])

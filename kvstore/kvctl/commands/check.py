@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 REPAIR_SECONDS: Final = 600.0  # long, because the healthy members are compared before the repair starts
-TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "error")
+TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "alarm", "error")
 
 KEY_BYTES: Final = 256
 VALUE_BYTES: Final = 1024
@@ -59,6 +59,8 @@ async def check(
     The majority is taken to be correct. Members keep serving, and each uses up to half a core for the check. The exit
     code is 1 if members differ or could not be compared. For load tests, see `kvctl check perf` and `check datascale`.
 
+    A member with a CORRUPT alarm also counts as corrupt, because the periodic check compares more than keys.
+
     With --repair, a corrupt member stops serving until it has copied a healthy member's data, and its alarm is cleared.
 
     Examples:
@@ -68,8 +70,13 @@ async def check(
     kvctl check --repair
     """
     rows, disputed = await _compare(session.client)
+    for alarm in (await session.client.alarms()).alarms:
+        if alarm.type == "CORRUPT" and alarm.member_id in rows:
+            rows[alarm.member_id]["alarm"] = alarm.type
+    # A member keeps its alarm while it is down for a repair, and must not be repaired a second time.
+    corrupt = [member for member, row in rows.items() if "wrong" in row or ("alarm" in row and "error" not in row)]
     if repair:
-        await _repair(session.client, [member for member, row in rows.items() if "wrong" in row])
+        await _repair(session.client, corrupt)
     document = [row | {"wrong": [*map(base64_text, row.get("wrong", []))]} for row in rows.values()]
     write_labelled(
         session, document, [{title: _text(value) for title, value in row.items()} for row in rows.values()], TITLES
@@ -79,7 +86,7 @@ async def check(
             f"the members' data differs, and no majority agrees on {_text(disputed)}: "
             "compare `kvctl get --consistency=s` of each member, and keep the one that is right"
         )
-    if any("wrong" in row for row in rows.values()):
+    if corrupt:
         if repair:
             say("the corrupt members are being repaired; `kvctl check` shows when the repair is done")
             return
