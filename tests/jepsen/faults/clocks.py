@@ -14,7 +14,8 @@ from tests.jepsen.faults.base import Fault, Repeated
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
-LIBRARY = next(iter(sorted(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1"))), None)
+FILE = "faketime/libfaketimeMT.so.1"
+LIBRARY = next((path for pattern in (FILE, f"*/{FILE}") for path in sorted(Path("/usr/lib").glob(pattern))), None)
 JUMP_SECONDS = (0.5, 300.0)
 BETWEEN_SECONDS = (0.1, 1.0)
 NEAR_SECONDS = 0.25  # tolerance for the latency of reading a member's clock
