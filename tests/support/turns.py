@@ -1,20 +1,18 @@
 """A pytest plugin that keeps some tests of a parallel run (pytest -n) apart from the others.
 
-A test marked `alone` runs while no other test runs. A test marked `calm` runs only beside other calm tests. A worker
-keeps its turn for as long as its next test is of the same kind, because the cores are partly idle whenever the turn
-passes to another kind.
+A test marked `alone` runs while no other test runs. A test marked `calm` runs only beside other calm tests. No ordinary
+test starts while a worker has such a test to run next, because the cores are partly idle whenever the turn changes.
 """
 
 import fcntl
 import os
 from collections.abc import Iterator
-from pathlib import Path
 from typing import IO
 
 import pytest
 
 CALM, ALONE, ORDINARY = KINDS = ("calm", "alone", "ordinary")  # in the order in which they should run
-_TURN = pytest.StashKey[IO[str]]()
+_HELD = pytest.StashKey[dict[str, IO[str]]]()  # the files that this worker has locked, by name
 
 
 def kind_of(item: pytest.Item) -> str:
@@ -26,27 +24,32 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     config, kind = item.config, kind_of(item)
     if "PYTEST_XDIST_WORKER" not in os.environ or not hasattr(config, "cache"):
         return (yield)
-    if _TURN not in config.stash:
-        config.stash[_TURN] = _wait_for_turn(config.cache.mkdir("turns"), kind)
+    folder, held = config.cache.mkdir("turns"), config.stash.setdefault(_HELD, {})
+
+    def lock(name: str, mode: int) -> None:
+        if name not in held:
+            held[name] = (folder / name).open("w")
+            fcntl.flock(held[name], mode)
+
+    def unlock(name: str) -> None:
+        with held.pop(name) as file:
+            fcntl.flock(file, fcntl.LOCK_UN)  # closing is not enough if the test has left a forked process behind
+
+    if kind == ORDINARY:
+        lock("gate", fcntl.LOCK_EX)  # waits until no worker keeps the gate closed
+        lock("ordinary", fcntl.LOCK_SH)
+        unlock("gate")
+    else:
+        lock("gate", fcntl.LOCK_SH)
+        lock("ordinary", fcntl.LOCK_EX)  # waits until the ordinary tests that had started have ended
+        unlock("ordinary")
+        lock("machine", fcntl.LOCK_EX if kind == ALONE else fcntl.LOCK_SH)
     try:
         return (yield)
     finally:
-        # Always release the lock after an ordinary test, so that the other kinds wait for one test at most.
-        if kind == ORDINARY or nextitem is None or kind_of(nextitem) != kind:
-            with config.stash[_TURN] as turn:
-                fcntl.flock(turn, fcntl.LOCK_UN)  # closing is not enough if the test has left a forked process behind
-            del config.stash[_TURN]
-
-
-def _wait_for_turn(folder: Path, kind: str) -> IO[str]:
-    """Wait until no test of another kind runs, and return the locked file of this kind."""
-    with (folder / "queue").open("w") as queue:
-        # Workers queue for their turn. Otherwise the others could keep starting tests, and starve a waiting worker.
-        fcntl.flock(queue, fcntl.LOCK_EX)
-        for other in KINDS:
-            if other != kind:
-                with (folder / other).open("w") as file:
-                    fcntl.flock(file, fcntl.LOCK_EX)
-        turn = (folder / kind).open("w")
-        fcntl.flock(turn, fcntl.LOCK_EX if kind == ALONE else fcntl.LOCK_SH)
-        return turn
+        following = ORDINARY if nextitem is None else kind_of(nextitem)
+        if ORDINARY in (kind, following):
+            for name in list(held):
+                unlock(name)
+        elif following != kind:
+            unlock("machine")
