@@ -26,8 +26,8 @@ STAGE: Final = Path("build/mypyc")
 MODULES: Final = {
     "raft": "apply changes codec commit_notifier compaction failpoints messages node proposal_routing ready "
     "round_trip thrifty_replication ticker types varint waiters",
-    "raft/core": "election following log membership progress quorum raw_node reads replication roles snapshots state "
-    "step transfer",
+    "raft/core": "election follower_commit following log membership progress quorum raw_node reads replication roles "
+    "snapshots state step transfer",
     "raft/storage": "cache directory disk_log file_system record recovery segment",
     "kvstore/auth": "changes",
     "kvstore/common": "histogram key_ranges transactions",

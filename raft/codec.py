@@ -149,6 +149,7 @@ def _encode_heartbeat(out: pb.Message, message: Heartbeat) -> None:
     body.read_round = message.read_round
     body.replicated_index = message.replicated_index
     body.quiet = message.quiet
+    body.stored_index = message.stored_index
 
 
 def _encode_heartbeat_response(out: pb.Message, message: HeartbeatResponse) -> None:
@@ -168,6 +169,7 @@ def _encode_read_index_response(out: pb.Message, message: ReadIndexResponse) -> 
     body.SetInParent()
     body.context = message.context
     body.index = message.index
+    body.uncommitted = message.uncommitted
 
 
 def _encode_timeout_now(out: pb.Message, message: TimeoutNow) -> None:
@@ -178,6 +180,7 @@ def _encode_forward(out: pb.Message, message: Forward) -> None:
     body = out.forward
     body.SetInParent()
     body.data.extend(message.data)
+    body.follower_commit = message.follower_commit
 
 
 ENCODERS: Final[dict[type, Callable[..., None]]] = {
@@ -261,8 +264,10 @@ def _decode_append_entries_response(to: NodeId, sender: NodeId, term: Term, body
 
 
 def _decode_heartbeat(to: NodeId, sender: NodeId, term: Term, body: pb.Heartbeat) -> Message:
-    _check(body.commit, body.read_round, body.replicated_index)
-    return Heartbeat(to, sender, term, body.commit, body.read_round, body.replicated_index, body.quiet)
+    _check(body.commit, body.read_round, body.replicated_index, body.stored_index)
+    return Heartbeat(
+        to, sender, term, body.commit, body.read_round, body.replicated_index, body.quiet, body.stored_index
+    )
 
 
 def _decode_heartbeat_response(to: NodeId, sender: NodeId, term: Term, body: pb.HeartbeatResponse) -> Message:
@@ -277,7 +282,7 @@ def _decode_read_index(to: NodeId, sender: NodeId, term: Term, body: pb.ReadInde
 
 def _decode_read_index_response(to: NodeId, sender: NodeId, term: Term, body: pb.ReadIndexResponse) -> Message:
     _check(body.context, body.index)
-    return ReadIndexResponse(to, sender, term, body.context, body.index)
+    return ReadIndexResponse(to, sender, term, body.context, body.index, body.uncommitted)
 
 
 def _decode_timeout_now(to: NodeId, sender: NodeId, term: Term, body: pb.TimeoutNow) -> Message:
@@ -285,7 +290,7 @@ def _decode_timeout_now(to: NodeId, sender: NodeId, term: Term, body: pb.Timeout
 
 
 def _decode_forward(to: NodeId, sender: NodeId, term: Term, body: pb.Forward) -> Message:
-    return Forward(to, sender, term, list(body.data))
+    return Forward(to, sender, term, list(body.data), body.follower_commit)
 
 
 def _check(*values: int) -> None:

@@ -40,7 +40,7 @@ class CommitNotifier:
         """Return the messages to send now, and hold back the others."""
         now: list[Message] = []
         for message in messages:
-            is_notification = isinstance(message, Heartbeat) and message.quiet
+            is_notification = isinstance(message, Heartbeat) and message.quiet and not message.stored_index
             if is_notification and tick > self._forwarded.get(message.to, -2) + 1:
                 if not self._waiting:
                     self._begin(tick)

@@ -114,7 +114,7 @@ class AppendEntriesResponse:
 class Heartbeat:
     """Asserts leadership, carries the commit index and confirms reads. It proves nothing about the logs."""
 
-    __slots__ = ("commit", "quiet", "read_round", "replicated_index", "sender", "term", "to")
+    __slots__ = ("commit", "quiet", "read_round", "replicated_index", "sender", "stored_index", "term", "to")
 
     def __init__(
         self,
@@ -125,12 +125,14 @@ class Heartbeat:
         read_round: int = 0,
         replicated_index: Index = 0,
         quiet: bool = False,
+        stored_index: Index = 0,
     ) -> None:
         self.to, self.sender, self.term = to, sender, term
         self.commit = commit  # at most the receiver's match_index, up to which its log is known to agree
         self.read_round = read_round
         self.replicated_index = replicated_index
-        self.quiet = quiet  # the heartbeat only carries a new commit index, and needs no response
+        self.quiet = quiet  # the heartbeat only carries a new commit index or stored index, and needs no response
+        self.stored_index = stored_index  # the leader has its log on disk up to here, or 0 (core/follower_commit.py)
 
 
 @final
@@ -155,12 +157,15 @@ class ReadIndex:
 
 @final
 class ReadIndexResponse:
-    __slots__ = ("context", "index", "sender", "term", "to")
+    __slots__ = ("context", "index", "sender", "term", "to", "uncommitted")
 
-    def __init__(self, to: NodeId, sender: NodeId, term: Term, context: int, index: Index) -> None:
+    def __init__(
+        self, to: NodeId, sender: NodeId, term: Term, context: int, index: Index, uncommitted: bool = False
+    ) -> None:
         self.to, self.sender, self.term = to, sender, term
         self.context = context
         self.index = index
+        self.uncommitted = uncommitted  # the leader has stored `index`, but does not know yet that it is committed
 
 
 @final
@@ -177,11 +182,12 @@ class TimeoutNow:
 class Forward:
     """Proposals that a follower forwards to the leader, without retries. A non-leader drops them."""
 
-    __slots__ = ("data", "sender", "term", "to")
+    __slots__ = ("data", "follower_commit", "sender", "term", "to")
 
-    def __init__(self, to: NodeId, sender: NodeId, term: Term, data: list[bytes]) -> None:
+    def __init__(self, to: NodeId, sender: NodeId, term: Term, data: list[bytes], follower_commit: bool = True) -> None:
         self.to, self.sender, self.term = to, sender, term
         self.data = data
+        self.follower_commit = follower_commit  # the sender reads `Heartbeat.stored_index`; older releases do not
 
 
 @final

@@ -169,10 +169,9 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            # Save the commit index, unless this node voted for itself but is not the leader. Recovery would mistake
-            # such a log for a leader's, and assume that no later entry was committed (see `_notify`).
+            # After a vote for itself, recovery takes a node's last commit index as final (see `_notify`).
             is_own_vote = self._unsaved.vote == self._config.core.node_id
-            if self._raw.role is Role.LEADER or not is_own_vote:
+            if not is_own_vote or (self._raw.role is Role.LEADER and _knows_all_commits(self._raw)):
                 self._storage.save(self._unsaved, [], False)
         self._storage.close()
         self._runtime.close()
@@ -412,6 +411,7 @@ class Node(Copyable):
                 self._commit_notifier.forwarded(message.sender, ticks)
             if isinstance(message, Forward):
                 if raw.role is Role.LEADER:
+                    raw.forwarded(message)
                     self._proposals.receive(message.sender, message.data)
             else:
                 raw.step(message)
@@ -481,7 +481,7 @@ class Node(Copyable):
         seen = (raw.role, raw.term, raw.leader_id)
         if seen != self._seen:
             status = raw.status()
-            if self._seen == (Role.LEADER, raw.term, self._config.core.node_id):
+            if self._seen == (Role.LEADER, raw.term, self._config.core.node_id) and _knows_all_commits(raw):
                 # This node has stepped down because it lost its quorum. Save the commit index, so that a recovery from
                 # this log can tell which entries were never committed.
                 self._storage.save(HardState(raw.term, self._config.core.node_id, status.commit), [], False)
@@ -524,6 +524,11 @@ class Node(Copyable):
     def _on_unreachable(self, node_id: NodeId) -> None:
         self._unreachable.add(node_id)
         self.wake()
+
+
+def _knows_all_commits(raw: RawNode) -> bool:
+    """Whether no follower can have committed more than this leader or former leader (core/follower_commit.py)."""
+    return raw.raft.announced_index <= raw.commit_index
 
 
 def _successor(status: Status, connected: frozenset[NodeId]) -> NodeId:

@@ -79,6 +79,8 @@ def body(m: Message) -> str:
         )
     elif isinstance(m, Heartbeat):
         words.append(f"commit={m.commit}" + (" quiet" if m.quiet else ""))
+        if m.stored_index:
+            words.append(f"stored={m.stored_index}")
     else:
         words += _rare(m)
     if isinstance(m, (AppendEntries, AppendEntriesResponse, Heartbeat, HeartbeatResponse)) and m.read_round:
@@ -92,7 +94,7 @@ def _rare(m: Message) -> list[str]:
     if isinstance(m, InstallSnapshot):
         return [f"snapshot={m.index}@{m.snapshot_term} {configuration(m.configuration)}"]
     if isinstance(m, ReadIndexResponse):
-        return [f"index={m.index} context={m.context}"]
+        return [f"index={m.index} context={m.context}" + (" uncommitted" if m.uncommitted else "")]
     if isinstance(m, ReadIndex):
         return [f"context={m.context}"]
     return [f"proposals={len(m.data)}"] if isinstance(m, Forward) else []

@@ -5,7 +5,7 @@ Matching). Our log is cut only where an entry really differs: a late or repeated
 has brought (S-16). The response is sent after the save, because it promises that the entries are on our disk.
 """
 
-from raft.core import membership
+from raft.core import follower_commit, membership
 from raft.core.election import heard_leader
 from raft.core.state import Raft, send, trace
 from raft.messages import AppendEntries, AppendEntriesResponse, Heartbeat, HeartbeatResponse
@@ -50,6 +50,7 @@ def handle_heartbeat(r: Raft, m: Heartbeat) -> None:
     heard_leader(r, m.sender)
     if r.snapshot is None:
         _commit(r, m.commit)
+    follower_commit.learn(r, m.stored_index)
     _learn_replicated(r, m.replicated_index)
     if not m.quiet:
         send(r, HeartbeatResponse(m.sender, r.node_id, r.term, m.read_round))

@@ -31,6 +31,7 @@ class Progress:
         "_inflight",
         "commit_told",
         "echoed_round",
+        "forwarded_until",
         "inflight_bytes",
         "lease_clock",
         "match_index",
@@ -63,6 +64,7 @@ class Progress:
         self.round_sent = 0  # the newest read round that the member was sent
         self.echoed_round = 0  # the newest read round that the member has echoed
         self.lease_clock = -INDEX_MAX  # for lease reads: our clock when the round `echoed_round` began
+        self.forwarded_until = -1  # until our clock has passed this, the member gets announcements (follower_commit.py)
         self.inflight_bytes = 0
         self._inflight: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each unacknowledged append
 

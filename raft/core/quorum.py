@@ -26,6 +26,11 @@ def reached(configuration: Configuration, values: dict[NodeId, int]) -> int:
     return index
 
 
+def is_pair(configuration: Configuration, one: NodeId, other: NodeId) -> bool:
+    """Whether these two members are a quorum."""
+    return reached(configuration, {one: 1, other: 1}) == 1
+
+
 def vote_result(configuration: Configuration, votes: dict[NodeId, bool]) -> VoteResult:
     """Whether a quorum has said yes, may still say yes, or no longer can."""
     result = _vote_of_majority(configuration.voters, votes)

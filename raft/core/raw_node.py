@@ -10,13 +10,13 @@ leader is not replaced only because its messages were waiting.
 """
 
 from raft.config import Config
-from raft.core import election, membership, reads, replication, roles, snapshots, transfer
+from raft.core import election, follower_commit, membership, reads, replication, roles, snapshots, transfer
 from raft.core import step as steps
 from raft.core.log import RaftLog
 from raft.core.ports import Loaded, LogReader, Rng, Tracer
 from raft.core.state import Raft
 from raft.core.status import ProgressStatus, Status
-from raft.messages import Message
+from raft.messages import Forward, Message
 from raft.ready import Ready
 from raft.types import Configuration, ConfigurationChange, Copyable, Entry, HardState, Index, NodeId, Role, Term
 
@@ -145,6 +145,11 @@ class RawNode(Copyable):
             r.deferred = members
             r.send_due = True
 
+    def forwarded(self, message: Forward) -> None:
+        """Report that a follower has forwarded proposals. It can then commit them sooner (core/follower_commit.py)."""
+        if message.follower_commit:
+            follower_commit.forwarded(self._raft, message.sender)
+
     def has_ready(self) -> bool:
         r = self._raft
         log = r.log
@@ -160,6 +165,7 @@ class RawNode(Copyable):
             or r.term != self._given.term
             or r.vote != self._given.vote
             or reads.can_begin(r)
+            or reads.can_release(r)
         )
 
     def ready(self) -> Ready:

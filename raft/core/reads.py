@@ -11,6 +11,10 @@ A read never joins a round that has already begun, as an echo proves nothing abo
 A follower requests the index from its leader and serves its own readers. Its request is as good as an echo, since it
 was sent in the leader's term after the read arrived. So if these two are a quorum, the leader answers without a round.
 
+A read's index includes the entries that the leader has announced, since a follower may have committed them already
+(follower_commit.py). They may also be overwritten, and then their index might never be applied. So a read is answered
+only once its index is committed. The leader holds a round until then, and a follower holds a response without a round.
+
 Lease reads (6.4.1, `Config.lease_reads`) avoid the round. A node that has heard a leader votes for nobody else for
 election_ticks of its own clock. So a leader may answer at once if a quorum has echoed a round that began n ticks ago,
 and
@@ -27,7 +31,7 @@ terms, and a restarted voter acts as if it had just promised. A leader that has 
 rest of its term, as its target may campaign at any time (S-40).
 """
 
-from raft.core import quorum
+from raft.core import follower_commit, quorum
 from raft.core.state import Raft, ReadRound, send
 from raft.messages import ReadIndex, ReadIndexResponse
 from raft.types import INDEX_MAX, NO_NODE, Index, NodeId, ReadState, Role
@@ -50,16 +54,34 @@ def read_index(r: Raft) -> int | None:
 
 
 def handle_read_index(r: Raft, m: ReadIndex) -> None:
-    are_quorum = quorum.reached(r.configuration, {r.node_id: 1, m.sender: 1}) == 1
-    if are_quorum and r.log.commit_index >= r.noop_index:
-        _answer(r, m.sender, m.context, r.log.commit_index)
+    if quorum.is_pair(r.configuration, r.node_id, m.sender) and r.log.commit_index >= r.noop_index:
+        _answer(r, m.sender, m.context, _maybe_committed(r))
         r.send_due = True  # the follower's read may be waiting for entries or for the commit index
     else:
         r.reads_waiting.append((m.sender, m.context))
 
 
 def handle_read_index_response(r: Raft, m: ReadIndexResponse) -> None:
+    if m.uncommitted:
+        if m.sender != r.leader_id:
+            return
+        follower_commit.learn(r, m.index)
+        if m.index > r.log.commit_index:
+            r.reads_uncommitted.append(m)
+            return
     r.read_states.append(ReadState(m.context, m.index))
+
+
+def can_release(r: Raft) -> bool:
+    """Whether a follower has now committed the index of a response that it is holding."""
+    return bool(r.reads_uncommitted) and r.reads_uncommitted[0].index <= r.log.commit_index
+
+
+def release(r: Raft) -> None:
+    """Answer the reads whose index a follower has now committed."""
+    while can_release(r):
+        response = r.reads_uncommitted.popleft()
+        r.read_states.append(ReadState(response.context, response.index))
 
 
 def can_begin(r: Raft) -> bool:
@@ -82,7 +104,7 @@ def begin(r: Raft) -> None:
         r.reads_waiting.clear()
         return
     r.read_round += 1
-    r.read_rounds.append(ReadRound(r.read_round, r.log.commit_index, list(r.reads_waiting)))
+    r.read_rounds.append(ReadRound(r.read_round, _maybe_committed(r), list(r.reads_waiting)))
     r.reads_waiting.clear()
     r.send_due = True
     r.progress[r.node_id].echoed_round = r.read_round
@@ -96,15 +118,16 @@ def echoed(r: Raft, sender: NodeId, read_round: int) -> None:
         for number, clock in r.round_clocks:  # this is empty without lease reads
             if number <= read_round:
                 r.progress[sender].lease_clock = clock
-        if r.read_rounds:
-            confirm(r)
+        confirm(r)
 
 
 def confirm(r: Raft) -> None:
-    """Answer the reads of every round that a quorum has echoed."""
+    """Answer the reads of every round that a quorum has echoed, and whose index is committed."""
+    if not r.read_rounds:
+        return
     rounds = quorum.reached(r.configuration, {peer.node_id: peer.echoed_round for peer in r.progress.values()})
     assert rounds <= r.read_round or rounds == INDEX_MAX, f"round {rounds} echoed, {r.read_round} begun"
-    while r.read_rounds and r.read_rounds[0].number <= rounds:
+    while r.read_rounds and r.read_rounds[0].number <= rounds and r.read_rounds[0].index <= r.log.commit_index:
         confirmed = r.read_rounds.popleft()
         for asker, context in confirmed.requests:
             _answer(r, asker, context, confirmed.index)
@@ -129,8 +152,13 @@ def holds_lease(r: Raft) -> bool:
     return r.clock - quorum.reached(r.configuration, clocks) <= r.lease_ticks
 
 
+def _maybe_committed(r: Raft) -> Index:
+    """Return the highest index that this leader, or a follower on its announcement, may have committed."""
+    return max(r.log.commit_index, r.announced_index)
+
+
 def _answer(r: Raft, asker: NodeId, context: int, index: Index) -> None:
     if asker == r.node_id:
         r.read_states.append(ReadState(context, index))
     else:
-        send(r, ReadIndexResponse(asker, r.node_id, r.term, context, index))
+        send(r, ReadIndexResponse(asker, r.node_id, r.term, context, index, index > r.log.commit_index))

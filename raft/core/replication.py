@@ -57,9 +57,9 @@ def flush(r: Raft) -> None:
         if _maybe_send_append(r, peer):
             continue
         if r.heartbeat_due or peer.round_sent < r.read_round:
-            _send_heartbeat(r, peer, quiet=False)
+            send_heartbeat(r, peer, quiet=False)
         elif peer.commit_told < min(r.log.commit_index, peer.match_index):
-            _send_heartbeat(r, peer, quiet=True)
+            send_heartbeat(r, peer, quiet=True)
     r.heartbeat_due = False
 
 
@@ -188,9 +188,10 @@ def _probe_snapshot(r: Raft, peer: Progress) -> None:
     send(r, AppendEntries(peer.node_id, r.node_id, r.term, prev_index, prev_term, [], r.log.commit_index))
 
 
-def _send_heartbeat(r: Raft, peer: Progress, quiet: bool) -> None:
+def send_heartbeat(r: Raft, peer: Progress, quiet: bool, stored_index: Index = 0) -> None:
     # A heartbeat does not check the member's log, so its commit index must not exceed the entries known to match.
     commit = min(r.log.commit_index, peer.match_index)
-    send(r, Heartbeat(peer.node_id, r.node_id, r.term, commit, r.read_round, r.replicated_index, quiet))
-    peer.round_sent = r.read_round
+    send(r, Heartbeat(peer.node_id, r.node_id, r.term, commit, r.read_round, r.replicated_index, quiet, stored_index))
+    if not quiet:
+        peer.round_sent = r.read_round
     peer.commit_told = max(peer.commit_told, commit)

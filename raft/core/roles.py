@@ -76,6 +76,7 @@ def _reset(r: Raft, term: Term) -> None:
         r.term = term
         r.vote = NO_NODE
         r.replicated_index = 0
+        r.announced_index = 0
     r.leader_id = NO_NODE
     reset_election_timer(r)
     r.heartbeat_elapsed = 0
@@ -97,4 +98,5 @@ def _reset(r: Raft, term: Term) -> None:
     r.read_rounds.clear()
     r.round_clocks.clear()
     r.reads_waiting.clear()
+    r.reads_uncommitted.clear()
     r.read_context = None

@@ -12,7 +12,7 @@ from raft.config import Config
 from raft.core.log import RaftLog
 from raft.core.ports import Rng, Tracer
 from raft.core.progress import Progress
-from raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
+from raft.messages import AppendEntriesResponse, Message, ReadIndexResponse, RequestVote, RequestVoteResponse
 from raft.types import NO_NODE, Configuration, Entry, HardState, Index, NodeId, ReadState, Role, SnapshotMeta, Term
 
 # The most reads that may wait for a read round. Beyond that, the oldest read is dropped and its caller retries.
@@ -28,13 +28,14 @@ class ReadRound:
 
     def __init__(self, number: int, index: Index, requests: list[tuple[NodeId, int]]) -> None:
         self.number = number
-        self.index = index  # the commit index when the round began
+        self.index = index  # the highest index that may have been committed when the round began
         self.requests = requests  # (requesting node, context)
 
 
 @final
 class Raft:
     __slots__ = (
+        "announced_index",
         "clock",
         "config",
         "configuration",
@@ -64,6 +65,7 @@ class Raft:
         "read_round",
         "read_rounds",
         "read_states",
+        "reads_uncommitted",
         "reads_waiting",
         "replicated_index",
         "rng",
@@ -110,6 +112,9 @@ class Raft:
         self.leader_id: NodeId = NO_NODE  # the leader of this term, if we know it
         self.lost_index: Index = 0  # an entry that we acknowledged to a leader but no longer have, or 0
         self.replicated_index: Index = 0  # every member has stored the log up to here; never decreases within a term
+        # The highest index that this term's leader has announced as stored: on the leader to any member, and on a
+        # follower to that follower (follower_commit.py).
+        self.announced_index: Index = 0
 
         self.clock = 0  # ticks since the start, including those of a stall
         self.election_elapsed = 0  # ticks since contact with a leader; on a leader, since its last quorum check
@@ -150,6 +155,8 @@ class Raft:
         self.first_context = rng.below(2**62)
         self.next_context = self.first_context
         self.read_context: int | None = None  # the context of the reads requested since the last Ready
+        # On a follower: responses to its reads that wait until their index is committed, oldest first
+        self.reads_uncommitted: deque[ReadIndexResponse] = deque(maxlen=READ_ROUNDS_MAX)
 
         # The output that is collected for the next Ready.
         self.messages: list[Message] = []

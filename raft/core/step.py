@@ -4,7 +4,7 @@ Only `step`, `tick`, `flush` and `saved` coordinate several of these modules. Me
 and implausible ones are traced and dropped, so the other modules can rely on their input.
 """
 
-from raft.core import election, following, membership, reads, replication, snapshots, transfer
+from raft.core import election, follower_commit, following, membership, reads, replication, snapshots, transfer
 from raft.core.roles import become_follower
 from raft.core.state import Raft, is_member, send, trace
 from raft.messages import (
@@ -73,6 +73,7 @@ def tick(r: Raft, passed: int) -> None:
 
 def flush(r: Raft) -> None:
     """Build the outgoing messages. Begin the read round first, so that the messages carry its number."""
+    reads.release(r)
     reads.begin(r)
     if r.send_due or r.heartbeat_due:
         replication.flush(r)
@@ -86,10 +87,21 @@ def saved(r: Raft, hard_state: HardState | None, entries: list[Entry], snapshot:
         snapshots.installed(r, snapshot)
     r.log.saved(entries)
     if r.role is Role.LEADER:
-        if entries and replication.handle_saved(r):
-            membership.committed(r)
+        if entries:
+            moved = replication.handle_saved(r)
+            follower_commit.announce(r)
+            if moved:
+                _committed(r)
+    elif r.role is Role.FOLLOWER:
+        follower_commit.advance(r)
     elif r.role is Role.CANDIDATE and r.saved_state.term == r.term:
         election.record_vote(r, r.node_id, True)
+
+
+def _committed(r: Raft) -> None:
+    """Continue what was waiting for the leader's commit index."""
+    reads.confirm(r)
+    membership.committed(r)
 
 
 def _step_leader(r: Raft, m: Message) -> None:
@@ -98,7 +110,7 @@ def _step_leader(r: Raft, m: Message) -> None:
         reads.echoed(r, m.sender, m.read_round)
         transfer.acknowledged(r, m.sender)
         if moved:
-            membership.committed(r)
+            _committed(r)
     elif isinstance(m, HeartbeatResponse):
         replication.handle_heartbeat_response(r, m)
         reads.echoed(r, m.sender, m.read_round)

@@ -469,12 +469,17 @@ class Heartbeat(_message.Message):
     READ_ROUND_FIELD_NUMBER: _builtins.int
     REPLICATED_INDEX_FIELD_NUMBER: _builtins.int
     QUIET_FIELD_NUMBER: _builtins.int
+    STORED_INDEX_FIELD_NUMBER: _builtins.int
     commit: _builtins.int
     """At most the last index that the receiver is known to have."""
     read_round: _builtins.int
     replicated_index: _builtins.int
     quiet: _builtins.bool
     """The receiver sends no response."""
+    stored_index: _builtins.int
+    """The leader has its log on disk up to here, or 0. If the two members are a quorum, the receiver may commit the
+    entries of this term that both have stored.
+    """
     def __init__(
         self,
         *,
@@ -482,10 +487,11 @@ class Heartbeat(_message.Message):
         read_round: _builtins.int = ...,
         replicated_index: _builtins.int = ...,
         quiet: _builtins.bool = ...,
+        stored_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "quiet", b"quiet", "read_round", b"read_round", "replicated_index", b"replicated_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "quiet", b"quiet", "read_round", b"read_round", "replicated_index", b"replicated_index", "stored_index", b"stored_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -536,17 +542,21 @@ class ReadIndexResponse(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    UNCOMMITTED_FIELD_NUMBER: _builtins.int
     context: _builtins.int
     index: _builtins.int
+    uncommitted: _builtins.bool
+    """The leader has stored `index`, but does not know yet that it is committed."""
     def __init__(
         self,
         *,
         context: _builtins.int = ...,
         index: _builtins.int = ...,
+        uncommitted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "index", b"index", "uncommitted", b"uncommitted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -572,6 +582,9 @@ class Forward(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DATA_FIELD_NUMBER: _builtins.int
+    FOLLOWER_COMMIT_FIELD_NUMBER: _builtins.int
+    follower_commit: _builtins.bool
+    """The sender understands `Heartbeat.stored_index`."""
     @_builtins.property
     def data(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Proposals for the leader, delivered at most once."""
@@ -580,10 +593,11 @@ class Forward(_message.Message):
         self,
         *,
         data: _abc.Iterable[_builtins.bytes] | None = ...,
+        follower_commit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "follower_commit", b"follower_commit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

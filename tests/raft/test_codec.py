@@ -56,12 +56,12 @@ messages = st.one_of(
     st.builds(RequestVoteResponse, ids, ids, numbers, flags, flags),
     appends(),
     st.builds(AppendEntriesResponse, ids, ids, numbers, numbers, flags, numbers, numbers, numbers),
-    st.builds(Heartbeat, ids, ids, numbers, numbers, numbers, numbers, flags),
+    st.builds(Heartbeat, ids, ids, numbers, numbers, numbers, numbers, flags, numbers),
     st.builds(HeartbeatResponse, ids, ids, numbers, numbers),
     st.builds(ReadIndex, ids, ids, numbers, numbers),
-    st.builds(ReadIndexResponse, ids, ids, numbers, numbers, numbers),
+    st.builds(ReadIndexResponse, ids, ids, numbers, numbers, numbers, flags),
     st.builds(TimeoutNow, ids, ids, numbers),
-    st.builds(Forward, ids, ids, numbers, st.lists(st.binary(max_size=300), max_size=4)),
+    st.builds(Forward, ids, ids, numbers, st.lists(st.binary(max_size=300), max_size=4), flags),
 )
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from raft.config import Config
 from raft.errors import ProposalDropped
+from raft.messages import Forward
 from raft.ready import Ready
 from raft.testing.cluster import Cluster, SplitMixRng
 from raft.types import Configuration, ConfigurationChange, Index, NodeId
@@ -197,6 +198,10 @@ class World:
                 self.asked[node_id, context] = cluster.checker.commit_index
 
     def propose(self, node_id: NodeId) -> None:
+        raw = self.cluster.members[node_id].raw
+        if raw is not None and raw.raft.progress:  # as if a member had forwarded the proposals
+            members = list(raw.raft.progress)
+            raw.forwarded(Forward(node_id, members[self.proposed // 3 % len(members)], raw.term, []))
         try:
             self.cluster.propose(node_id, [b"%06d" % (self.proposed + n) for n in range(1 + self.rng.below(3))])
             self.proposed += 3

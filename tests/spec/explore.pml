@@ -71,7 +71,7 @@ inline anyActionOfLeader() {
     if
     :: chooseOtherNode(); choose(y, 0, me.last); choose(z, 0, me.last - y);
         try(SendAppend(x, y, z, me.round))
-    :: chooseOtherNode(); try(SendHeartbeat(x, false))
+    :: chooseOtherNode(); choose(y, 0, ANNOUNCES); try(SendHeartbeat(x, false, y))
     :: COMMANDS && me.last < MAX_LOG -> try(Propose(-1))
     :: d_step { CheckQuorum(); skip }
 #if MAX_READS

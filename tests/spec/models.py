@@ -28,6 +28,7 @@ class Model:
     pre_vote: bool = False
     check_quorum: bool = False  # also enables fast failover, and ignoring candidates while a leader is heard
     transfers: bool = False
+    announces: bool = False  # a leader announces its stored index, so that followers commit by themselves
     max_reads: int = 0
     follower_reads: bool = True
     changes: int = 0  # the number of membership changes
@@ -54,6 +55,10 @@ MODELS = {
     "echoes": Model(
         max_term=2, max_log=2, max_reads=1, follower_reads=False, delayed=1, delays_any_kind=False, crashes=False
     ),
+    "announcements": Model(max_term=3, max_log=2, announces=True),
+    "announced-reads": Model(max_term=1, max_log=2, commands=True, announces=True, max_reads=1),
+    "announced-disks": Model(nodes=2, voters=2, max_term=2, max_log=2, announces=True, slow_disks=2),
+    "announced-members": Model(max_term=2, max_log=3, announces=True, changes=1, crashes=False),
     "members": Model(max_term=2, max_log=3, changes=1),
     "learners": Model(nodes=4, learners=1, max_term=2, max_log=2),
     "joins": Model(voters=2, max_term=2, max_log=3, changes=1, learners_too=True),
@@ -75,6 +80,10 @@ REQUIRED = {
     "reads": ["ReadOnLeader", "ReadOnFollower", "ReadWithoutRound"],
     "late-reads": ["ReadOnFollower", "DropMessage"],
     "echoes": ["CountEcho", "ReadOnLeader", "ReceiveOldTerm"],
+    "announcements": ["CommitOnFollower", "Truncate"],
+    "announced-reads": ["CommitOnFollower", "HoldRead", "ReadOnFollower", "ReadOnLeader"],
+    "announced-disks": ["CommitOnFollower", "LoseUnsavedState"],
+    "announced-members": ["CommitOnFollower", "LeaveJoint"],
     "members": ["EnterJoint", "LeaveJoint", "ForgetPeer"],
     "learners": ["Commit", "Truncate"],
     "joins": ["ChangeLearners", "EnterJoint", "LeaveJoint"],
@@ -125,6 +134,12 @@ BUGS = {
         "NoStaleRead",
         "msg.round > me.echo[msg.sender] -> took(CountEcho); me.echo[msg.sender] = msg.round",
         "me.round > me.echo[msg.sender] -> took(CountEcho); me.echo[msg.sender] = me.round",
+    ),
+    "read-ignores-announced-entries": Bug(
+        "announced-reads", "NoStaleRead", "MAX(me.commit, me.announced)", "me.commit"
+    ),
+    "follower-commits-other-entries": Bug(
+        "announcements", "StateMachineSafety", "me.log.term[goal] == me.term &&\n", "\n"
     ),
     "learners-count": Bug(
         "learners",

@@ -59,10 +59,10 @@ hidden byte cardinality[1024]; /* of each set of up to ten nodes */
 #define VOTE_REPLY 4       /*                                          granted */
 #define APPEND 5           /* previous    its term    commit  round               entries */
 #define APPEND_REPLY 6     /* match                           round    accepted */
-#define HEARTBEAT 7        /*                         commit  round    quiet */
+#define HEARTBEAT 7        /* stored                  commit  round    quiet */
 #define HEARTBEAT_REPLY 8  /*                                 round */
 #define READ_REQUEST 9     /*                                 context */
-#define READ_REPLY 10      /* read index                      context */
+#define READ_REPLY 10      /* read index                      context  uncommitted */
 #define TIMEOUT_NOW 11
 #define SNAPSHOT 12        /* last index  last term */
 
@@ -97,6 +97,7 @@ typedef Node {
     DATA config;     /* the newest configuration in the log, which is in force even if it is not committed (4.1) */
     NUMBER configIndex;
     DATA configBefore;
+    NUMBER announced;   /* the highest index that this term's leader has announced as stored; on a follower, to it */
     NUMBER oldContexts; /* read contexts up to this one are from before the last restart */
 
     SET granted; SET refused; /* on a candidate: the responses to its requests */
@@ -275,7 +276,7 @@ inline dropFirstRead() {
 /* A node that takes a role forgets all that belonged to the last one. */
 inline become(aRole, aTerm) {
     if
-    :: aTerm != me.term -> me.term = aTerm; me.vote = NONE
+    :: aTerm != me.term -> me.term = aTerm; me.vote = NONE; me.announced = 0
     :: else
     fi;
     me.role = aRole; me.leader = NONE; me.contact = RECENT; me.granted = 0; me.refused = 0;
@@ -480,7 +481,29 @@ inline ForgetPeer(p) {
     forgetProgress(p); me.peers = me.peers & ~ONLY(p); me.heard = me.heard & ~ONLY(p)
 }
 
+/* ---- Follower commit ---- */
+
+/* A follower commits the entries of this term that both it and its leader have stored, if the two are a quorum. */
+inline commitOnFollower() {
+    goal = MIN(me.announced, me.stable);
+    if
+    :: goal > me.commit && me.snapshot == 0 && me.leader != NONE && me.log.term[goal] == me.term &&
+       QUORUM(me.config, ONLY(n) | ONLY(me.leader)) -> took(CommitOnFollower); commitTo(goal)
+    :: else
+    fi
+}
+
+inline learnStored(upTo) {
+    if
+    :: upTo > me.announced -> me.announced = upTo; commitOnFollower()
+    :: else
+    fi
+}
+
 /* ---- Reads (6.4) ---- */
+
+/* A follower may have committed all that the leader has announced. */
+#define MAYBE_COMMITTED MAX(me.commit, me.announced)
 
 /* Sets `agreeing` to the nodes whose element of `values` is at least `least`. */
 #define whoReached(values, least) \
@@ -511,17 +534,32 @@ inline RequestRead(aContext) {
 inline onReadRequest() {
     if
     :: COMMITTED_IN_TERM && QUORUM(me.config, ONLY(n) | ONLY(msg.sender)) -> took(ReadWithoutRound);
-        compose(READ_REPLY, msg.sender); out.round = msg.round; out.index = me.commit; send()
+        compose(READ_REPLY, msg.sender); out.round = msg.round; out.index = MAYBE_COMMITTED;
+        out.flag = (out.index > me.commit); send()
     :: else -> queueRead(msg.sender, msg.round)
     fi
 }
 
-/* A read is confirmed when a quorum has echoed its round or a later one. */
+/* A reply with an uncommitted index has no result yet. The code keeps such a reply until it has committed that index,
+ * which is the same as receiving the reply again. */
+inline onReadReply() {
+    if
+    :: msg.flag && msg.sender == me.leader -> learnStored(msg.index)
+    :: else
+    fi;
+    if
+    :: !msg.flag || (msg.sender == me.leader && msg.index <= me.commit) ->
+        took(ReadOnFollower); finishRead(msg.round, msg.index)
+    :: else -> took(HoldRead)
+    fi
+}
+
+/* A read is confirmed when a quorum has echoed its round or a later one, and its index is committed. */
 inline confirmReads() {
     do
     :: whoReached(me.echo, me.reads.round[0]);
         if
-        :: me.reads.round[0] == 0 || !QUORUM(me.config, agreeing) -> break
+        :: me.reads.round[0] == 0 || !QUORUM(me.config, agreeing) || me.reads.index[0] > me.commit -> break
         :: else
         fi;
         if
@@ -540,7 +578,7 @@ inline BeginReadRound() {
     me.round++; me.echo[n] = me.round;
     for (slot : 0 .. me.readCount - 1) {
         if
-        :: me.reads.round[slot] == 0 -> me.reads.round[slot] = me.round; me.reads.index[slot] = me.commit
+        :: me.reads.round[slot] == 0 -> me.reads.round[slot] = me.round; me.reads.index[slot] = MAYBE_COMMITTED
         :: else
         fi
     }
@@ -573,11 +611,16 @@ inline SendAppend(p, previous, howMany, aRound) {
     send()
 }
 
-/* A heartbeat does not compare the logs, so it commits only what the peer has acknowledged. */
-inline SendHeartbeat(p, isQuiet) {
+/* A heartbeat does not compare the logs, so it commits only what the peer has acknowledged. It may also announce how
+ * much of the log is on the leader's disk. */
+inline SendHeartbeat(p, isQuiet, announces) {
     when(me.role == LEADER && p != n && HAS(me.peers, p)); took(SendHeartbeat);
     compose(HEARTBEAT, p);
     out.commit = MIN(me.commit, me.match[p]); out.round = me.round; out.flag = isQuiet;
+    if
+    :: announces -> took(Announce); me.announced = me.stable; out.index = me.announced
+    :: else
+    fi;
     send()
 }
 
@@ -616,7 +659,7 @@ inline onReply() {
     :: else
     fi;
     if
-    :: me.commit > verified -> leaveJoint()
+    :: me.commit > verified -> confirmReads(); leaveJoint()
     :: else
     fi
 }
@@ -664,6 +707,7 @@ inline onHeartbeat() {
     took(AcceptHeartbeat);
     invariant(NoLostAcknowledgement, msg.commit <= me.last);
     goal = (me.snapshot == 0 -> msg.commit : 0); commitTo(goal);
+    learnStored(msg.index);
     if
     :: !msg.flag -> compose(HEARTBEAT_REPLY, msg.sender); out.round = msg.round; send()
     :: else
@@ -747,7 +791,7 @@ inline dispatch() {
     :: msg.kind == TIMEOUT_NOW -> onTimeoutNow()
     :: IS_REPLY && me.role == LEADER -> onReply()
     :: msg.kind == READ_REQUEST && me.role == LEADER -> onReadRequest()
-    :: msg.kind == READ_REPLY && me.role != LEADER -> took(ReadOnFollower); finishRead(msg.round, msg.index)
+    :: msg.kind == READ_REPLY && me.role != LEADER -> onReadReply()
     :: else
     fi
 }
@@ -861,9 +905,10 @@ inline EndSave() {
         verified = me.commit;
         acknowledged(n, me.stable);
         if
-        :: me.commit > verified -> leaveJoint()
+        :: me.commit > verified -> confirmReads(); leaveJoint()
         :: else
         fi
+    :: me.role == FOLLOWER -> commitOnFollower()
     :: me.role == CANDIDATE && me.disk.term == me.term -> countVote(n, true)
     :: else
     fi;
@@ -882,7 +927,7 @@ inline Crash(parts, aCommit, anApplied) {
     persist(parts); forgetSave();
     for (slot : 0 .. me.held - 1) { putInOutbox(slot, blank) }
     me.held = 0;
-    become(FOLLOWER, me.disk.term); me.vote = me.disk.vote; me.oldContexts = contexts;
+    become(FOLLOWER, me.disk.term); me.vote = me.disk.vote; me.announced = 0; me.oldContexts = contexts;
     loadLog();
     goal = MAX(me.base, MIN(aCommit, me.disk.commit)); me.commit = 0; commitTo(goal);
     me.applied = MAX(me.base, MIN(anApplied, me.commit))

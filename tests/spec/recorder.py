@@ -115,7 +115,8 @@ def state_of(r: Raft) -> str:
     return (
         f"{r.term} {r.vote} {r.role:d} {r.leader_id} {contact} {log.last_index} {log.last_term} {log.stable_index}"
         f" {log.commit_index} {log.applying_index}"
-        f" {r.snapshot.index if r.snapshot else 0} {packed(r.configuration)} {r.saved_state.term} {r.saved_state.vote}"
+        f" {r.snapshot.index if r.snapshot else 0} {r.announced_index}"
+        f" {packed(r.configuration)} {r.saved_state.term} {r.saved_state.vote}"
         f" {granted} {refused} {r.transfer_target} {r.read_round} {leading}"
     )
 
@@ -145,7 +146,7 @@ class Trace:
             case messages.AppendEntriesResponse():
                 kind, flag, index, number = APPEND_REPLY, not m.rejected, m.match_index * (not m.rejected), m.read_round
             case messages.Heartbeat():
-                kind, flag, commit, number = HEARTBEAT, m.quiet, m.commit, m.read_round
+                kind, flag, index, commit, number = HEARTBEAT, m.quiet, m.stored_index, m.commit, m.read_round
             case messages.HeartbeatResponse():
                 kind, number = HEARTBEAT_REPLY, m.read_round
             case messages.RequestVote():
@@ -156,7 +157,7 @@ class Trace:
             case messages.ReadIndex():
                 kind, number = READ_REQUEST, self.context(m.sender, m.context)
             case messages.ReadIndexResponse():
-                kind, index, number = READ_REPLY, m.index, self.context(m.to, m.context)
+                kind, flag, index, number = READ_REPLY, m.uncommitted, m.index, self.context(m.to, m.context)
             case messages.InstallSnapshot():
                 kind, index, log_term = SNAPSHOT, m.index, m.snapshot_term
             case _:
@@ -227,7 +228,7 @@ class RecordedNode(RawNode):
             if isinstance(m, messages.AppendEntries):
                 self.write("SendAppend", f"{m.to} {m.prev_index} {len(m.entries)} {m.read_round}")
             elif isinstance(m, messages.Heartbeat):
-                self.write("SendHeartbeat", f"{m.to} {m.quiet:d}")
+                self.write("SendHeartbeat", f"{m.to} {m.quiet:d} {bool(m.stored_index):d}")
             elif isinstance(m, messages.RequestVote):
                 self.write("RequestVote", f"{m.to} {m.transfer:d}")
             self.write("created", self.trace.message(m))
@@ -325,8 +326,10 @@ class RecordedNode(RawNode):
             if trace.rng.chance(0.2):
                 self.defer([peer for peer in r.progress if peer != self.node_id and trace.rng.chance(0.3)])
             trace.deferring += bool(r.deferred) and not r.heartbeat_due
-        waiting = len(r.reads_waiting)
+        waiting, held = len(r.reads_waiting), list(r.reads_uncommitted)
         ready = super().ready()
+        for response in held[: len(held) - len(r.reads_uncommitted)]:
+            self.write("Receive", trace.message(response))
         self.saving, self.shared_context = (ready, r.term, r.vote), None
         if len(r.reads_waiting) < waiting:
             self.write("BeginReadRound")

@@ -72,7 +72,7 @@ inline sameState() {
     same("the contact with the leader", me.contact);
     same("the last index", me.last); same("the last term", me.log.term[me.last]);
     same("the stable index", me.stable); same("the commit index", me.commit); same("the applied index", me.applied);
-    same("the pending snapshot", me.snapshot);
+    same("the pending snapshot", me.snapshot); same("the announced index", me.announced);
     same("the configuration", me.config);
     same("the saved term", me.disk.term); same("the saved vote", me.disk.vote);
     same("the set of votes", me.granted); same("the set of refusals", me.refused);
@@ -110,7 +110,8 @@ active proctype replay() {
             :: d_step { line(EndSave); EndSave() }
             :: d_step { line(SendAppend); read(first); read(second); read(third); read(fourth);
                 SendAppend(first, second, third, fourth); skip }
-            :: d_step { line(SendHeartbeat); read(first); read(second); SendHeartbeat(first, second); skip }
+            :: d_step { line(SendHeartbeat); read(first); read(second); read(third);
+                SendHeartbeat(first, second, third); skip }
             :: d_step { line(Propose); read(first); Propose(first); skip }
             :: d_step { line(RequestRead); read(first); RequestRead(first); skip }
             :: d_step { line(BeginReadRound); BeginReadRound(); skip }

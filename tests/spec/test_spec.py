@@ -22,6 +22,7 @@ CHEAP_MODELS = {
     "vote-is-not-durable": replace(MODELS["votes"], slow_disks=1),
     "snapshot-is-acknowledged-early": replace(MODELS["installs"], max_term=1, max_log=1),
     "read-before-first-commit": replace(MODELS["reads"], nodes=2, voters=2),
+    "read-ignores-announced-entries": replace(MODELS["announced-reads"], nodes=2, voters=2),
     "append-carries-other-entries": replace(MODELS["logs"], nodes=2, voters=2, max_term=1),
     "commit-of-unverified-entries": MODELS["small"],
     "heartbeat-ignores-match-index": MODELS["small"],
@@ -157,5 +158,5 @@ def test_trace_that_overflows_the_verifier_gets_no_verdict(program: Path, lines:
 
 
 def test_mutant_that_acknowledges_before_its_fsync_is_rejected(program: Path) -> None:
-    [mutant] = [mutant for mutant in core_mutants() if mutant.name.startswith("S-18")]
+    [mutant] = [mutant for mutant in core_mutants() if mutant.name.startswith("S-18_acknowledged")]
     assert "(leaves): the specification has not transmitted" in first_rejection(program, mutant, last_seed=1)

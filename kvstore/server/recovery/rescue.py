@@ -5,7 +5,8 @@ The store is copied and checked. Then the entries that it lacks are replayed, as
 The commit index in a log always lags: a follower learns it after the client has its response, and every member saves it
 only with the next entry. So the last entries are replayed even if they are not marked as committed, just as this member
 would commit them if it won an election. The exception is a leader that has stepped down for lack of a quorum. Such a
-leader has saved its final commit index, and is known not to have acknowledged any later entry.
+leader has saved its final commit index, and no later entry was acknowledged. It saves that index only if no follower
+can have committed more (raft/core/follower_commit.py).
 """
 
 import fcntl

@@ -20,7 +20,7 @@ from raft.testing.sim.marks import Marks
 from raft.testing.sim.network import SimNetwork
 from raft.testing.sim.options import Options
 from raft.testing.sim.trace import Trace
-from raft.types import NO_NODE, NodeId
+from raft.types import NO_NODE, NodeId, Role
 
 PROPOSAL_BYTES_MAX: Final = 4096  # the most proposal bytes that a process takes in one driver iteration
 _HASH_MASK: Final = 2**64 - 1
@@ -61,6 +61,8 @@ class Environment:
     def after_turn(self, before: Moment | None, r: Raft) -> None:
         """Check the invariants of the whole cluster after an iteration of a node's driver."""
         log = r.log
+        if r.role is Role.FOLLOWER and log.commit_index > self.checker.commit_index:
+            self.marks.hit("committed_by_follower")
         self.checker.check(r, self.disks)
         self.checker.configured(r)
         self.checker.bounds(r)

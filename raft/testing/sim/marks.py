@@ -35,6 +35,7 @@ MARKS: Final = {
     "late_append": "an append arrived that begins below the commit index",
     "older_terms_committed": "a no-op committed entries of older terms",
     "committed_before_own_disk": "a leader committed what its own disk did not have yet",
+    "committed_by_follower": "a follower committed entries that its leader had not committed yet",
     "inflight_full": "a leader waited for answers because of its inflight bounds",
     "append_cut": "an append was cut at append_bytes_max",
     "refused_too_many": "a proposal was refused because too much was uncommitted",
@@ -46,6 +47,7 @@ MARKS: Final = {
     "read_waited_for_noop": "a new leader had to commit before it could answer a read",
     "read_shared": "several reads shared a round",
     "read_by_follower": "a follower answered a read",
+    "read_held_by_follower": "a follower held a read until its index was committed",
     "read_asked_again": "a lost read round was asked again",
     "read_answered_late": "an answer came for a context that nobody waited for",
     "read_of_replaced_leader": "a leader was asked for a read when another one had been elected",
@@ -154,6 +156,8 @@ class Marks:
             full = r.config.inflight_appends_max
             if full < 8 and any(peer.inflight_count >= full for peer in r.progress.values()):
                 self.hit("inflight_full")
+        if r.reads_uncommitted:
+            self.hit("read_held_by_follower")
         if log.applying_index < log.commit_index and log.applying_bytes >= r.config.apply_bytes_max:
             self.hit("apply_backlog")
         if before is not None and before.role is not r.role and r.role is Role.FOLLOWER:

@@ -366,6 +366,7 @@ class Process:
     def _step(self, raw: RawNode, message: Message) -> None:
         if isinstance(message, Forward):
             if raw.role is Role.LEADER:
+                raw.forwarded(message)
                 self.received.extend(message.data)
             else:
                 self.env.marks.hit("refused_forward")

@@ -1,0 +1,58 @@
+"""Follower commit: a write through a follower takes one round trip instead of two.
+
+If the leader and one follower are a quorum, as with three voters, an entry of the leader's term is committed as soon as
+both have it on disk. The leader learns that from the follower's acknowledgement, and would need another half round trip
+to tell the follower. So after each save, it announces its own stored index to the followers that have recently
+forwarded proposals, and they count the replicas themselves, by the leader's rule (thesis 3.6.2).
+
+    follower   Forward ---.          .--> save -----> commit, apply
+                           v        /              ^
+    leader                  append, send --> save, announce
+
+A follower may then have responded to a client before the leader knows that the entry is committed. So the leader must
+take every announced entry as possibly committed: a read includes it (reads.py), and so does a recovery from the
+leader's log (node.py). With lease reads nothing is announced, since such reads must not wait for the network.
+"""
+
+from raft.core import quorum, replication
+from raft.core.progress import ProgressState
+from raft.core.state import Raft
+from raft.types import NO_NODE, Index, NodeId
+
+
+def forwarded(r: Raft, sender: NodeId) -> None:
+    """Record that a member's clients are waiting for commits. That is assumed until the end of the next tick."""
+    if sender in r.progress and sender != r.node_id and not r.config.lease_reads:
+        r.progress[sender].forwarded_until = r.clock + 1
+
+
+def announce(r: Raft) -> None:
+    """Tell the members that wait for commits how much of its log the leader has just stored."""
+    stored = r.log.stable_index
+    if stored <= r.log.commit_index:
+        return
+    for peer in r.progress.values():
+        is_waiting = r.clock <= peer.forwarded_until and peer.state is ProgressState.REPLICATE
+        if is_waiting and quorum.is_pair(r.configuration, r.node_id, peer.node_id):
+            r.announced_index = stored
+            replication.send_heartbeat(r, peer, quiet=True, stored_index=stored)
+            # The member commits these entries by itself, so it needs no message when the leader commits them.
+            peer.commit_told = max(peer.commit_told, min(stored, peer.next_index - 1))
+
+
+def learn(r: Raft, stored_index: Index) -> None:
+    """Record on a follower that its leader has stored the log up to `stored_index`."""
+    if stored_index > r.announced_index:
+        r.announced_index = stored_index
+        advance(r)
+
+
+def advance(r: Raft) -> None:
+    """Commit on a follower what both it and its leader have stored, if the two are a quorum."""
+    log = r.log
+    index = min(r.announced_index, log.stable_index)
+    if index <= log.commit_index or r.snapshot is not None or r.leader_id == NO_NODE:
+        return
+    # Only the leader has created entries of this term, so the term also proves that the two logs agree up to here.
+    if log.term_at(index) == r.term and quorum.is_pair(r.configuration, r.leader_id, r.node_id):
+        log.commit_to(index)

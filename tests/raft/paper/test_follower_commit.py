@@ -1,0 +1,129 @@
+"""Tests the rules by which a follower commits entries before its leader does (raft/core/follower_commit.py)."""
+
+import pytest
+
+from raft.messages import AppendEntries, Forward, Heartbeat, ReadIndex, ReadIndexResponse, RequestVote
+from tests.raft.paper.bench import Bench, ack, beat, leader, positions
+
+
+def announcing_leader(voters: tuple[int, ...] = (1, 2, 3), follower_commit: bool = True, **config: bool) -> Bench:
+    """A leader of term 1 that has committed its no-op, and has just proposed what node 2 forwarded as entry 2."""
+    bench = leader(voters=voters, **config)
+    bench.step(*[ack(voter, 1, 1) for voter in voters if voter != 1])
+    bench.work()
+    bench.sent.clear()
+    bench.raw.forwarded(Forward(1, 2, 1, [b"a"], follower_commit))
+    bench.raw.propose([b"a"])
+    return bench
+
+
+def announcements(bench: Bench) -> list[tuple[int, int]]:
+    return [(m.to, m.stored_index) for m in bench.sent_of(Heartbeat) if m.stored_index]
+
+
+def follower(log: str = "1@1", voters: tuple[int, ...] = (1, 2, 3), learners: tuple[int, ...] = ()) -> Bench:
+    """A follower of node 2 in term 2, which has committed entry 1."""
+    bench = Bench(log, term=2, commit=1, voters=voters, learners=learners)
+    bench.step(Heartbeat(1, 2, 2, 0))
+    return bench
+
+
+def announcement(index: int, term: int = 2, sender: int = 2) -> Heartbeat:
+    return Heartbeat(1, sender, term, 0, quiet=True, stored_index=index)
+
+
+def test_leader_announces_only_after_its_save_and_only_to_the_member_that_forwarded() -> None:
+    bench = announcing_leader()
+    ready = bench.begin()
+    assert not [m for m in bench.sent if isinstance(m, Heartbeat)]
+    bench.save(ready)
+    assert announcements(bench) == [(2, 2)]
+
+
+@pytest.mark.parametrize(
+    "settings", [{"voters": (1, 2, 3, 4, 5)}, {"follower_commit": False}, {"lease_reads": True}], ids=str
+)
+def test_no_announcement_with_five_voters_an_older_follower_or_lease_reads(settings: dict) -> None:
+    bench = announcing_leader(**settings)
+    assert announcements(bench) == []
+    bench.step(ack(2, 1, 2), ack(3, 1, 2))
+    assert (2, 2) in [(m.to, m.commit) for m in bench.sent_of(Heartbeat)]
+
+
+def test_announcement_replaces_the_commit_notification() -> None:
+    bench = announcing_leader()
+    announcements(bench)
+    bench.step(ack(2, 1, 2), ack(3, 1, 2))
+    assert [m.to for m in bench.sent_of(Heartbeat) if m.commit == 2] == [3]
+
+
+def test_follower_commits_once_both_members_have_stored_the_entry() -> None:
+    bench = follower()
+    bench.step(AppendEntries(1, 2, 2, 1, 1, positions("2@2 3@2"), 1), announcement(2))
+    ready = bench.begin()
+    assert bench.raw.commit_index == 1
+    bench.save(ready)
+    assert bench.raw.commit_index == 2
+    bench.step(announcement(9))
+    assert bench.raw.commit_index == 3
+
+
+def test_follower_does_not_commit_an_entry_of_an_older_term_by_itself() -> None:
+    bench = follower("1@1 2@1")
+    bench.step(announcement(2))
+    bench.work()
+    assert bench.raw.commit_index == 1
+
+
+@pytest.mark.parametrize(("voters", "learners"), [((1, 2, 3, 4), ()), ((2, 3), (1,))])
+def test_follower_does_not_commit_unless_it_and_the_leader_are_a_quorum(voters: tuple, learners: tuple) -> None:
+    bench = follower("1@1 2@2", voters, learners)
+    bench.step(announcement(2))
+    assert bench.raw.commit_index == 1
+
+
+def test_announcement_does_not_count_in_a_later_term() -> None:
+    bench = follower()
+    bench.step(announcement(2), AppendEntries(1, 3, 3, 1, 1, positions("2@3"), 1))
+    bench.work()
+    assert bench.raw.commit_index == 1
+
+
+def test_read_on_the_leader_waits_for_announced_entries() -> None:
+    bench = announcing_leader()
+    bench.work()
+    context = bench.raw.read_index()
+    bench.work()
+    bench.step(beat(3, 1, 1))
+    bench.work()
+    assert bench.reads == {}
+    bench.step(ack(2, 1, 2))
+    bench.work()
+    assert bench.reads == {context: 2}
+
+
+def test_leader_answers_a_followers_read_at_once_with_the_announced_index() -> None:
+    bench = announcing_leader()
+    bench.work()
+    bench.step(ReadIndex(1, 3, 1, 77))
+    assert [(m.index, m.uncommitted) for m in bench.sent_of(ReadIndexResponse)] == [(2, True)]
+
+
+def test_follower_holds_a_read_until_it_has_committed_the_index() -> None:
+    bench = follower()
+    context = bench.raw.read_index()
+    bench.step(ReadIndexResponse(1, 2, 2, context, 2, uncommitted=True))
+    bench.work()
+    assert bench.reads == {}
+    bench.step(AppendEntries(1, 2, 2, 1, 1, positions("2@2"), 1))
+    bench.work()
+    assert bench.reads == {context: 2}
+
+
+def test_held_read_is_dropped_in_a_new_term() -> None:
+    """Its index may be overwritten, so the caller has to ask the next leader."""
+    bench = follower()
+    bench.step(ReadIndexResponse(1, 2, 2, bench.raw.read_index(), 2, uncommitted=True))
+    bench.step(RequestVote(1, 3, 3, 1, 1, transfer=True), AppendEntries(1, 3, 3, 1, 1, positions("2@3"), 2))
+    bench.work()
+    assert (bench.raw.commit_index, bench.reads) == (2, {})
