@@ -5,7 +5,9 @@ One iteration of the loop:
     feed    received messages -> due ticks (ticker.py) -> membership changes (changes.py) ->
             one batch of proposals (proposal_routing.py) -> one read round
     handle  send Ready.messages (commit_notifier.py) -> resolve confirmed reads -> save (one write, one fsync) ->
-            RawNode.saved -> send messages_after_save -> pass committed entries to the apply task (apply.py)
+            RawNode.saved -> send messages_after_save
+
+Committed entries go to the apply task (apply.py) before the save, or after it if they are part of it.
 
 One Ready is in flight at a time, and whatever arrives during the fsync becomes the next batch. Messages that promise
 nothing about the local disk are sent before the fsync, so that the followers' fsyncs run in parallel (thesis 10.2.1).
@@ -349,10 +351,6 @@ class Node(Copyable):
                 heartbeats = self._commit_notifier.due(self._applier.queue.idle, self._ticker.count)
                 if heartbeats:
                     self._transport.send(heartbeats)
-                # Forwarded proposals carry our term, which must be saved before they are sent
-                if self._router.forwards:
-                    self._transport.send(self._router.forwards)
-                    self._router.forwards = []
                 if self._compactions:
                     await self._compactions.run(raw, self._runtime, self._applier.index, self._sending.pinned)
                 self._notify(raw)
@@ -435,21 +433,20 @@ class Node(Copyable):
                 await fail_async("raftBeforeLeaderSend")
             self._transport.send(messages)
         if ready.reads:
-            for read in ready.reads:
-                self._round_trip.confirmed(read.context)
             if self._reads:
                 await fail_async("raftBeforeReads")
-            self._reads.resolve(ready.reads)
-            if self._wants_read_round():
-                self.wake()  # other reads were waiting for this round to finish
+            self._resolve_reads(ready)
         if ready.snapshot is not None:
             await self._receiving.install(ready.snapshot, self._storage)
             self._unsaved = None
             self._applier.index = ready.snapshot.index
             self._applier.waiters.resolve(self._applier.index)
+        applies_first = ready.applies_before_save
+        if applies_first:
+            self._hand_over(raw, ready)
         if ready.must_sync:
             await fail_async("raftBeforeSave")
-            await self._save(ready, bool(messages))
+            await self._save(ready, applies_first or bool(messages))
             await fail_async("raftAfterSave")
         elif ready.hard_state is not None:
             self._unsaved = ready.hard_state
@@ -459,12 +456,21 @@ class Node(Copyable):
         if ready.messages_after_save:
             await fail_async("raftBeforeFollowerSend")
             self._transport.send(ready.messages_after_save)
-        if ready.committed:
-            self._applier.queue.put(
-                ready.committed, raw.role is Role.LEADER or self._ticker.count <= self._applier.awaited_until
-            )
+        if ready.committed and not applies_first:
+            self._hand_over(raw, ready)
 
-    async def _save(self, ready: Ready, has_sent: bool) -> None:
+    def _resolve_reads(self, ready: Ready) -> None:
+        for read in ready.reads:
+            self._round_trip.confirmed(read.context)
+        self._reads.resolve(ready.reads)
+        if self._wants_read_round():
+            self.wake()  # other reads were waiting for this round to finish
+
+    def _hand_over(self, raw: RawNode, ready: Ready) -> None:
+        is_awaited = raw.role is Role.LEADER or self._ticker.count <= self._applier.awaited_until
+        self._applier.queue.put(ready.committed, is_awaited)
+
+    async def _save(self, ready: Ready, yields_first: bool) -> None:
         hard_state = ready.hard_state or self._unsaved
         self._unsaved = None
         limit = self._config.inline_bytes_max
@@ -472,8 +478,8 @@ class Node(Copyable):
         if is_large or self._config.sync == "thread":
             await self._runtime.run(self._storage.save, hard_state, ready.entries, True)
             return
-        if has_sent:
-            # Let the loop hand the messages to the kernel before the fsync blocks it.
+        if yields_first:
+            # Let the loop send the messages and apply the committed entries before the fsync blocks it.
             await asyncio.sleep(0)
         self._storage.save(hard_state, ready.entries, True)
 

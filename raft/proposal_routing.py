@@ -7,7 +7,6 @@ from raft.apply import Applier
 from raft.config import NodeConfig
 from raft.core.raw_node import RawNode
 from raft.errors import ProposalDropped
-from raft.messages import Forward, Message
 from raft.proposals import ProposalSource
 from raft.transport.base import Transport
 from raft.types import NO_NODE, Role
@@ -23,7 +22,6 @@ class ProposalRouter:
         applier: Applier,
         wake: Callable[[], None],
     ) -> None:
-        self.forwards: list[Message] = []  # sent after the next save, since their term must be on disk first
         self._config = config
         self._source = source
         self._transport = transport
@@ -52,7 +50,7 @@ class ProposalRouter:
                 self._source.returned(data, error)
                 return
         else:
-            self.forwards.append(Forward(leader_id, self._config.core.node_id, raw.term, data))
+            raw.forward(data)
             self._applier.awaited_until = tick + 1
         if self._source.has_more:
             self._wake()  # the next iteration takes the rest

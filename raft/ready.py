@@ -1,7 +1,8 @@
 """Ready: everything that the core wants the driver to do, as one batch. At most one is in flight.
 
 The order of work (thesis 10.2.1): send `messages`, resolve `reads`, save, `RawNode.saved(ready)`, send
-`messages_after_save`, hand `committed` to the state machine, later `RawNode.applied(index)`.
+`messages_after_save`, hand `committed` to the state machine, later `RawNode.applied(index)`. If
+`applies_before_save` is true, `committed` may be handed over first, so that its clients do not wait for the fsync.
 
 If there is a `snapshot`, do this instead of the save: wait until the state machine has applied what it was given, let
 it install the snapshot in one step, call `storage.reset(index, term, configuration, context)`, and then
@@ -48,3 +49,8 @@ class Ready(Copyable):
         # Send each of these members a snapshot: they need entries that the log no longer has. A member is named again
         # only after `RawNode.snapshot_failed`, or when it has caught up and fallen behind once more.
         self.snapshots_to_send = snapshots_to_send
+
+    @property
+    def applies_before_save(self) -> bool:
+        """Whether there are committed entries, and all of them are already on this node's disk."""
+        return bool(self.committed) and (not self.entries or self.committed[-1].index < self.entries[0].index)

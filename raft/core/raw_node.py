@@ -14,7 +14,7 @@ from raft.core import election, follower_commit, membership, reads, replication,
 from raft.core import step as steps
 from raft.core.log import RaftLog
 from raft.core.ports import Loaded, LogReader, Rng, Tracer
-from raft.core.state import Raft
+from raft.core.state import Raft, send
 from raft.core.status import ProgressStatus, Status
 from raft.messages import Forward, Message
 from raft.ready import Ready
@@ -104,6 +104,11 @@ class RawNode(Copyable):
     def propose(self, data: list[bytes]) -> None:
         """Append one entry for each item. Raises NotLeader or TooManyProposals; then nothing was appended."""
         replication.propose(self._raft, data)
+
+    def forward(self, data: list[bytes]) -> None:
+        """Send proposals to the leader, once and without a response. This node must be a follower that knows it."""
+        r = self._raft
+        send(r, Forward(r.leader_id, r.node_id, r.term, data))
 
     def propose_configuration(self, change: ConfigurationChange) -> Index:
         """Begin a membership change and return the index of its first entry. Raises NotLeader or ChangeRefused.

@@ -21,6 +21,7 @@ from raft.errors import Stopped
 from raft.messages import (
     AppendEntries,
     AppendEntriesResponse,
+    Forward,
     Heartbeat,
     HeartbeatResponse,
     Message,
@@ -206,6 +207,56 @@ async def test_leader_applies_an_entry_once_a_quorum_has_it_on_disk() -> None:
         cluster.executors[ident(leader)].release()
         await until(lambda: leader.machine.commands == [b"x"])
         assert disk_of(other).last_index == disk_of(one).last_index - 1
+
+
+async def test_committed_entries_are_applied_without_waiting_for_the_fsync_of_later_ones() -> None:
+    async with Cluster(3, clock=True, hold=True, storage=Disk) as cluster:
+        leader = await cluster.leader()
+        await cluster.tick(count=2)
+        executor = cluster.executors[ident(leader)]
+        executor.holding = True
+        leader.node.propose(b"first")
+        await until(lambda: bool(executor.held))
+        leader.node.propose(b"second")
+        executor.release()
+        await until(lambda: leader.machine.commands == [b"first"])
+        assert disk_of(leader).last_index == leader.node.last_index - 1
+
+
+async def forward_without_acknowledgements(cluster: Cluster) -> tuple[Member, Member]:
+    """Write through a follower while the leader hears nothing else. Return the leader and that follower."""
+    leader = await cluster.leader()
+    await cluster.tick(count=2)
+    follower = cluster.followers()[0]
+    leader_id = ident(leader)
+    cluster.network.delay = lambda m: None if m.to == leader_id and not isinstance(m, Forward) else 0.0
+    follower.node.propose(b"x")
+    await until(lambda: follower.machine.commands == [b"x"])
+    return leader, follower
+
+
+async def test_follower_applies_its_write_before_the_leader_knows_of_the_commit() -> None:
+    async with Cluster(3, clock=True, storage=Disk) as cluster:
+        judge = Judge(cluster)
+        leader, follower = await forward_without_acknowledgements(cluster)
+        assert leader.node.status().commit < follower.node.status().commit
+        assert (judge.broken, leader.machine.commands) == ([], [])
+
+
+@pytest.mark.parametrize("ending", ["stop", "step down"])
+async def test_leader_saves_no_final_commit_index_if_a_follower_may_have_committed_more(ending: str) -> None:
+    """A recovery from the leader's log would leave out the entries after that index."""
+    async with Cluster(3, clock=True, storage=Disk, election_ticks=10) as cluster:
+        leader, _ = await forward_without_acknowledgements(cluster)
+        saves: list[list[Entry]] = []
+        disk_of(leader).before_save = saves.append
+        if ending == "stop":
+            leader.node._unsaved = disk_of(leader).state
+            await cluster.stop(ident(leader))
+        else:
+            while leader.node.status().role is Role.LEADER:
+                await cluster.tick()
+        assert saves == []
 
 
 async def test_vote_is_sent_only_after_it_is_saved() -> None:

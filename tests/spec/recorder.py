@@ -98,6 +98,11 @@ def listed(entries: list[Entry]) -> str:
     return str(len(entries)) + "".join([f" {entry.index} {entry.term} {data_of(entry)}" for entry in entries])
 
 
+def specified(sent: list[Message]) -> list[Message]:
+    """Leave out forwarded proposals: in the specification, a leader may propose anything at any time."""
+    return [m for m in sent if not isinstance(m, messages.Forward)]
+
+
 def state_of(r: Raft) -> str:
     """Return the numbers that `sameState` in replay.pml compares."""
     log, contact = r.log, RECENT
@@ -224,7 +229,7 @@ class RecordedNode(RawNode):
         self.known = (len(output.messages), len(output.messages_after_save), len(reads))
         for read in reads[results:]:
             self.write("created", self.read_result(read))
-        for m in output.messages[early:] + output.messages_after_save[late:]:
+        for m in specified(output.messages[early:] + output.messages_after_save[late:]):
             if isinstance(m, messages.AppendEntries):
                 self.write("SendAppend", f"{m.to} {m.prev_index} {len(m.entries)} {m.read_round}")
             elif isinstance(m, messages.Heartbeat):
@@ -335,7 +340,7 @@ class RecordedNode(RawNode):
             self.write("BeginReadRound")
         self.note_output(ready)
         self.known = (0, 0, 0)
-        for message in ready.messages:
+        for message in specified(ready.messages):
             self.write("leaves", trace.message(message))
         for read in ready.reads:
             self.write("leaves", self.read_result(read))
@@ -355,5 +360,5 @@ class RecordedNode(RawNode):
             self.base = ready.snapshot.index
         self.note_transfer(target)
         self.note_results()
-        for message in ready.messages_after_save:
+        for message in specified(ready.messages_after_save):
             self.write("leaves", self.trace.message(message))

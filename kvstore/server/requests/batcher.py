@@ -130,6 +130,7 @@ class Batcher(ProposalSource):
         self._taken: list[_Waiting] = []  # the requests that the last `take` returned
         self._taken_forwarded: list[bytes] = []
         self._gathers = False  # whether the last `take` held the requests back to wait for more
+        self._leading = False  # whether this member was the leader at the last `take`
         self._applied_term = 0
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
@@ -210,6 +211,7 @@ class Batcher(ProposalSource):
     # Called by the node
 
     def take(self, bytes_max: int, leading: bool) -> list[bytes]:
+        self._leading = leading
         if self.may_begin is not None:
             if not self.may_begin():
                 return []
@@ -344,7 +346,9 @@ class Batcher(ProposalSource):
                 together += 1
         _measure(arrival, True, together)
         if results:
-            self._linger.answered(len(results), self._queued, in_flight_max(self._round_trip()) > 1)
+            # A follower always pipelines, since it forwards without waiting for its earlier requests.
+            is_pipelining = not self._leading or in_flight_max(self._round_trip()) > 1
+            self._linger.answered(len(results), self._queued, is_pipelining)
 
     def applied(self, term: Term) -> None:
         """Record that an entry of `term` has been applied, and fail the requests that were taken in an earlier term.

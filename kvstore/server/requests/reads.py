@@ -14,7 +14,7 @@ round's last read arrived. So a read with bounded staleness often needs no round
 regardless of the network and of other members' clocks.
 """
 
-from asyncio import Future, get_running_loop
+from asyncio import get_running_loop
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, final
@@ -62,11 +62,16 @@ class ReadBarrier:
         self._callers = 0  # how many callers wait, for any round
         self._complete = float("-inf")  # the store has every write that was acknowledged before this time
         self._reads = 0  # how many reads wait for the next round
-        self._linger = BatchLinger(get_running_loop().call_later, self._wake)
-        self._wakeup: Future[None] | None = None
+        self._linger = BatchLinger(get_running_loop().call_later, self._begin_round)
+        self._may_begin = False  # false before `start`, and while the task of the next round has not run yet
         self._stopped = False
         self.failed = 0  # callers that timed out
         self.slow = 0  # rounds that took longer than SLOW_SECONDS
+
+    def start(self) -> None:
+        """Begin to serve reads. The node must be running."""
+        self._may_begin = True
+        self._begin_round()
 
     def add(self, done: Done, now: float, reads: int = 1) -> None:
         """Call `done` exactly once: with None when these reads may be served, or with an error."""
@@ -78,35 +83,27 @@ class ReadBarrier:
             self._waiting.append((now, done))
             self._callers += 1
             self._reads += reads
-            if not self._linger.should_wait(self._reads):
-                self._wake()
+            self._begin_round()
 
     def staleness(self, now: float) -> float:
         """Return an upper bound, in seconds, on how stale the local state is."""
         return now - self._complete
 
-    def _wake(self) -> None:
-        if self._wakeup is not None and not self._wakeup.done():
-            self._wakeup.set_result(None)
+    def _begin_round(self) -> None:
+        """Begin a round for the waiting callers, unless they have to wait for a round in flight or for the linger."""
+        if not self._waiting or self._linger.should_wait(self._reads) or not self._may_begin:
+            return
+        if len(self._rounds) < in_flight_max(self._node.round_trip):
+            self._may_begin = False
+            self._spawn(self._round())
 
-    async def run(self) -> None:
-        """Begin one round after another until the barrier or the node stops."""
-        while not self._stopped:
-            rounds_max = in_flight_max(self._node.round_trip)
-            if not self._waiting or len(self._rounds) >= rounds_max or self._linger.should_wait(self._reads):
-                self._wakeup = get_running_loop().create_future()
-                await self._wakeup
-                continue
-            self._begun += 1
-            self._rounds[self._begun], self._waiting = self._waiting, deque()
-            reads, self._reads = self._reads, 0
-            round_ = self._round(self._begun, reads, self._rounds[self._begun][-1][0])
-            if rounds_max > 1:
-                self._spawn(round_)
-            else:
-                await round_  # a task would delay the reads by one iteration of the event loop
-
-    async def _round(self, number: int, reads: int, last_arrival: float) -> None:
+    async def _round(self) -> None:
+        self._may_begin = True
+        if not self._waiting:  # the callers have timed out, or the barrier has stopped
+            return
+        self._begun += 1
+        number, reads, last_arrival = self._begun, self._reads, self._waiting[-1][0]
+        self._rounds[number], self._waiting, self._reads = self._waiting, deque(), 0
         began = get_running_loop().time()
         try:
             await fail_async("readBeforeRound")
@@ -123,8 +120,7 @@ class ReadBarrier:
         for _, done in confirmed:
             done(None)
         self._linger.answered(reads, self._reads, in_flight_max(self._node.round_trip) > 1)
-        if self._waiting:
-            self._wake()
+        self._begin_round()
 
     def expire(self, now: float) -> None:
         """Fail the callers that have waited for the whole timeout."""
@@ -137,7 +133,6 @@ class ReadBarrier:
 
     def stop(self) -> None:
         self._stopped = True
-        self._wake()
         for waiting in (*self._rounds.values(), self._waiting):
             while waiting:
                 waiting.popleft()[1](STOPPED)

@@ -4,7 +4,7 @@ The driver does what raft/node.py does, in the same order, with virtual time ins
 
     turn    messages that came in -> the tick that is due -> proposals -> one read round
             send Ready.messages -> answer reads -> [the time of an fsync] -> save -> RawNode.saved ->
-            send messages_after_save, forwards -> [the time of an apply] -> RawNode.applied
+            send messages_after_save -> [the time of an apply] -> RawNode.applied
 
     a snapshot that has arrived, once nothing waits to be applied: InstallSnapshot -> Ready.snapshot ->
             [time] -> the state machine has it -> [time] -> the log is reset -> [time] -> save -> saved
@@ -103,7 +103,6 @@ class Process:
         self.applying: list[Entry] = []
         self.own: deque[bytes] = deque()  # proposals of our own clients
         self.received: deque[bytes] = deque()  # proposals that other nodes have forwarded
-        self.forwards: list[Message] = []
         self.transfers: list[NodeId] = []
         self.changes: list[ConfigurationChange] = []
         self.unreachable: set[NodeId] = set()  # nodes whose processes are gone
@@ -287,7 +286,6 @@ class Process:
                 break
             self._finish(raw, ready)
         self._send_snapshots(self, raw)
-        self._send_forwards(raw)
         self._check(raw)
         self._look_for_ourselves(raw)
 
@@ -390,7 +388,7 @@ class Process:
         if not data:
             return
         if not leading:
-            self.forwards.append(Forward(raw.leader_id, self.node_id, raw.term, data))
+            raw.forward(data)
             return
         try:
             raw.propose(data)
@@ -425,6 +423,8 @@ class Process:
         if ready.reads:
             self._confirm_reads(ready)
         self.snapshots_to_send += ready.snapshots_to_send
+        if ready.applies_before_save:
+            self._hand_over(ready)
         if ready.snapshot is not None:
             self.saving = ready
             self.unsaved = None
@@ -479,16 +479,13 @@ class Process:
     def _finish(self, raw: RawNode, ready: Ready) -> None:
         raw.saved(ready)
         self._send(ready.messages_after_save)
-        if ready.committed:
-            self.apply_queue += ready.committed
-            if not self.applying:
-                self._begin_apply()
+        if ready.committed and not ready.applies_before_save:
+            self._hand_over(ready)
 
-    def _send_forwards(self, raw: RawNode) -> None:
-        # Forwarded proposals carry our term, so they wait until that term is saved.
-        if self.forwards and self.saving is None and raw.raft.saved_state.term == raw.term:
-            self._send(self.forwards)
-            self.forwards = []
+    def _hand_over(self, ready: Ready) -> None:
+        self.apply_queue += ready.committed
+        if not self.applying:
+            self._begin_apply()
 
     # A snapshot that has arrived
 

@@ -239,15 +239,19 @@ def test_follower_forwards_without_waiting_for_the_entry_in_flight(world: World)
     assert keys(world.take(leading=False)) == [b"a"]
 
 
-@pytest.mark.parametrize("leading", [True, False])
-def test_batch_lingers_for_callers_that_just_got_a_response(world: World, leading: bool) -> None:
-    world.add(b"a", b"b")
+@pytest.mark.parametrize(("leading", "callers", "lingers"), [(True, 2, True), (False, 2, False), (False, 5, True)])
+def test_batch_lingers_for_callers_that_just_got_a_response(
+    world: World, leading: bool, callers: int, lingers: bool
+) -> None:
+    """A follower does not linger for a few callers, whose requests may simply arrive at a steady rate."""
+    names = [b"%d" % number for number in range(2 * callers)]
+    world.add(*names[:callers])
     world.take(leading)
-    world.batcher.results([(1, AppliedResult(2, b"")), (2, AppliedResult(3, b""))])
-    world.add(b"c")
-    assert world.take(leading) is None
-    world.add(b"d")
-    assert keys(world.take(leading)) == [b"c", b"d"]
+    world.batcher.results([(number + 1, AppliedResult(2, b"")) for number in range(callers)])
+    world.add(names[callers])
+    assert (world.take(leading) is None) == lingers
+    world.add(*names[callers + 1 :])
+    assert keys(world.take(leading)) == names[callers + (not lingers) :]
 
 
 def test_incomplete_batch_is_sent_when_the_linger_timer_fires(world: World) -> None:
@@ -389,8 +393,6 @@ def test_requests_covered_by_a_snapshot_time_out_and_the_others_keep_waiting(wor
     assert world.caller.answers == {b"a": errors.TIMEOUT, b"b": errors.TIMEOUT}
     world.batcher.results([(3, errors.LEADER_CHANGED)])
     assert world.caller.answers[b"c"] == errors.LEADER_CHANGED
-    assert world.wait_is_over is not None
-    world.wait_is_over()
     assert keys(world.take()) == [b"waiting"]
 
 

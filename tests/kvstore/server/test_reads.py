@@ -39,7 +39,7 @@ class World:
         self.background = Background()
         self.barrier = ReadBarrier(self.node, 7.0, lambda since: errors.TIMEOUT, self.background.start)
         self.answers: dict[str, KvError | None] = {}
-        self.task = asyncio.create_task(self.barrier.run())
+        self.barrier.start()
 
     def ask(self, name: str, now: float = 0.0) -> None:
         def done(error: KvError | None) -> None:
@@ -60,8 +60,6 @@ class World:
 
     async def close(self) -> None:
         await self.background.stop()
-        self.task.cancel()
-        await asyncio.gather(self.task, return_exceptions=True)
 
 
 async def test_waiting_reads_share_one_read_index_round() -> None:
@@ -143,7 +141,6 @@ async def test_reads_of_all_rounds_in_flight_time_out_or_fail_at_a_stop() -> Non
     world.node.rounds[2].set_exception(Stopped("stopped"))
     await world.settle()
     assert world.answers == dict.fromkeys("ab", errors.TIMEOUT) | dict.fromkeys("cd", errors.STOPPED)
-    assert world.task.done()
     await world.close()
 
 
@@ -226,7 +223,6 @@ async def test_all_reads_fail_when_the_node_stops() -> None:
     await world.settle()
     world.ask("c")
     assert world.answers == dict.fromkeys("abc", errors.STOPPED)
-    assert world.task.done()
 
 
 async def test_slow_rounds_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
