@@ -267,8 +267,8 @@ class KeyCalls:
         key, range_end, prefix, from_key, revision, limit, keys_only, serializable: as for `get`.
         timeout: the seconds to wait for each part of the response.
 
-        If the connection breaks, the stream resumes on another member, with kvstore even if its revision has been
-        compacted meanwhile. Older servers raise `Unimplemented`.
+        If the connection breaks, the stream resumes on another member. If its revision is compacted after the first
+        key, it continues from kvstore's history. Older servers raise `Unimplemented`.
         """
         timeout = timeout or self._calls.timeout
         if not revision:
@@ -287,7 +287,7 @@ class KeyCalls:
                             request.limit -= 1
                         yield kv
                 return
-            except Unavailable:
+            except (Unavailable, Compacted):
                 if limit and not request.limit:
                     return
                 if not last:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sqlite3
+import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, closing
 
@@ -14,6 +15,7 @@ from kvstore.client.calls import Stream
 from kvstore.client.errors import Unavailable
 from kvstore.client.history import follow_lists
 from kvstore.embedded import Member
+from kvstore.mvcc.reads.range_stream import range_stream
 from kvstore.pb import history_pb2, rpc_pb2
 from kvstore.pb.rpc_pb2_grpc import WatchStub
 from tests.kvstore.kvctl.processes import Outcome, run
@@ -143,3 +145,24 @@ async def test_get_stream_resumes_at_a_compacted_revision(client: Client, monkey
 
     monkeypatch.setattr(Stream, "messages", breaking)
     assert [kv.value async for kv in client.get_stream("range/", prefix=True)] == [b"a", b"b", b"c"]
+
+
+@pytest.mark.parametrize("limit", [0, 2])
+async def test_get_stream_survives_a_compaction_between_two_chunks(client: Client, monkeypatch, limit: int) -> None:
+    for name in "abc":
+        await client.put(f"chunks/{name}", name)
+    is_compacted = threading.Event()
+
+    async def pausing(*arguments):
+        async for chunk in range_stream(*arguments):
+            yield chunk
+            await until(is_compacted.is_set)
+
+    monkeypatch.setattr("kvstore.mvcc.reads.range_stream.FIRST_KEYS", 1)
+    monkeypatch.setattr("kvstore.services.range_stream.range_stream", pausing)
+    stream = client.get_stream("chunks/", prefix=True, limit=limit)
+    assert (await anext(stream)).value == b"a"
+    await client.put("chunks/b", "later")
+    await compact(client)
+    is_compacted.set()
+    assert [kv.value async for kv in stream] == ([b"b"] if limit else [b"b", b"c"])
