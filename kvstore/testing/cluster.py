@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 from typing import Final, Self, final
 
-from kvstore.cli.local import HOST, START_SECONDS, LocalCluster, LocalError, LocalMember, check_ports
+from kvstore.cli.local import HOST, START_SECONDS, LocalCluster, LocalError, LocalMember, check_ports, gone
 from kvstore.client.blocking import loop_thread
 from kvstore.testing.network import Network
 from kvstore.testing.stores import Address
@@ -37,9 +37,20 @@ class Member:
         self._member.process.wait()
 
     def start(self) -> None:
-        """Restart the member after `kill`, and wait until it knows a leader."""
+        """Restart the member after `kill`. Wait until it responds and, if a majority is running, knows a leader."""
         self._member.start(self._cluster.initial_cluster)
-        loop_thread().run(self._cluster.wait_all())
+        loop_thread().run(self._wait_until_ready())
+
+    async def _wait_until_ready(self) -> None:
+        member, members = self._member, self._cluster.members
+        has_majority = sum(one.exit_code is None for one in members) > len(members) // 2
+        async with asyncio.timeout(START_SECONDS):
+            while member.exit_code is None:
+                await member.poll()
+                if member.status is not None and (member.status.leader or not has_majority):
+                    return
+                await asyncio.sleep(POLL_SECONDS)
+        raise LocalError(gone(member))
 
     def pause(self) -> None:
         """Suspend the process with SIGSTOP. Its connections stay open, but it does not respond."""

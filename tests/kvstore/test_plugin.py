@@ -73,6 +73,19 @@ def test_cluster_fixture_can_kill_and_pause_members() -> None:
 
 
 @pytest.mark.slow
+def test_member_restarts_while_other_members_are_still_killed() -> None:
+    with Cluster(3) as cluster, SyncClient(str(cluster)) as client:
+        client.put("a", "1")
+        for member in cluster.members:
+            member.kill()
+        first, second, _ = cluster.members
+        first.start()  # it cannot know a leader yet
+        second.start()
+        with SyncClient(second.address) as direct:
+            assert direct.get("a").value == b"1"
+
+
+@pytest.mark.slow
 def test_partitioned_leader_is_replaced() -> None:
     with Cluster(3) as cluster:
         first = cluster.leader()
