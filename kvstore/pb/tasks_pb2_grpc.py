@@ -208,8 +208,8 @@ class TasksServicer:
     def Get(self, request, context):
         """Returns the status of a task, optionally after waiting for the task to finish.
         Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-        Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if calls are already
-        waiting for 20,000 tasks on this member.
+        Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
+        already waiting on this member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -105,8 +105,8 @@ class TasksStub:
     Get: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskGetRequest, _tasks_pb2.TaskGetResponse]
     """Returns the status of a task, optionally after waiting for the task to finish.
     Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-    Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if calls are already
-    waiting for 20,000 tasks on this member.
+    Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
+    already waiting on this member.
     """
     List: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]
     """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
@@ -231,8 +231,8 @@ class TasksAsyncStub(TasksStub):
     Get: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskGetRequest, _tasks_pb2.TaskGetResponse]  # type: ignore[assignment]
     """Returns the status of a task, optionally after waiting for the task to finish.
     Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-    Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if calls are already
-    waiting for 20,000 tasks on this member.
+    Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
+    already waiting on this member.
     """
     List: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]  # type: ignore[assignment]
     """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
@@ -402,8 +402,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_tasks_pb2.TaskGetResponse, _abc.Awaitable[_tasks_pb2.TaskGetResponse]]:
         """Returns the status of a task, optionally after waiting for the task to finish.
         Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-        Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if calls are already
-        waiting for 20,000 tasks on this member.
+        Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
+        already waiting on this member.
         """
 
     @_abc_1.abstractmethod

@@ -79,6 +79,7 @@ class TaskService:
         self._workers = Workers(server)
         self._writes = writes
         self._waiting: dict[str, list[Waiter]] = {}  # by task id: the calls that wait for the task to finish
+        self._waiter_count = 0  # the number of calls in `_waiting`
         self._cursors = Cursors()
         self._background = background
         server.tasks.on_events.append(self._on_events)
@@ -216,10 +217,11 @@ class TaskService:
         check(self._may_see(login.identity(), status.task))
         if status.state in _ENDED or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
-        elif len(self._waiting) >= WAITING_MAX:
+        elif self._waiter_count >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         else:
             self._waiting.setdefault(request.id, []).append(Waiter(call, login, asyncio.get_running_loop().time()))
+            self._waiter_count += 1
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
         """List a page of tasks. Tasks that the caller may not see are left out."""
@@ -303,7 +305,12 @@ class TaskService:
         if self._waiting:
             for id_ in events.ended:
                 if id_ in self._waiting:
-                    self._respond_to(self._waiting.pop(id_), read_status(self._server.store, id_))
+                    self._respond_to(self._take_waiters(id_), read_status(self._server.store, id_))
+
+    def _take_waiters(self, id_: str) -> list[Waiter]:
+        waiters = self._waiting.pop(id_)
+        self._waiter_count -= len(waiters)
+        return waiters
 
     def _respond_to(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
         """Respond to calls that wait for a task.
@@ -331,7 +338,7 @@ class TaskService:
         for id_ in list(self._waiting):
             status = read_status(self._server.store, id_)
             if status is None or status.state in _ENDED:
-                self._respond_to(self._waiting.pop(id_), status)
+                self._respond_to(self._take_waiters(id_), status)
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -345,6 +352,7 @@ class TaskService:
                 waiting[:] = [one for one in waiting if one.since >= late and not one.call.cancelled]
                 if not waiting:
                     del self._waiting[id_]
+            self._waiter_count = sum(map(len, self._waiting.values()))
 
 
 def _commands(name: str, request: Any) -> list[pb.TaskCommand]:

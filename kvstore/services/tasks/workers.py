@@ -389,7 +389,11 @@ class WorkerStream:
                 self._propose(pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, beats=beats, is_beat=True)))
 
     def _propose(self, command: pb.TaskCommand) -> None:
-        """Propose a command without retries. If the proposal is lost, a later tick makes another."""
+        """Propose a command without retries.
+
+        If the proposal is lost, a heartbeat timeout is proposed again after another timeout. A progress report is not
+        repeated: it is only informative, and the task's next report replaces it.
+        """
         propose_as_member(self._server, command, lambda _: None)
 
     # The stream

@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from grpc.aio import AioRpcError, insecure_channel
 
 from kvstore.client.errors import InvalidRequest, NoSpace, NotFound
 from kvstore.client.recipes.session import Session
 from kvstore.errors import NO_LEADER, TOO_MANY_REQUESTS
 from kvstore.mvcc import schema
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Task, TaskGetRequest, TaskState
+from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.tasks import App, Attempt, InlineAttempt, InvalidOption, Retry, SyncApp, Worker, current
 from tests.kvstore.services.member import RunningMember
 from tests.support.cluster import clean_environment
@@ -231,6 +233,22 @@ async def test_result_keeps_waiting_during_an_outage(member: RunningMember, work
     await until(lambda: waiting.done() or member.server.barriers > before + 6)
     member.server.read_error = None
     assert await waiting == 4
+
+
+async def test_calls_that_wait_for_the_same_task_each_count_against_the_limit(
+    member: RunningMember, monkeypatch
+) -> None:
+    monkeypatch.setattr("kvstore.services.tasks.service.WAITING_MAX", 2)
+    monkeypatch.setattr("kvstore.services.tasks.service.WAIT_SECONDS", 3600)
+    async with insecure_channel(member.url.removeprefix("http://")) as channel:
+        for _ in range(2):  # the second round shows that calls stop counting once they have a response
+            handle = await app.submit(anything)
+            request = TaskGetRequest(id=handle.id, wait=True)
+            calls = asyncio.as_completed([TasksStub(channel).Get(request) for _ in range(3)], timeout=30)
+            with pytest.raises(AioRpcError, match=TOO_MANY_REQUESTS.message):
+                await next(calls)
+            await handle.cancel()
+            assert [(await call).status.state for call in calls] == [TaskState.CANCELLED] * 2
 
 
 async def test_result_raises_on_a_timeout_or_an_unknown_task(member: RunningMember) -> None:
