@@ -68,7 +68,7 @@ from kvstore.server.members.overview import Overview
 from kvstore.server.members.peers import LOST_DATA, Peers
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.recovery.shipper import LogShipper
-from kvstore.server.requests.batcher import SLOT_SECONDS, Batcher
+from kvstore.server.requests.batcher import DEADLINE_CHECK_SECONDS, Batcher
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Answer, Proposal
@@ -463,7 +463,7 @@ class KvServer:
         if self.leads:
             self._timeout_advice.check(self.node.round_trip, now - self._leader_since)
         self._rollback.check(self._batcher.sequence)
-        self._timer = asyncio.get_running_loop().call_later(SLOT_SECONDS, self._on_timer)
+        self._timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_SECONDS, self._on_timer)
 
     async def _publish(self) -> None:
         """Tell the cluster our name, client URLs and instance. Repeated until it has been applied."""

@@ -59,7 +59,8 @@ class AutopilotLoop:
             if self._replica.leads:
                 await self._look()
             else:
-                self.plans, self._priority.preferred = [], []
+                self.plans = []
+                self._priority.not_leading()
 
     async def _look(self) -> None:
         replica = self._replica

@@ -48,6 +48,10 @@ class LeaderPriority:
             plans.append(Plan(member=one.id, lead=not waits, text=text))
         return plans
 
+    def not_leading(self) -> None:
+        """Forget the preferred voters, since only a leader knows which members keep up."""
+        self.preferred = []
+
     def handing_over(self, now: float, to: int) -> None:
         """Record a handover, whatever its outcome."""
         self._handovers.append((to, now))

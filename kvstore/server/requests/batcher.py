@@ -51,7 +51,7 @@ FORWARDED_REQUESTS_MAX: Final = 20_000  # limits the forwarded requests that the
 # A request may exceed the size limit by this much, so that its idempotency tag never makes it too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
 NOT_HANDED_OUT: Final = -1
-SLOT_SECONDS: Final = 0.25  # the interval at which deadlines are checked
+DEADLINE_CHECK_SECONDS: Final = 0.25  # the interval at which deadlines are checked
 TOO_DEEP: Final = KvError(
     Code.INVALID_ARGUMENT, "kvstore: the request is nested too deeply; up to 48 levels of txns are supported"
 )

@@ -79,7 +79,7 @@ def test_endpoint_commands_print_the_same_as_etcdctl(filled: Cluster, write_out:
         # Remove the fields that only etcdctl 3.6 and later prints. Collapse the padding, because column widths depend
         # on the durations. Sort the lines, because etcdctl prints health in the order in which the members respond.
         outcome = re.sub(rb',"(storageVersion|dbSizeQuota)":("[^"]*"|\d+)', b"", outcome)
-        return sorted(re.sub(rb"[ -]+", b" ", steady(outcome)).replace(b'"health"', b'"health"').splitlines())
+        return sorted(re.sub(rb"[ -]+", b" ", steady(outcome)).splitlines())
 
     arguments = ["endpoint", subcommand, "-w", write_out]
     ours, theirs = kvctl(filled, *arguments).ok(), etcdctl(filled, arguments).ok()
