@@ -6,15 +6,11 @@ A document is not parsed here. To find its end, the braces and brackets outside 
 import re
 from typing import Final, final
 
-from kvstore.errors import Code, KvError
+from kvstore.rpc.wire.framing import too_large
 
 _MARKS: Final = re.compile(rb'["{}\[\]]')
 _IN_TEXT: Final = re.compile(rb'["\\]')
 _SPACE: Final = b" \t\r\n"
-
-
-def too_large(size: int, limit: int) -> KvError:
-    return KvError(Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {limit})")
 
 
 @final

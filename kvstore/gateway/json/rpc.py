@@ -22,12 +22,12 @@ from typing import Any, Final, final
 from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED, Code, KvError, retry_after
-from kvstore.gateway.json.documents import Documents, too_large
+from kvstore.gateway.json.documents import Documents
 from kvstore.gateway.json.mapping import MappingError, message_of
 from kvstore.gateway.json.memory import Converter, Dropped, next_chunk, send_counted
 from kvstore.gateway.json.routes import ROUTES, Route
 from kvstore.rpc.server.local import LocalMethods, Origin
-from kvstore.rpc.wire.framing import PART_BYTES
+from kvstore.rpc.wire.framing import PART_BYTES, too_large
 
 Scope = MutableMapping[str, Any]
 Receive = Any

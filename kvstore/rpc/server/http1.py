@@ -18,7 +18,6 @@ from email.utils import formatdate
 from functools import partial
 from typing import Any, Final, final
 
-import structlog
 from h11 import IDLE, SEND_BODY, SEND_RESPONSE, Request
 from uvicorn.config import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
@@ -34,8 +33,6 @@ from kvstore.rpc.server.accepting import Listener
 from kvstore.rpc.server.sockets import bound_url, can_listen, listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import TcpLiveness
 from kvstore.rpc.tls import LiveTls, ServerTls
-
-log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 1.0
 SMALL_BYTES: Final = 16 * 1024  # larger writes are not joined with others, which would copy them
