@@ -23,7 +23,7 @@ from bench.progress import Progress
 from bench.publish import UnpublishableError, check_commits, publish
 from bench.report import Result
 from bench.rows import ROWS, Row, chosen
-from bench.runner import OTHER_APIS, Runner, finished, wanted
+from bench.runner import OTHER_APIS, Runner, finished, is_disturbed, wanted
 
 FULL = Effort(seconds=2.0)
 MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
@@ -139,6 +139,8 @@ def conclude(results: list[Result], rows: list[Row]) -> None:
         print(f"{build} build: {report.summary(lines)}")
     if (effort := results[-1]["effort"]) != vars(FULL):
         print(f"Not of the published size ({', '.join(f'{name} {value:g}' for name, value in effort.items())}).")
+    if disturbed := sorted({one["measure"] for one in results if is_disturbed(one)}):
+        print(f"The hypervisor took over a tenth of the CPU time in rounds of: {', '.join(disturbed)}.")
     for text in report.refused(results):
         print(f"refused: {text}", file=sys.stderr)
     for path in [*plots.ratios([line for lines in found.values() for line in lines]), *plots.latencies(results, shown)]:

@@ -5,11 +5,14 @@ The other system and the builds of kvstore take turns, so that a slow minute of 
 
 import asyncio
 import math
+import os
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
 from typing import Final
+
+import psutil
 
 from bench.builds import BUILDS
 from bench.channel import CallFailedError
@@ -26,6 +29,7 @@ from tests.compat.clients.programs import Missing
 OTHER_APIS: Final = ("nats", "celery", "rq")  # these go first, because NATS sets the load of the topic rows
 CLUSTERS: Final = ("etcd", *BUILDS)
 ERRORS: Final = (NotServedError, NotInstalledError, Missing, RefusedError, CallFailedError, OSError, RuntimeError)
+STEAL_MAX: Final = 0.1  # the share of the CPU time that the hypervisor may take during a measurement
 
 Wanted = set[tuple[str, str]]  # system, measurement
 
@@ -50,9 +54,21 @@ def schedule(rounds: int | None) -> list[tuple[str, int]]:
     return sorted(turns, key=urgency)
 
 
+def is_disturbed(result: Result) -> bool:
+    return bool(result.get("steal", 0) > STEAL_MAX)
+
+
+def stolen_seconds() -> float:
+    """The CPU time that the hypervisor has taken from this machine since its start, per core."""
+    return float(getattr(psutil.cpu_times(), "steal", 0.0)) / (os.cpu_count() or 1)
+
+
 def finished(results: list[Result], needed: Wanted) -> list[Result]:
-    """Return the results that a resumed run keeps. If one system lacks a figure in a round, all repeat that round."""
-    good = {(one["system"], one["measure"], one["round"]) for one in results if not FAILURES.keys() & one}
+    """Return the results that a resumed run keeps. If one system lacks a figure in a round, or the hypervisor has
+    disturbed its measurement, all systems repeat that round.
+    """
+    valid = [one for one in results if not FAILURES.keys() & one and not is_disturbed(one)]
+    good = {(one["system"], one["measure"], one["round"]) for one in valid}
     return [
         one
         for one in results
@@ -126,6 +142,7 @@ class Runner:
 
     async def _measure(self, system: str, name: str, scene: Scene | None = None) -> None:
         self._progress.begin(system, name)
+        began, stolen = time.monotonic(), stolen_seconds()
         try:
             if scene is not None:
                 numbers = await MEASURES[name].run(scene)
@@ -133,7 +150,8 @@ class Runner:
                 numbers = await (nats(self._effort) if system == "nats" else race.others(system, self._effort))
         except ERRORS as error:
             numbers = _failure(error)
-        self._add(system, name, numbers)
+        steal = (stolen_seconds() - stolen) / (time.monotonic() - began)
+        self._add(system, name, {**numbers, "steal": round(steal, 3)})
 
     def _add(self, system: str, name: str, numbers: Numbers) -> None:
         about = {"measure": name, "system": system, "round": self._round, "time": time.time()}

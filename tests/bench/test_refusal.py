@@ -91,6 +91,9 @@ async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
 ) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
     *earlier, _interrupted = await played(3)
+    for one, steal in zip(earlier, [0.0, 0.1, 0.0, 0.0, 0.0], strict=True):
+        one["steal"] = steal
+    assert runner.finished([earlier[0], {**earlier[1], "steal": 0.2}], runner.wanted(chosen("put-50"), ["plain"])) == []
     earlier[2]["not_installed"] = "no Go"
     kept = runner.finished(earlier, runner.wanted(chosen("put-50"), ["plain"]))
     assert kept == earlier[:2]
