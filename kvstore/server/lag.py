@@ -45,13 +45,13 @@ class LoopLag:
             self._stall = max(self._stall, late - (core_wait_seconds() - waited))
 
     def take(self) -> dict[str, float]:
-        """The worst values since the last call, in milliseconds."""
+        """Return the longest delays since the last call, in milliseconds."""
         worst = {"stall_ms": round(self._stall * 1000, 1), "late_ms": round(self._late * 1000, 1)}
         self._late = self._stall = 0.0
         return worst
 
     def report(self) -> None:
-        """Log the worst values since the last report."""
+        """Log the longest delays since the last report."""
         structlog.get_logger("kvstore").info("loop lag", **self.take())
 
 

@@ -54,8 +54,8 @@ from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
-KEEP_ALIVES_MAX: Final = 200_000  # limits the leases that wait for a read round or for a leader
-RENEWALS_MAX: Final = 4000  # limits the renewals in one turn of the event loop, to about 2 ms of work
+KEEP_ALIVES_MAX: Final = 200_000  # maximum number of leases waiting for a read round or a leader
+RENEWALS_MAX: Final = 4000  # maximum renewals per event loop iteration (about 2 ms of work)
 RETRY_SECONDS: Final = 0.05
 NO_LEASE: Final = -1  # the TTL that etcd returns for a lease that does not exist
 # Errors that may disappear with a new leader or after a short wait. Retrying after them is safe.
@@ -118,7 +118,7 @@ class Leases:
         self._replica = replica
         self._calls = calls
         self._timeout = replica.config.request_timeout
-        # The timeout of one forwarded call. It is an election timeout, because after that the leader may have changed.
+        # The timeout of a forwarded call equals the election timeout, after which the leader may have changed.
         self._call_timeout = replica.config.election_timeout / 1000
         self.expired = 0  # how many expired leases this member has found
         self.applied_term = 0  # the term of the last applied entry
@@ -198,7 +198,7 @@ class Leases:
         if self._stopped:
             done(STOPPED)
         elif not ids:
-            # Respond directly, because a queued keep-alive completes only when one of its leases is renewed.
+            # Respond at once. With no leases to renew, a queued keep-alive would never complete.
             done([])
         elif self._asked_ids + len(ids) > KEEP_ALIVES_MAX:
             done(TOO_MANY_REQUESTS)
@@ -231,7 +231,7 @@ class Leases:
             await self._retry(asked, failure)
 
     async def _renew(self, asked: list[_KeepAlive]) -> None:
-        """Renew the leases on the leader, after a read round that began after all these keep-alives had arrived."""
+        """Wait for a ReadIndex round that starts after these keep-alives arrived, then renew their leases."""
         if not self.lessor.term:
             raise LEADER_CHANGED.fresh()
         steps, now = 0, self._replica.now()
@@ -258,7 +258,7 @@ class Leases:
             self._clear_checkpoints(checkpointed)
 
     def _clear_checkpoints(self, waiting: list[tuple[_KeepAlive, int]]) -> None:
-        """Propose to clear the remaining TTLs logged for these leases, so that a new leader gives them a full TTL."""
+        """Propose clearing the checkpoints of these leases, so that a new leader gives them their full TTL."""
         checkpoints = [LeaseCheckpoint(ID=id_) for id_ in {one.ids[position]: None for one, position in waiting}]
 
         def done(result: Result) -> None:
@@ -321,7 +321,7 @@ class Leases:
     # Time to live
 
     async def time_to_live(self, request: bytes) -> bytes:
-        """An encoded LeaseTimeToLiveResponse without a header. Raises KvError."""
+        """Return an encoded LeaseTimeToLiveResponse without its header. Raises KvError."""
         deadline = self._replica.now() + self._timeout
         while True:
             try:

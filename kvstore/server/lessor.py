@@ -41,16 +41,16 @@ from kvstore.errors import LEADER_CHANGED, KvError
 from kvstore.mvcc.leases import LeaseChange, LeaseRow
 
 SLOT_SECONDS: Final = 0.25
-REVISIT_SECONDS_MAX: Final = 60.0  # the longest time until a lease is checked again
+REVISIT_SECONDS_MAX: Final = 60.0  # maximum time between two checks of a lease
 RATE: Final = 1000  # leases revoked per second, as in etcd
-REVOKES_MAX: Final = RATE // 2  # limits the revocations in one proposal
+REVOKES_MAX: Final = RATE // 2  # maximum number of revocations per proposal
 CHECKPOINT_SECONDS: Final = 300  # with `checkpoints`, the interval at which the remaining TTL is logged
-CHECKPOINTS_MAX: Final = 1000  # limits the checkpoints in one proposal
+CHECKPOINTS_MAX: Final = 1000  # maximum number of checkpoints per proposal
 CHECKPOINT_RETRY_SECONDS: Final = 10.0
-VISITS_MAX: Final = 2000  # limits the leases that one tick checks, to about 1 ms of work
+VISITS_MAX: Final = 2000  # maximum number of leases checked per tick (about 1 ms of work)
 STALL_SECONDS: Final = 1.0  # a longer gap between two ticks means that this process was stalled
 RETRY_SECONDS: Final = 3.0  # the delay before a failed revocation is proposed again
-BYTES_PER_LEASE: Final = 200  # measured: the object, its numbers, and its entries in the table and the wheel
+BYTES_PER_LEASE: Final = 200  # measured; includes the object, its fields, and its table and timer wheel entries
 
 UNKNOWN: Final = 0  # `renew` returns UNKNOWN, REVOKING or CHECKPOINTED when it cannot return a TTL.
 REVOKING: Final = -1
@@ -143,14 +143,14 @@ class Lessor:
                 lease = self._leases[id_] = Lease(id_, row)
                 lease.expiry = now + row.ttl
                 if self.term:
-                    # Mark a lease that this leader granted. An unmarked lease is extended by an election timeout, so
-                    # that its client has time to find the new leader.
+                    # Record the term if this leader granted the lease. Leases from earlier terms get an extra election
+                    # timeout, so that their clients have time to find the new leader.
                     if term == self.term:
                         lease.term = term
                     self._place(lease, now)
             elif id_ in self._leases:
                 lease = self._leases[id_]
-                # Fix the expiry before changing `remaining`: a checkpoint must affect only the next leader.
+                # Pin the expiry before `remaining` changes, since a checkpoint must affect only the next leader.
                 lease.expiry = self._expiry(lease)
                 lease.remaining = row.remaining
                 self._checkpointing.discard(id_)
@@ -194,10 +194,10 @@ class Lessor:
         return max(lease.expiry, self._floor + (lease.remaining or lease.ttl))
 
     def renew(self, id_: int, now: float) -> int:
-        """Restart the lease's TTL and return the TTL.
+        """Renew the lease and return its TTL.
 
-        The other results are UNKNOWN (no such lease), REVOKING (call `when_revoked`) and CHECKPOINTED (clear the
-        lease's checkpoint through the log first).
+        Returns UNKNOWN if there is no such lease. Returns REVOKING if the caller must wait with `when_revoked`, and
+        CHECKPOINTED if the caller must first clear the lease's checkpoint through the log.
         """
         lease = self._leases.get(id_)
         if lease is None:
@@ -216,7 +216,7 @@ class Lessor:
         self._revoking[id_].append(outcome)
 
     def time_to_live(self, id_: int, now: float) -> tuple[int, int] | None:
-        """The whole seconds left and the granted TTL, or None if there is no such lease."""
+        """Return the remaining TTL in whole seconds and the granted TTL, or None if there is no such lease."""
         lease = self._leases.get(id_)
         if lease is None:
             return None

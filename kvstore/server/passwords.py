@@ -14,7 +14,7 @@ from typing import Final, TypeVar, final
 from kvstore.errors import PASSWORD_TOO_LONG, STOPPED, TOO_MANY_REQUESTS
 
 THREADS: Final = 2
-WAITING_MAX: Final = 64  # limits the queued hashes, including those being computed
+WAITING_MAX: Final = 64  # maximum number of hashes that are queued or running
 BYTES_MAX: Final = 72  # bcrypt ignores the rest of a longer password
 
 T = TypeVar("T")
@@ -30,14 +30,14 @@ class Passwords:
         self._stopped = False
 
     async def hash(self, password: str) -> str:
-        """The bcrypt string in base64, as requests carry it. Raises KvError."""
+        """Return the password's bcrypt hash in base64, the form used in requests. Raises KvError."""
         raw = password.encode()
         if len(raw) > BYTES_MAX:
             raise PASSWORD_TOO_LONG.fresh()
         return b64encode(await self.run(lambda: self._hash(raw))).decode()
 
     async def fits(self, password: str, hashed: bytes) -> bool:
-        """Whether the password is right. hashed: a bcrypt string, b"" if there is no such user. Raises KvError."""
+        """Check a password against its bcrypt hash, which is b"" for an unknown user. Raises KvError."""
         return await self.run(lambda: self._fits(password.encode()[:BYTES_MAX], hashed))
 
     # Methods that run in a thread. They import bcrypt on first use.

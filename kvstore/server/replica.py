@@ -39,10 +39,10 @@ class Replica(Protocol):
         """Monotonic seconds."""
 
     def log_time(self) -> int:
-        """The time that an entry would have now, in nanoseconds. Timers are compared with it."""
+        """The timestamp that a log entry created now would get, in nanoseconds. Timers use this clock."""
 
     def agreed_time(self) -> int:
-        """Nanoseconds since 1970, as a majority of the voters' wall clocks confirms (members/clocks.py)."""
+        """The time confirmed by a majority of the voters' wall clocks, in ns since 1970 (members/clocks.py)."""
 
     def propose(self, proposals: list[Proposal]) -> None:
         """Queue requests for the log. Never raises.

@@ -58,7 +58,7 @@ UNFLUSHED_BYTES_MAX: Final = 512 * 1024
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free besides the snapshot, since the log grows meanwhile
 NO_CONFIGURATION: Final = (Configuration(()), b"")
 _HASH_BYTES: Final = 1 << 20
-# Fsync after every this many bytes, because one fsync of a whole file would delay the disk's other fsyncs.
+# Fsync at this interval, because a single fsync of a whole file would delay other fsyncs on the disk.
 _SYNC_BYTES: Final = 256 << 10
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last change, size
@@ -66,7 +66,7 @@ PART: Final = ".part"  # the suffix of an incomplete file
 
 
 def is_fixed(name: str) -> bool:
-    """Whether RocksDB never changes a file of this name."""
+    """Whether the RocksDB file with this name is immutable."""
     return re.fullmatch(r"[0-9]{1,20}\.(sst|blob)", name) is not None
 
 
@@ -96,7 +96,7 @@ class FolderReader(SnapshotReader):
     def list_files(self, known: dict[FileKey, str] | None = None) -> dict[FileKey, str]:
         """Fill `files` with each file's checksum, and return the immutable files' checksums. Blocks while reading.
 
-        known: the return value for an earlier checkpoint. Its checksums are not computed again.
+        `known` is this method's result for an earlier checkpoint. Those checksums are reused.
         """
         known, fixed = known or {}, {}
         self.files = []
@@ -138,7 +138,7 @@ class FolderWriter(SnapshotWriter):
 
     def __init__(self, folders: StateFolders, cluster_id: int, options: StoreOptions) -> None:
         self.finished = False
-        self.index = folders.arrived()  # the index of the partial or complete snapshot here; 0 if there is none
+        self.index = folders.arrived()  # index of the snapshot being received or on disk; 0 if there is none
         self._folders = folders
         self._cluster_id = cluster_id
         self._options = options
@@ -187,7 +187,7 @@ class FolderWriter(SnapshotWriter):
         if size < file.size:
             return size
         try:
-            self._verify(file)  # the process may have exited before it verified the file
+            self._verify(file)  # an earlier process may have exited before verifying the file
         except CorruptFile:
             return 0
         return size
@@ -290,15 +290,15 @@ class Snapshots:
         self._cluster_id = cluster_id
         self._loop = asyncio.get_running_loop()
         self.installing = False
-        self._taken = 0  # how many checkpoints this process has taken; it numbers their folders
+        self._taken = 0  # checkpoints taken by this process; used to number their folders
         self._checksums: dict[FileKey, str] = {}  # the checksums of the newest checkpoint's immutable files
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
 
     async def checkpoint(self) -> Path:
-        """Return a new folder with a checkpoint of the state as it is on return. Raises StoreError."""
+        """Create a checkpoint of the current state, and return its folder. Raises StoreError."""
         await fail_async("snapshotBeforeCheckpoint")
-        # Taking the checkpoint blocks the event loop while unflushed rows are written, so flush until few are left.
+        # A checkpoint blocks the event loop while it writes unflushed rows, so first flush until few remain.
         for _ in range(FLUSHES_MAX):
             before = self._store.totals.rows_bytes
             await self._store.flush()
@@ -310,7 +310,7 @@ class Snapshots:
         return folder
 
     async def take(self) -> FolderReader:
-        """Take a snapshot of the present state. Raises StoreError, OSError."""
+        """Take a snapshot of the current state. Raises StoreError, OSError."""
         folder = await self.checkpoint()
         state = self._store.state
         reader = FolderReader(folder, state.applied_index, state.applied_term, configuration_of(self._store))
@@ -395,7 +395,7 @@ class Snapshots:
         task.add_done_callback(self._removals.discard)
 
     async def stop(self) -> None:
-        """Wait for removals under way. Call it when snapshots are no longer taken or received."""
+        """Wait for pending folder removals. Call it after the member has stopped taking and receiving snapshots."""
         await asyncio.gather(*self._removals)
 
 

@@ -19,7 +19,7 @@ from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
-# A limit is needed because a client may raise alarms for any member id, and each change rereads all alarms.
+# A client can raise alarms for any member id, and each change rereads all alarms, so their number is capped.
 ALARMS_MAX: Final = 1000
 
 
@@ -28,7 +28,7 @@ class Alarms:
     def __init__(self, replica: Replica, versions: ClusterVersions) -> None:
         self._replica = replica
         self._versions = versions
-        # For each alarm that is being raised, keyed by (member, type): the callbacks that wait for it.
+        # The callbacks waiting for each pending alarm, keyed by (member, type).
         self._raising: dict[tuple[int, int], list[Callable[[], None]]] = {}
         self._early: set[tuple[int, AlarmType.ValueType]] = set()  # alarms to raise once the cluster has a version
         self.active: list[AlarmMember] = read_alarms(replica.store)  # sorted by type, then by member
@@ -91,7 +91,7 @@ class Alarms:
 
 
 def name_of(alarm: AlarmMember) -> str:
-    """NOSPACE, CORRUPT, or the number of a type that only newer members know."""
+    """Return the name of the alarm's type (NOSPACE or CORRUPT), or its number if this release does not know it."""
     return AlarmType.Name(alarm.alarm) if alarm.alarm in AlarmType.values() else str(alarm.alarm)
 
 

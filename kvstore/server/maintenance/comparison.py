@@ -24,11 +24,11 @@ from kvstore.server.members.leader_calls import HASH_RANGES, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 
-RANGES_MAX: Final = 64  # limits the ranges that are compared in one request
-ENDS_BYTES_MAX: Final = 1 << 20  # limits the total size of those ranges' end keys
-KEYS_MAX: Final = 10_000  # limits the keys of one range that are hashed one by one
+RANGES_MAX: Final = 64  # maximum number of ranges compared per request
+ENDS_BYTES_MAX: Final = 1 << 20  # maximum total size of the range end keys in one request
+KEYS_MAX: Final = 10_000  # maximum number of keys hashed individually in one range
 KEYS_BYTES_MAX: Final = 1 << 20
-WRONG_MAX: Final = 10  # limits the differing keys that are reported for a member
+WRONG_MAX: Final = 10  # maximum number of differing keys reported per member
 RESPONSE_SECONDS: Final = 60.0
 ATTEMPTS: Final = 5  # a comparison starts again if a compaction or an erasure interrupts it
 # Calls to a member that has just restarted fail for up to 1.2 s, until the channel's reconnect backoff ends.
@@ -46,7 +46,7 @@ class Found:
     next_key: bytes = b""  # where the next comparison begins; empty after the last range
     hashes: dict[int, int] = field(default_factory=dict)  # by member: one hash over all the compared ranges
     errors: dict[int, KvError] = field(default_factory=dict)  # by member: why it could not be compared
-    # The first differing keys of each member. Keys without a majority value are listed under the member NOBODY.
+    # The first few differing keys of each member. Keys on which no majority agrees are listed under NOBODY.
     wrong: dict[int, list[bytes]] = field(default_factory=dict)
 
 

@@ -37,9 +37,9 @@ from kvstore.server.replica import Replica
 log = structlog.get_logger(__name__)
 
 RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its data
-KEY_BYTES: Final = 100  # how much of a key is logged
+KEY_BYTES: Final = 100  # keys are truncated to this length in the log
 RETRY_SECONDS: Final = 1.0
-START_SECONDS: Final = 60.0  # the response timeout of the startup check, which delays serving
+START_SECONDS: Final = 60.0  # timeout for peers' responses at startup; the member does not serve meanwhile
 
 
 @final
@@ -116,7 +116,7 @@ class Corruption:
     # Repair
 
     async def repair(self, member: int, reason: str) -> None:
-        """Have a member replace its state by a healthy one's (data/repair.py). Raises KvError."""
+        """Tell a member to replace its state with a copy from a healthy member (data/repair.py). Raises KvError."""
         request = RepairRequest(member=member, reason=reason).SerializeToString()
         if member == self._replica.member_id:
             await self._answer_repair(request)
@@ -131,7 +131,7 @@ class Corruption:
         """
         wanted = RepairRequest.FromString(request)
         if not self.damaged.is_set():
-            # Check the disk first: the copy is stored beside the old state, and the member is down until it is done.
+            # Check for disk space first. The copy is stored next to the old state, and the member is down meanwhile.
             engine = self._replica.store.engine
             require_disk("repair this member", engine.path, engine.size_bytes())
             await repair.agreeing(self._calls.ask, self._peers.table(), self._replica.member_id)
@@ -176,7 +176,7 @@ class Corruption:
     # While the member serves
 
     async def _run(self, seconds: float, is_due: Callable[[], bool]) -> None:
-        """While this member leads, compare all members at this interval."""
+        """While this member is the leader, compare all members every `seconds`."""
         while True:
             await asyncio.sleep(seconds)
             if self._replica.leads and is_due():

@@ -47,8 +47,8 @@ log = structlog.get_logger(__name__)
 FINISHED_FILE: Final = "erased"
 POLL_SECONDS: Final = 0.1
 ROOM_POLL_SECONDS: Final = 1.0
-# How long an erasure keeps the Raft log for lagging members and the log shipper. After that, a lagging member needs a
-# snapshot, and the shipper needs a new base backup.
+# How long an erasure waits for lagging members and the log shipper before it deletes the Raft log. After that, a
+# lagging member needs a snapshot, and the shipper needs a new base backup.
 CATCH_UP_SECONDS: Final = 5.0
 RESPONSE_SECONDS: Final = 1.5
 
@@ -130,7 +130,7 @@ class Eraser:
         return found
 
     def _no_room(self) -> str:
-        """Return why the disk is too full for an erasure, or "". The rewrite may need a second copy of the store."""
+        """Return an error message if the disk has no room for a second copy of the store, or "" if it has."""
         try:
             require_disk("erase history", self._folders.path, self._store.engine.size_bytes())
         except KvError as error:
@@ -250,7 +250,7 @@ class Eraser:
         return self._other_folders() | self._snapshot_files.open | unused_files(self._store.engine)
 
     def _other_folders(self) -> set[str]:
-        """Return the names of checkpoints, snapshot files, and states that are arriving or have been replaced."""
+        """Return the names of all checkpoints, snapshot files, incoming states and replaced states."""
         folders = self._folders
         return {path.name for path in (*folders.orphans(), folders.arriving(folders.arrived())) if path.exists()}
 

@@ -19,7 +19,7 @@ from kvstore.state.expiry import EXPIRED_KEYS_MAX
 
 SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
-# The least time between proposals while no expired keys are left over. It lets one log entry delete several keys.
+# Minimum time between proposals when there is no backlog, so that one log entry can delete several keys.
 GATHER_SECONDS: Final = 0.02
 REFUSED_SECONDS: Final = 1.0
 BUSY_KEYS: Final = 48  # keys per proposal under load; deleting them delays each write in flight by 0.5 ms
@@ -28,7 +28,7 @@ BUSY_KEYS: Final = 48  # keys per proposal under load; deleting them delays each
 BUSY_SECONDS: Final = 0.02
 IDLE_KEYS: Final = 128
 IDLE_SECONDS: Final = 0.1  # the cluster counts as idle after this long without another request
-BATCH_SECONDS: Final = 0.004  # the least time between proposals on an idle cluster
+BATCH_SECONDS: Final = 0.004  # minimum time between proposals on an idle cluster
 
 SWEEP_KEYS: Final = 128
 SWEEP_BYTES: Final = 64 << 10
@@ -44,7 +44,7 @@ class KeyExpiry:
         self._replica = replica
         self._store = replica.store
         self._knows_time = knows_time
-        # The numbers of TTLs created and of requests applied, both at the time of the last proposal.
+        # Counters as of the last proposal: TTLs created, and requests applied.
         self._created = self._requests = 0
         self._busy_at = 0.0
 
@@ -104,7 +104,7 @@ class KeyExpiry:
             await self.sweep()
 
     async def sweep(self) -> None:
-        """Remove the rows of cancelled TTLs whose deadline is far away, since they count towards the quota."""
+        """Remove the rows of cancelled TTLs with distant deadlines. They would count towards the quota until then."""
         at = deadline_row(self._replica.log_time() + SWEEP_AFTER_NS)
         while at and self._is_in_charge():
             cancelled, at = self._find_cancelled(at)

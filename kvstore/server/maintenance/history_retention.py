@@ -32,7 +32,7 @@ log = structlog.get_logger(__name__)
 
 CHECK_SECONDS: Final = 10.0
 WARN_SECONDS: Final = 86_400.0
-PREFIXES_MAX: Final = 64  # limits the prefixes with their own age limit; each needs a scan of the old changes
+PREFIXES_MAX: Final = 64  # maximum number of prefixes with their own age limit; each costs a history scan
 PREFIX_BYTES_MAX: Final = 1024
 FULL_DAYS: Final = 30  # a warning is logged if the disk will be full within this many days
 
@@ -47,7 +47,7 @@ class HistoryPruner:
         # The measured size of the history. It is needed only if prefixes are pruned to different revisions.
         self._size: HistorySize | None = None
         self._refused = ""  # the error message of the last attempt to prune; "" if it succeeded
-        self._holder = ""  # the subscription that was last logged as preventing pruning
+        self._holder = ""  # the last subscription that was logged as blocking pruning
         self._compact_revision = replica.store.compact_revision
         self._compacted = asyncio.Event()
 
@@ -66,13 +66,13 @@ class HistoryPruner:
 
     @property
     def bytes(self) -> int:
-        """The size of the history that is kept from before the compact revision."""
+        """The size of the retained history before the compact revision."""
         written = history_bytes(self._replica.store)
         return written if self._size is None else min(written, self._size.bytes + self.held_bytes)
 
     @property
     def unread_bytes(self) -> int:
-        """The limit in bytes for history that is kept beyond the policy because subscriptions have not read it."""
+        """Maximum bytes of history that subscriptions can hold beyond the policy by not having read it."""
         state = self._replica.store.history
         return state.unread_bytes if state.HasField("unread_bytes") else self._default_bytes
 
@@ -126,7 +126,7 @@ class HistoryPruner:
                 await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
             except KvError as error:
                 log.warning("could not prune the messages that topics have dropped", reason=error.message)
-                # Stop here. Those messages still count towards the size, so too much other history would be pruned.
+                # The unpruned messages still count towards the size, so continuing would prune too much other history.
                 return
         before, due = self.bytes, await self._due()
         if due.raised(store.horizon) == store.horizon:
@@ -165,18 +165,18 @@ class HistoryPruner:
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
     async def _due(self) -> Horizon:
-        """Return the revisions at which the history would begin by the policy alone, ignoring subscriptions."""
+        """Return the revisions up to which the policy allows pruning, ignoring subscriptions."""
         store, budget, now = self._replica.store, HistoryBudget(), self.now()
         budget.CopyFrom(self.budget)
         due = due_horizon(store, budget, now) if budget.prefixes else Horizon()
         counters = counter_horizon(store, budget.bytes)
         due, limit = due.raised(counters), budget.bytes + (budget.bytes // SPARED_PARTS if counters.highest() else 0)
         await self._measure(due.raised(store.pruned))
-        if self.budget != budget:  # the policy changed during the measurement, and pruning cannot be undone
+        if self.budget != budget:  # pruning is irreversible, so give up if the policy changed meanwhile
             return Horizon()
         if self._size is not None and budget.bytes:
-            # The measured size is an estimate and may be too high. So also compute the revision from the store's
-            # running totals of written bytes (`by_marks`), and prune only to the earlier of the two.
+            # The measured size may be an overestimate. To avoid pruning too much, compute a second revision from the
+            # store's running totals of written bytes, and use the earlier of the two.
             by_marks = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
             due = due.raised(Horizon(revisions=(min(self._size.due_revision(limit), by_marks),)))
             budget.ClearField("bytes")
@@ -185,8 +185,8 @@ class HistoryPruner:
     async def _measure(self, horizon: Horizon) -> None:
         """Measure the history that would remain after pruning to the revisions in `horizon`.
 
-        This is skipped if all keys are pruned to the same revision. It is also skipped below LEVEL_TRANSACTIONS, where
-        pruned changes keep their history records and so still count.
+        Nothing is measured if all keys are pruned to the same revision, or below LEVEL_TRANSACTIONS. At those levels,
+        pruning does not delete history records, so pruned changes still count towards the size.
         """
         store, size = self._replica.store, None
         if len(horizon.keys) > 1 and store.feature_level >= schema.LEVEL_TRANSACTIONS:

@@ -44,7 +44,7 @@ from kvstore.state.topics.selection import may_read
 REST: Final = 9  # the pause after a measurement, as a multiple of its duration; bounded by REST_SECONDS_*
 REST_SECONDS_MIN: Final = 0.01
 REST_SECONDS_MAX: Final = 10.0
-REPORT_SECONDS: Final = 1.0  # the least time between two proposals, unless a backlog has crossed its limit
+REPORT_SECONDS: Final = 1.0  # minimum time between proposals, unless a backlog has crossed its limit
 _ROWS: Final = 128  # rows that are read at once
 
 
@@ -59,8 +59,7 @@ class BacklogMeter:
         self._task_bytes: dict[bytes, int] = {}  # by prefix: the bytes of its tasks
         self._tasks: dict[str, tuple[bytes, int]] = {}  # by task id: the queue's key and the size of each counted task
         self._tally = Tally()
-        # The ids of the subscriptions that `_tally` was built for. A seek changes a subscription's id, forcing a
-        # rebuild.
+        # The subscription ids when `_tally` was built. A seek changes the id, which forces a rebuild.
         self._tallied_for: list[int] = []
         self._queued: dict[bytes, tuple[bytes, int]] = {}  # by event row: the key and size of a dispatched message
 
@@ -142,7 +141,7 @@ class BacklogMeter:
         return sizes
 
     def _first_unread(self, source: Subscription) -> bytes:
-        """Return the event row at which the subscription's unread messages begin. Queued messages count as read."""
+        """Return the event row of the subscription's first unread message. Dispatched messages count as read."""
         offset = offset_of(self._store, source)
         head = max(row_after(offset), schema.event_from(resume_revision(source, offset)))
         kept = schema.event_from(self._store.horizon.highest(*range_bounds(source.key, source.range_end)))
@@ -196,7 +195,7 @@ class BacklogMeter:
         self._report_due.set()
 
     def _recount(self, rows: TaskRows, id_: str, sizes: dict[bytes, int]) -> None:
-        """Update `sizes` for one task, which counts while it is unfinished or dead-lettered."""
+        """Update `sizes` for one task. Only unfinished and dead-lettered tasks count towards a quota."""
         key, size = self._tasks.pop(id_, (b"", 0))
         for prefix in filter(key.startswith, sizes):
             sizes[prefix] -= size

@@ -1,4 +1,4 @@
-"""After a prefix gets a quota, the leader proposes steps that count its existing keys (state/quota_commands.py)."""
+"""Counts the existing keys under a new prefix quota, in steps that the leader proposes (state/quota_commands.py)."""
 
 import asyncio
 from typing import Final

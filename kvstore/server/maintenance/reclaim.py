@@ -31,17 +31,17 @@ from kvstore.state.tasks.timers import may_expire_early
 
 log = structlog.get_logger(__name__)
 
-FOLLOWER_SHARE: Final = 0.9  # followers begin at this share of the quota, and the leader at quota.HIGH_SHARE
+FOLLOWER_SHARE: Final = 0.9  # followers reclaim above this fraction of the quota; the leader above HIGH_SHARE
 TARGET_SHARE: Final = 0.7  # tasks are deleted until the store is down to this share of the quota
-# Topic keys are deleted down to this share of the quota. It is lower so that rounds are rarer: each reads all topic
-# keys.
+# Topic keys are deleted until the store is down to this fraction of the quota. Each round reads all topic keys, so the
+# target is lower than TARGET_SHARE to make rounds less frequent.
 TOPIC_TARGET_SHARE: Final = 0.6
-RECENT_SHARE: Final = 0.25  # a compaction keeps recent revisions for watchers, in up to this share of the free space
+RECENT_SHARE: Final = 0.25  # fraction of the free space in which compaction keeps recent revisions for watchers
 TASK_AGE_MS_MIN: Final = 60_000  # younger tasks are kept, so that their results can be fetched and retries recognised
-TIMERS_MAX: Final = 500  # limits the timers in one proposal
+TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 PAUSE_SECONDS: Final = 0.05
 SCAN_SECONDS: Final = 5.0  # the pause between two searches for finished tasks
-# If a search finds few topic keys to delete, the next one waits for this multiple of that search's duration.
+# After a search that finds few topic keys to delete, pause for this many times as long as the search took.
 TOPIC_REST: Final = 10
 
 
@@ -56,7 +56,7 @@ class Reclaimer:
     async def run(self) -> None:
         quota = self._quota
         while True:
-            # Writes set `quota.high`, but they are refused during an alarm. So wait for it only if there is no alarm.
+            # Only writes set `quota.high`, and an alarm blocks writes. So do not wait for the event during an alarm.
             if not quota.was_full:
                 await quota.high.wait()
             quota.high.clear()
@@ -86,7 +86,7 @@ class Reclaimer:
         if not quota.is_high:
             return
         if quota.was_full and self._live_bytes < HIGH_SHARE * quota.flag <= self._live_bytes + self._recent_bytes:
-            kept = 0.0  # only the recent revisions prevent disarming the alarm, so compact them too
+            kept = 0.0  # compact the recent revisions too, since otherwise the alarm could not be disarmed
         elif quota.was_full or store.live.total - store.live.keys > quota.slack:
             kept = self._recent_bytes
         else:

@@ -47,7 +47,7 @@ class Quota:
         self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
         self._alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
-        # True while this member has a NOSPACE alarm because its store filled up. reclaim.py disarms only such an alarm.
+        # True while this member's NOSPACE alarm is due to a full store. Only then does reclaim.py disarm the alarm.
         self.was_full = False
         self._note_alarm(self.is_high)
 
@@ -57,7 +57,7 @@ class Quota:
 
     @property
     def can_drain(self) -> bool:
-        """Whether ordered subscribers may write their progress and dead letters. They may do so beyond the quota."""
+        """Whether ordered subscribers may still write their progress and dead letters (see DRAINING_SHARE)."""
         return not self.tight or self.stored_bytes < DRAINING_SHARE * self.flag
 
     @property
@@ -86,11 +86,11 @@ class Quota:
         if self.is_high:
             self.high.set()
         self.tight = self._is_tight()
-        # A nearly full store (`tight`) is checked too, because replaying the log at a restart can activate the alarm.
+        # Also check the alarm if the store is nearly full (`tight`), since log replay at a restart can activate it.
         if self.was_full or self.tight:
             self._note_alarm(self.tight and self.is_high)
-        # Writes through a member with a larger quota bypass our `admit`, so raise the alarm here too. Do so only if the
-        # size has grown, so that a disarmed alarm stays off until the next write.
+        # A member with a larger quota may admit writes that exceed ours, so raise the alarm here as well. The size must
+        # have grown, so that a disarmed alarm stays off until the next write.
         if self.tight and before < self._used >= self.flag:
             self._raise(lambda: None)
 

@@ -46,7 +46,7 @@ class TaskHashes:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        # Maps the id of the newest mark (a log entry) to the asyncio task that hashes the state at that entry.
+        # The asyncio task that hashes the state at the newest mark, keyed by the mark's id.
         self._found: dict[int, asyncio.Task[int]] = {}
         calls.methods[HASH_TASKS] = self._answer
 
@@ -73,7 +73,7 @@ class TaskHashes:
         return found.result()
 
     async def compare(self) -> dict[int, int]:
-        """Return the hashes of all members that respond, including this one; {} without tasks or without a quorum."""
+        """Return the hash of each responding member, including this one, or {} if there are no tasks or no quorum."""
         if self._replica.store.format < schema.FORMAT_TASKS:
             return {}
         mark = secrets.randbits(64)

@@ -29,7 +29,7 @@ from kvstore.state.tasks.timer_rows import MILLISECOND
 log = structlog.get_logger(__name__)
 
 CHECK_SECONDS: Final = 1.0
-REST: Final = 2  # the least pause after a round, as a multiple of its duration
+REST: Final = 2  # minimum pause after a round, as a multiple of the round's duration
 
 
 @final
@@ -38,7 +38,7 @@ class TopicLimiter:
         self._replica = replica
         self._history = history
         self._tally = Tally()
-        # By topic: sampled times, each with the newest revision at that time.
+        # Samples of (time, newest revision at that time), by topic.
         self._times: dict[str, list[tuple[int, int]]] = {}
 
     async def run(self) -> None:
@@ -53,7 +53,7 @@ class TopicLimiter:
             await asyncio.sleep(max(CHECK_SECONDS, REST * (replica.now() - start)))
 
     async def enforce(self) -> None:
-        """Raises KvError."""
+        """Drop the messages that exceed their topic's limits. Raises KvError."""
         store = self._replica.store
         limits = {topic_key(one.topic): one for one in store.history.topics}
         await self._tally.catch_up(store)
@@ -89,10 +89,9 @@ class TopicLimiter:
         return start
 
     def _remembered_start(self, limit: TopicLimits, oldest: int) -> int:
-        """Return the revision at which the topic must begin to meet its age limit, from the samples in `_times`.
+        """Return the start revision that the topic's age limit requires, based on the samples in `_times`.
 
-        The samples are needed because a key's newest message is kept even after its timestamp is pruned from the
-        history.
+        The history may no longer have a message's timestamp, because a key's newest message outlives pruning.
         """
         store, times, start = self._replica.store, self._times[limit.topic], 0
         if not times or last_time(store) >= times[-1][0] + limit.max_age_ms * MILLISECOND // SLACK:

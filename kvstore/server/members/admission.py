@@ -33,10 +33,10 @@ log = structlog.get_logger(__name__)
 
 CALL_BACK_SECONDS: Final = 2.0  # the timeout for each of the new member's URLs
 URLS_MAX: Final = 4
-WAITING_MAX: Final = 16  # limits the join requests that are handled at the same time
+WAITING_MAX: Final = 16  # maximum number of concurrent join requests
 INVITED_SECONDS: Final = 3600  # how long an invitation is valid by default
 INVITED_SECONDS_MAX: Final = 30 * 86400
-INVITED_MAX: Final = 1000  # limits the open invitations
+INVITED_MAX: Final = 1000  # maximum number of open invitations
 
 
 @final
@@ -82,7 +82,7 @@ class Admission:
         return JoinResponse(member_id=member_id, view=self._peers.view()).SerializeToString()
 
     async def invite(self, seconds: int) -> str:
-        """Returns a token with which one new member may join within this time. Raises KvError."""
+        """Return a token that lets one new member join within `seconds`. Raises KvError."""
         publish = self._peers.publication()
         if not 0 <= seconds <= INVITED_SECONDS_MAX:
             raise _refused(f"an invitation can be valid for at most {INVITED_SECONDS_MAX // 86400} days")
@@ -113,7 +113,7 @@ class Admission:
         except KvError as error:
             if error.code is Code.UNIMPLEMENTED:
                 if self._replica.leader_id not in self._transport.connected():
-                    # The leader's address is now used by a process that is waiting to join, so the leader has lost its
+                    # A process that is waiting to join responded at the leader's address, so the leader has lost its
                     # data.
                     raise NO_LEADER.fresh() from None
                 leader = self._peers.name_of(self._replica.leader_id)

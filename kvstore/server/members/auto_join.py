@@ -29,7 +29,7 @@ from raft.transport.grpc import SERVER_OPTIONS, address_of
 
 log = structlog.get_logger(__name__)
 
-RESPONSE_SECONDS: Final = 15.0  # the timeout of Join, during which the leader calls back and writes to its log
+RESPONSE_SECONDS: Final = 15.0  # timeout of Join; covers the leader's call back and its log write
 POLL_SECONDS: Final = 1.0  # the timeout for probing a URL, and the pause between two attempts to join
 WAIT_SECONDS: Final = 30.0  # how long transient errors are retried, such as those during an election
 ANY_HOST: Final = ("0.0.0.0", "::")

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 CUT_OFF: Final = "the leader does not reach it, but others do"
-PAUSE_SECONDS: Final = 5.0  # after a longer gap between two polls, earlier observations are discarded
+PAUSE_SECONDS: Final = 5.0  # observations are discarded if two polls are further apart than this
 STEADY_SECONDS: Final = 3.0  # how long the other voters must keep up before a reachable voter is demoted
 
 
@@ -48,7 +48,7 @@ class Seen:
     forwards: bool = False  # whether the member would still serve its clients as a learner
     priority: int = 0  # its --leader-priority
     unfit: str = ""  # why it should not become the leader now, or ""
-    chosen_term: int = 0  # the term of the last leadership transfer that an operator made through this member
+    chosen_term: int = 0  # the term of the last manual leadership transfer requested through this member
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +72,7 @@ class Autopilot:
         self._unreachable_since: dict[int, float] = {}  # keyed by voter
         self._looked = float("-inf")
         self._last_index = 0  # the leader's last log index at the previous poll
-        self._keeps_up: dict[int, float] = {}  # by member: since when it has kept up
+        self._keeps_up: dict[int, float] = {}  # when each member began to keep up with the log
 
     def look(self, now: float, last_index: int, members: Iterable[Seen], wanted: int = 0) -> list[Plan]:
         """Return a plan for each learner, each unreachable voter and one surplus voter.
@@ -104,7 +104,7 @@ class Autopilot:
 
     @property
     def keeps_up(self) -> dict[int, float]:
-        """The members that kept up at the last poll, and since when."""
+        """Maps each member that was keeping up at the last poll to the time when it began to keep up."""
         return self._keeps_up
 
     def _in_zone(self, now: float, learner: Seen, voters: list[Seen]) -> int:
@@ -198,7 +198,7 @@ def _spreads(learner: Seen, voters: list[Seen]) -> bool:
 
 
 def _one_at_a_time(plans: list[Plan]) -> list[Plan]:
-    """Keep the first promotion or demotion, and postpone the others. They are decided again after the first."""
+    """Keep the first promotion or demotion, and postpone the others to be reconsidered at a later poll."""
     happen = [plan for plan in plans if plan.promote or plan.demote]
     return [
         Plan(member=plan.member, text=f"becomes a {'voter' if plan.promote else 'learner'} after the others")

@@ -58,9 +58,9 @@ class Agreement:
 async def agree_on_members(
     config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory
 ) -> Agreement | None:
-    """Return as soon as all initial members have promised the same list, or None if there is a cluster to join.
+    """Wait until all initial members have promised the same member list, and return the agreement.
 
-    Waits for the others for as long as it takes. Raises JoinRefused.
+    Returns None if there is an existing cluster to join. There is no timeout. Raises JoinRefused.
     """
     ticket = secrets.token_hex(16)
     own = Founder(
@@ -134,8 +134,8 @@ def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
 def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Step:
     """Decide the next step when some initial members already belong to a cluster.
 
-    With `may_restore`, any cluster id is accepted, because a restored cluster does not have the id that the promised
-    member list would give it. The restore checks the id later.
+    Normally the cluster id is derived from the promised member list. A restored cluster has a different id, so with
+    `may_restore` any id is accepted here, and the restore checks it later.
     """
     if not own.promise:
         return Step(Action.JOIN)

@@ -74,7 +74,7 @@ class Clocks:
         self._asked: set[int] = set()  # members to which a request is in flight
         self._asking = Background()
         self._is_set = False  # whether this member has learnt the time since it started
-        self._ready_term = 0  # the last term in which this member, as the leader, became ready to make entries
+        self._ready_term = 0  # the last term in which this member became ready to create entries as the leader
         self._holds_since: float | None = None
         self._skewed: set[int] = set()  # members whose skew has been logged
         self._was_ahead = False
@@ -87,7 +87,7 @@ class Clocks:
         self._offset = read_offset(self._replica.store)
 
     def saw_fresh_entry(self) -> None:
-        """Note that this member has applied an entry made since it started, so that entry's time is up to date."""
+        """Record that this member has applied an entry created after its start, and so knows the current time."""
         self._is_set = True
 
     # The times
@@ -97,7 +97,7 @@ class Clocks:
         return self._entry_clock.stamp(self._replica.store.last_entry_time)
 
     def log_time(self) -> int:
-        """Estimate the log time on any member, also on one that has not caught up."""
+        """Estimate the current log time. Works on any member, even one that has not caught up."""
         bounds = None if self._is_set and self._replica.leads else self._bounds(self._offset)
         return self.stamp() if bounds is None else max(self.stamp(), bounds.earliest)
 
@@ -135,7 +135,7 @@ class Clocks:
         return bounds is not None and bounds.is_agreed
 
     def skews(self) -> dict[int, int]:
-        """Return, for this member and each measured peer, how far its clock is ahead of the agreed time."""
+        """Return how far each clock is ahead of the agreed time, for this member and every measured peer."""
         agreed = self.agreed_time()
         return {member: wall - agreed for member, wall in self._walls().items()}
 
@@ -160,7 +160,7 @@ class Clocks:
     # The first entry after a start
 
     def is_ready(self) -> bool:
-        """Whether this member, which leads, knows the time well enough to make an entry."""
+        """Whether this leader knows the time well enough to create a log entry."""
         if self._ready_term != self._replica.node.term and self._led_term():
             self.refresh()
             self._steer()
@@ -261,7 +261,7 @@ class Clocks:
     # For operators
 
     async def correct(self, user: str, auth_revision: int) -> int:
-        """Set the cluster time back to the agreed time. Returns by how many nanoseconds. Raises KvError."""
+        """Set the cluster time back to the agreed time, and return the correction in nanoseconds. Raises KvError."""
         await self._replica.linearizable()
         await self.measure()
         if not self.is_agreed:

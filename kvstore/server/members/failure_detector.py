@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 
 TICK_SECONDS: Final = 0.1
 RESPONSE_SECONDS: Final = 1.0
-INCARNATIONS: Final = 1 << 32  # how many of gossip's incarnation numbers are reserved for each boot
+INCARNATIONS: Final = 1 << 32  # gossip incarnation numbers reserved for each process start
 
 
 @final
@@ -36,7 +36,7 @@ class FailureDetector:
         self._peers = peers
         self._gossip = Gossip(replica.member_id, boot * INCARNATIONS, rng.below, replica.now())
         self._gossip.on_change = self._changed
-        # Members of a release without gossip, each with the time when it connected. A reconnect removes the entry.
+        # The connect time of each member whose release lacks gossip. The entry is removed when the member reconnects.
         self._older: dict[int, float | None] = {}
         self._sending = Background()
         calls.methods[GOSSIP] = self.answer

@@ -34,7 +34,7 @@ from kvstore.state.command import Op
 log = structlog.get_logger(__name__)
 
 QUERY_SECONDS: Final = 1.0  # timeout for one member's response
-RETRY_SECONDS: Final = 5.0  # the least time between background attempts
+RETRY_SECONDS: Final = 5.0  # minimum time between background attempts
 CHECK_SECONDS: Final = 1.0  # how often a leader at an older level checks whether there are tasks
 BOOTSTRAP_RETRY_SECONDS: Final = 0.05
 BOOTSTRAP_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
@@ -47,7 +47,7 @@ class Feature:
     name: str  # for error messages
     is_reported: Callable[[MemberView], bool]  # whether a member's response says that it supports the feature
     store_format: int = schema.FORMAT_FEATURE_LEVEL  # a store of this format proves that all members have the feature
-    # Whether to try raising the cluster's feature level before using the feature, which is safer at the newest level.
+    # If true, try to raise the cluster's feature level first, because the feature is safer at the newest level.
     prefers_level: bool = False
     # If true, unreachable members are not checked. That is safe only if older releases ignore the feature.
     skips_unreachable: bool = False
@@ -62,7 +62,7 @@ PREFIX_RETENTION: Final = Feature(
     "retention by prefix", lambda view: view.has_prefix_ages, schema.FORMAT_PREFIX_RETENTION
 )
 BATCHED_ACKS: Final = Feature("batched acknowledgements", lambda view: view.has_acks)
-# Unreachable members are not checked, because they are the usual reason to lower the number of voters.
+# Unreachable members are skipped, since an operator usually lowers the voter target because members are down.
 VOTER_TARGET: Final = Feature(
     "a target number of voters", lambda view: view.HasField("learner_forwards"), skips_unreachable=True
 )
@@ -160,12 +160,12 @@ class FeatureGate:
     # Raising the level of an existing cluster
 
     async def require_level(self, name: str, level: int = schema.LEVEL_NEWEST) -> None:
-        """Raise the cluster to the newest level, for a feature that does not work below `level`. Raises KvError."""
+        """If the cluster's feature level is below `level`, raise it to the newest level. Raises KvError on failure."""
         if self._replica.store.feature_level >= level:
             return
         feature = Feature(name, supports_level)
         await self.catch_up()
-        # Note which members have started. Only those are queried, so the loop below refuses if there are others.
+        # Only members that have started can be queried. The loop below fails if any other member exists.
         queried = {member.id for member in self._peers.table() if member.name}
         await self._check_members(feature)
         # Do not cache the result: if the proposal fails, a member may be downgraded before the retry.
@@ -240,9 +240,9 @@ class FeatureGate:
     # The first entry of a new cluster
 
     def first_request(self) -> bytes | None:
-        """Return the encoded FeatureLevel that this leader puts in front of its next entry (Batcher.first_request).
+        """Return the encoded FeatureLevel request to prepend to the leader's next entry (Batcher.first_request).
 
-        Returns b"" if there is none, and None if the entry has to wait for the decision.
+        Returns b"" if there is nothing to prepend, and None if the entry must wait until the level is decided.
         """
         store, term = self._replica.store, self._replica.node.term
         if store.seen:
@@ -257,8 +257,8 @@ class FeatureGate:
     async def _decide_first_level(self, term: int) -> None:
         """Decide the feature level of a new cluster.
 
-        The newest level is chosen only if a quorum confirms support for it. The quorum is needed because the members
-        that do not respond may run an older release, and would exit at that level.
+        Members that do not respond may run an older release, and would exit at the newest level. So that level is
+        chosen only if a quorum confirms support for it.
         """
         replica, peers = self._replica, self._peers
         deadline = replica.now() + BOOTSTRAP_SECONDS

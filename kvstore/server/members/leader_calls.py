@@ -235,7 +235,7 @@ def parse_request(kind: type[M], request: bytes) -> M:
 
 
 async def query(ask: Ask, member: int, method: str, request: bytes, timeout: float, kind: type[M]) -> M | KvError:
-    """Return a member's decoded response, or the error in its place: MALFORMED if the response cannot be decoded."""
+    """Call a member and return its decoded response. Errors are returned, not raised: MALFORMED if decoding fails."""
     try:
         return kind.FromString(await ask(member, method, request, timeout))
     except DecodeError:

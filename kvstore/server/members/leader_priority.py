@@ -10,7 +10,7 @@ from typing import Final, final
 from kvstore.server.members.autopilot import Plan, Seen
 
 WAIT_SECONDS: Final = 10.0  # how long a voter must be healthy and keep up before the first handover to it
-BACKOFF: Final = 4  # each recent handover to a voter multiplies its wait by this
+BACKOFF: Final = 4  # the wait is multiplied by this for each recent handover to the same voter
 RECENT_SECONDS: Final = 3600.0
 CHOSEN_SECONDS: Final = 600.0  # how long priorities are ignored after an operator has chosen the leader
 
@@ -23,12 +23,12 @@ class LeaderPriority:
         self._handovers: list[tuple[int, float]] = []  # the target and the time of each recent handover
         self._ready_since: dict[int, float] = {}  # keyed by voter
         self._term, self._leads_since, self._held_until = 0, 0.0, float("-inf")
-        self.preferred: list[int] = []  # the other voters that have a priority and could lead, the highest first
+        self.preferred: list[int] = []  # other eligible voters that have a priority, highest priority first
 
     def look(self, now: float, term: int, members: list[Seen], keeps_up: dict[int, float]) -> list[Plan]:
-        """Return a plan for each reachable voter with a higher priority. At most one of them hands over.
+        """Return a plan for each reachable voter with a higher priority. At most one plan transfers leadership.
 
-        keeps_up: since when each member has kept up with this leader.
+        `keeps_up` maps each member to the time when it began to keep up with this leader.
         """
         if term != self._term:
             self._term, self._leads_since, self._held_until = term, now, float("-inf")

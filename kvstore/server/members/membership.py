@@ -54,18 +54,18 @@ from raft.types import ConfigurationChange
 
 log = structlog.get_logger(__name__)
 
-# A member counts as healthy after being connected for this long. etcd uses 5 s, but its tests change the membership 5 s
-# after the start, and would fail here because our connections take a moment to open.
+# A member counts as healthy once it has been connected for this long. etcd uses 5 s. Its tests change the membership 5
+# s after startup, when our connections are not yet that old, so our limit must be lower.
 HEALTH_SECONDS_MAX: Final = 4.0
-HEALTH_ELECTIONS: Final = 5  # caps HEALTH_SECONDS_MAX at this many election timeouts
+HEALTH_ELECTIONS: Final = 5  # the wait is also limited to this many election timeouts
 READY_PERCENT: Final = 90  # the share of the leader's log that a learner must have before it is promoted
 RETRY_SECONDS: Final = 0.05
-WAITING_MAX: Final = 16  # limits the changes that wait at the leader
-# The most learners that may join with --join. Learners that are added by hand keep etcd's limit, which etcd's users
-# expect. Raft itself needs no limit, and sends a snapshot to only one learner at a time.
+WAITING_MAX: Final = 16  # maximum number of membership changes queued at the leader
+# Maximum number of learners when a member joins with --join. Adding a learner by hand is subject to etcd's limit, for
+# compatibility. Raft itself needs no limit, and sends a snapshot to only one learner at a time.
 JOINED_LEARNERS_MAX: Final = 16
 VOTERS_MAX: Final = 100  # the highest target number of voters, as for --voters-max
-SEEN_SECONDS: Final = 1.0  # how long a member waits to apply a change locally before it responds
+SEEN_SECONDS: Final = 1.0  # how long a response is delayed for the change to be applied locally
 
 
 Ids = tuple[int, ...]
@@ -140,10 +140,10 @@ class Membership:
             self._waiting -= 1
 
     async def _catch_up(self) -> None:
-        """Wait until the table of members has every membership change in the log. Raises KvError.
+        """Wait until every membership change in the log has been applied to the member table. Raises KvError.
 
-        A change can be in progress although nobody holds the lock, if its caller has given up or another leader began
-        it.
+        Holding the lock is not enough: a change may still be in progress if its caller gave up or a previous leader
+        began it.
         """
         replica = self._replica
         deadline = replica.now() + replica.config.request_timeout
@@ -168,8 +168,8 @@ class Membership:
             known = next((one for one in self._peers.table() if not set(peer_urls).isdisjoint(one.peer_urls)), None)
             if known is not None:
                 self._check_unstarted(known, peer_urls)
-                # A token is used up only when a member has the id derived from it. Joining under a different id would
-                # leave the token valid for another member.
+                # A token counts as used once a member has the id derived from it. So the member must join under that
+                # id, or the token could be used again.
                 if token and known.id != invited_id(token):
                     raise KvError(
                         Code.FAILED_PRECONDITION,
@@ -379,7 +379,7 @@ class Membership:
             # A member that is down contributes nothing to the quorum, so removing it is always allowed.
             if not away and self._connected_voters(self._health_seconds) - 1 < 1 + (len(voters) - 1) // 2:
                 self._reject("too few members have been connected for long enough", UNHEALTHY)
-        # Allow a second removal of a member that an earlier release left in Raft's configuration (Peers.refresh).
+        # An earlier release may have left a removed member in Raft's configuration, so allow removing it again.
         if member is None and removed not in replica.node.status().configuration.members():
             raise MEMBER_NOT_FOUND.fresh()
         if [voter.id for voter in voters] == [removed]:
@@ -404,7 +404,7 @@ class Membership:
             raise NOT_A_LEARNER.fresh()
 
     def _voters(self) -> list[Member]:
-        """The voters, including those that are being added: raft counts them already."""
+        """Return the voters, including those being added, since Raft already counts them."""
         return [member for member in self._peers.rows() if not member.is_learner]
 
     def _check_quorum_of_new(self, learner: bool) -> None:

@@ -42,10 +42,10 @@ from raft.types import Configuration, Index, NodeId
 log = structlog.get_logger(__name__)
 
 REMOVED_FILE: Final = "removed"  # a marker file in the data directory: this member was removed
-VOTED_FILE: Final = "was-voter"  # a marker file: this member joined later and has been a voter
+VOTED_FILE: Final = "was-voter"  # marker file: this member was added after the bootstrap and has been a voter
 # A removed member waits this long before it exits, so that it can still respond and the others can take over.
 REMOVED_GRACE_SECONDS: Final = 1.0
-LEAVING_ELECTIONS: Final = 2  # for how many election timeouts the streams to a removed member stay open
+LEAVING_ELECTIONS: Final = 2  # election timeouts to wait before closing the streams to a removed member
 NEVER: Final = 2**64
 LOOK_UP_SECONDS: Final = 1.0  # the timeout of a Members call, and the pause between two rounds of such calls
 EMPTY_START: Final = "start it with an empty --data-dir and --initial-cluster-state=existing"
@@ -92,7 +92,7 @@ def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
 
 
 def _with_vote(member: Member, configuration: Configuration) -> Member:
-    """Return the member, as a learner if Raft's configuration says so.
+    """Return the member, marked as a learner if Raft's configuration lists it as one.
 
     This corrects the member rows of older releases, which did not record demotions.
     """
@@ -140,12 +140,12 @@ class Peers:
         self._wanted = asyncio.Event()  # set while `_to_ask` is not empty
         # Removed members, each with the time until which its streams stay open.
         self._leaving: dict[NodeId, tuple[Member, float]] = {}
-        self._refusals: dict[NodeId, PeerRefused] = {}  # by peer: its refusal of this member
-        self._connected: dict[NodeId, float] = {}  # since when each connected peer has been connected
+        self._refusals: dict[NodeId, PeerRefused] = {}  # the rejection that each peer has sent to this member
+        self._connected: dict[NodeId, float] = {}  # the time at which each connected peer connected
         self._zones: dict[NodeId, str] = {}  # the zone that each peer reported when it last connected
         self._priorities: dict[NodeId, int] = {}  # the leader priority that each peer last reported
         self.is_stopping = False  # whether this member is shutting down
-        self.chosen_term = 0  # the term of the last leadership transfer that an operator made through this member
+        self.chosen_term = 0  # the term of the last manual leadership transfer requested through this member
         self._changed: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
         self._table: dict[NodeId, Member] = {}
         self._members: dict[NodeId, Member] = {}
@@ -193,7 +193,7 @@ class Peers:
         return [] if member is None else list(member.peer_urls)
 
     def connected_since(self, node_id: NodeId) -> float | None:
-        """Since when the member is connected, in seconds of the monotonic clock; None if it is not."""
+        """Return the monotonic time in seconds at which the member connected, or None if it is not connected."""
         return self._connected.get(node_id)
 
     def answers(self, node_id: NodeId) -> bool:

@@ -18,7 +18,7 @@ log = structlog.get_logger(__name__)
 
 
 async def discovered(config: ServerConfig, has_data: bool) -> ServerConfig:
-    """The settings with the members that the records name. Raises JoinRefused."""
+    """Return the settings, completed with the members from the SRV records. Raises JoinRefused."""
     srv = config.discovery
     try:
         urls = tuple(await asyncio.to_thread(find_members, srv.domain, "server", name=srv.name, dns=srv.dns))

@@ -28,7 +28,7 @@ from kvstore.state.cluster.members import Member
 log = structlog.get_logger(__name__)
 
 RESPONSE_SECONDS: Final = 2.0  # the timeout for one member
-ROUNDS: Final = 3  # rounds of requests, a second apart, since the members may just be starting
+ROUNDS: Final = 3  # attempts, one second apart; the other members may still be starting
 
 
 class JoinRefused(Exception):
@@ -74,9 +74,9 @@ async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> 
 async def hear(
     config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory, more: Iterable[str] = ()
 ) -> ReportedMembers | None:
-    """Return the newest member list among the members in --initial-cluster or --join, or None if none responds.
+    """Query the members in --initial-cluster or --join, and the URLs in `more`, for their member lists.
 
-    more: further URLs to query.
+    Returns the newest list, or None if no member responds.
     """
     more = [url for url in more if url not in config.initial_advertise_peer_urls]
     urls = list(dict.fromkeys([*other_peer_urls(config), *more]))

@@ -58,7 +58,7 @@ class PeerTraffic:
 
     @contextmanager
     def transfer(self, way: str, peer: int) -> Iterator[None]:
-        """Count a snapshot: way is "send" or "receive"."""
+        """Record a snapshot transfer. `way` is "send" or "receive"."""
         end = self.begin(way, peer)
         try:
             yield
@@ -68,7 +68,7 @@ class PeerTraffic:
         end(True)
 
     def begin(self, way: str, peer: int) -> Callable[[bool], None]:
-        """Begin to count a snapshot transfer. Call the returned function at its end, with whether it succeeded."""
+        """Start recording a snapshot transfer. Returns a callback to call with True on success or False on failure."""
         transfers, began = self.snapshots[way, peer], Histogram.now()
         transfers.under_way += 1
 

@@ -39,7 +39,7 @@ from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
 log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 5.0
-RETRY_SECONDS: Final = 0.2  # replaces POLL_SECONDS until the cluster has a version
+RETRY_SECONDS: Final = 0.2  # the poll interval until the cluster has a version
 OWN: Final = parse_minor(ETCD_VERSION) or (0, 0)
 ROLLBACK_VERSION: Final = (3, 6)  # the etcd version that earlier builds of kvstore report
 
@@ -58,7 +58,7 @@ class ClusterVersions:
     def refresh(self) -> None:
         """Reread the version. Call it when the version or the members may have changed."""
         self.state = read_versions(self._replica.store.get)
-        # During a downgrade, keep the limit one version above the target, so that a cancellation can go back up.
+        # During a downgrade, set the limit one version above the target, so that cancelling restores the version.
         if self.state.target is not None:
             self._limit = max(self._limit, (self.state.target[0], self.state.target[1] + 1))
         if self.state.cluster is not None:
@@ -70,7 +70,7 @@ class ClusterVersions:
 
     @property
     def cluster(self) -> str:
-        """The cluster version. Some clients parse it, so until it is decided this returns the most likely one."""
+        """The cluster version. Until it is decided, this is the most likely version, because some clients parse it."""
         return CLUSTER_VERSION if self.state.cluster is None else long(self.state.cluster)
 
     @property

@@ -142,7 +142,10 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
 
 
 async def _restore(config: ServerConfig, root: Bucket, running: int, channel_factory: ChannelFactory) -> None:
-    """Restore the latest state into this member's directory. running: the id of the peers' restored cluster, or 0."""
+    """Restore the latest state into this member's directory.
+
+    `running` is the cluster id of the peers that have already restored, or 0.
+    """
     folder = config.data_dir / RESTORED_DIRECTORY
     unchecked = folder.with_suffix(".unchecked")
     remove = partial(shutil.rmtree, unchecked, ignore_errors=True)
@@ -167,8 +170,8 @@ async def _restore(config: ServerConfig, root: Bucket, running: int, channel_fac
 def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, Summary, list[Member]]:
     """Restore the latest state. Returns the result, the chosen timeline, and the old cluster's members. Blocks."""
     catalog = read_catalog(root.location)
-    # Ignore the backups that the peers' cluster has made since its restore, so that this member restores the same state
-    # as they did.
+    # If the peers have already restored, ignore the backups that they have made since. This member must restore the
+    # same state as they did.
     if running:
         timelines = [one for one in catalog.timelines if cluster_of(one.name) != running]
         files = [one for one in catalog.files if one.header.cluster_id != running]
@@ -188,7 +191,7 @@ def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, 
 async def _check_survivors(
     config: ServerConfig, former: list[Member], restored: int, channel_factory: ChannelFactory
 ) -> None:
-    """Raise RestoreError if a former member has data, or if those that cannot be reached could be a majority."""
+    """Raise RestoreError if a former member still has data, or if unreachable members could form a majority."""
     initial = dict(config.initial_cluster)
     others = {one.peer_urls[0]: one for one in former if one.peer_urls not in initial.values()}
     voters = [one for one in former if not one.is_learner]

@@ -1,4 +1,4 @@
-"""Tracks which log entries can be restored from a timeline (a cluster's shipped log), from listings and own uploads.
+"""Tracks which log entries can be restored from a timeline (a cluster's shipped log).
 
 A timeline consists of base backups and *parts*, which are files of consecutive log entries.
 """
@@ -39,9 +39,9 @@ class Coverage:
 
     @property
     def next_part_after(self) -> int:
-        """The log index after which the next part (file of entries) must begin.
+        """The log index after which the next part must begin.
 
-        It may lie before the newest base backup, so that the moments before that backup can be restored too.
+        The index may precede the newest base backup, so that points in time before that backup stay restorable.
         """
         return self.last_part.last if self.last_part else self._start
 

@@ -89,13 +89,13 @@ async def _build(
 
 
 def next_lineage(store: MvccStore, left_behind: Mapping[str, Position]) -> str:
-    """Return the encoded lineage (the timelines it descends from) of a new cluster that begins with this store."""
+    """Return the encoded lineage for a new cluster created from this store. A lineage lists ancestor timelines."""
     table, at = ClusterTable(store), Position(store.applied_index, store.applied_term)
     return Lineage.decode(table.lineage()).branch(table.timeline(), at, left_behind).encode()
 
 
 def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:
-    """The source for a complete backup at a path or URL."""
+    """Return a Source that restores the complete backup at a path or URL."""
 
     async def unpack(folder: Path) -> list[str]:
         with open_file(location) as file:
@@ -116,8 +116,8 @@ def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:
 def drop_unfinished(store: MvccStore) -> None:
     """Delete the rows above the current revision, which remain if a member stops in the middle of a large write.
 
-    The same member would overwrite those rows when it applies the entry again. A new cluster would instead give their
-    revision to a different write.
+    A normal restart applies the entry again and overwrites those rows. A new cluster does not, and would reuse their
+    revision for a different write.
     """
     after = store.current_revision + 1
     events = store.scan(schema.event_from(after), schema.after(schema.EVENT))

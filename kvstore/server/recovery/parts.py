@@ -26,7 +26,7 @@ def fingerprint(entry: Entry) -> str:
 
 
 def applied_entries(storage: LogStorage, store: MvccStore, low: int, high: int, size: int = READ_BYTES) -> list[Entry]:
-    """Return applied entries from `low` on, up to `high` or `size` bytes; none if the log no longer has them."""
+    """Return applied entries from `low` to `high`, up to `size` bytes. Returns [] if the log no longer has them."""
     try:
         # During a snapshot install, the log's entries below the applied index may be uncommitted, so return none.
         if store.applied_index > storage.last_index or storage.term_at(store.applied_index) != store.applied_term:

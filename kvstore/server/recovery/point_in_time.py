@@ -36,7 +36,7 @@ from raft.types import INDEX_MAX, Entry
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where a restore ends. At most one field is given, and none means the latest state."""
+    """The point to restore to. Set at most one field; with none set, the latest state is restored."""
 
     time: int | None = None  # cluster time in nanoseconds
     revision: int | None = None
@@ -143,8 +143,8 @@ class _Rebuilding:
 
     async def _replay_to_time(self, store: MvccStore, time: int) -> bool:
         """Apply the entries up to `time`. Returns whether there is a later one."""
-        # After a time correction, the entries' times are out of order. So all entries up to `certain`, the end of the
-        # last file that is not newer than `time`, are applied without checking their times.
+        # After a time correction, entry times can be out of order. So find the last part whose time is not after
+        # `time`, and apply everything up to its end (`certain`) without checking the times of single entries.
         certain = max([part.last for part in self._chain if part.time <= time], default=0)
 
         def is_due(entry: Entry) -> bool:
@@ -252,7 +252,7 @@ class _Rebuilding:
 
 
 def _check_link(url: str, contents: Contents, timeline: str, index: int, previous: str) -> None:
-    """Raise BackupError unless a part continues the history whose last entry has this index and fingerprint."""
+    """Raise BackupError unless the part continues the replayed log, given its last entry's index and fingerprint."""
     if contents.header.timeline != timeline:
         raise BackupError(f"{url} belongs to timeline {contents.header.timeline}, not to {timeline}")
     overlap = index - contents.entries[0].index

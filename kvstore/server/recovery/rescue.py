@@ -51,7 +51,7 @@ class LogTail:
 
     entries: list[Entry] = field(default_factory=list)  # all entries that may have been acknowledged
     commit: int = 0  # the last index that is known to be committed
-    abandoned: int = 0  # how many further entries this member wrote as the leader but failed to commit
+    abandoned: int = 0  # number of later entries that this member wrote as the leader but never committed
     problems: list[str] = field(default_factory=list)
 
 
@@ -153,7 +153,7 @@ async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
 
 
 def read_tail(path: Path, store: MvccStore) -> LogTail:
-    """Read what the log in a data directory has after the store's last entry. Nothing is repaired or written."""
+    """Read the log entries that the store has not applied yet. Nothing is repaired or written."""
     try:
         image = read_log(path / LOG_DIRECTORY)
         committed, pending = _sort_entries(image, store.applied_index)

@@ -54,12 +54,12 @@ READ_BACK_SECONDS: Final = 3600.0
 STOP_SECONDS: Final = 2.0  # how long a stopping member may take to ship its last entries
 NAME_SECONDS: Final = 3.0
 RETRY_SECONDS_MAX: Final = 4.0
-RENEW_RETRY_SECONDS_MAX: Final = 60.0  # the longest pause before a base backup is retried; each try flushes the store
+RENEW_RETRY_SECONDS_MAX: Final = 60.0  # maximum delay before retrying a base backup; each try flushes the store
 WARN_SECONDS: Final = 60.0
 STALE_SECONDS: Final = 60.0  # a longer lag counts as stale; the alert KvstoreLogShippingLags uses the same limit
 STANDBY_CHECKS: Final = 3  # a follower starts shipping after this many checks in a row find no new entries
 STEP_IN_SECONDS: Final = 3600.0  # how long a follower ships after taking over, unless a new term begins
-HELD_BYTES_MAX: Final = 256 << 20  # the most bytes of Raft log that are kept from compaction until they are shipped
+HELD_BYTES_MAX: Final = 256 << 20  # maximum bytes of unshipped Raft log that compaction retains
 
 
 @final
@@ -91,8 +91,8 @@ class LogShipper:
         self._session = Background()
         self._coverage: Coverage | None = None  # what the cluster's timeline can restore, once there is a timeline
         self._started = replica.now()
-        self._oldest_write = (0, 0)  # a cache: an index, and the log time of the first write after that index
-        self._stepped_in = (0, 0.0)  # the term in which this follower took over shipping, and when it will stop
+        self._oldest_write = (0, 0)  # cached (index, log time of the first write after that index)
+        self._stepped_in = (0, 0.0)  # (term, end time) of this follower's takeover of shipping
         self._prune_at = replica.now() + PRUNE_SECONDS
         self._warn_at = 0.0
         self._warn_stale_at = self._started + WARN_SECONDS  # no warning at first: the first base backup takes time
@@ -101,8 +101,8 @@ class LogShipper:
     def lag_seconds(self) -> float:
         """The age of the oldest applied write that cannot be restored, or 0 if there is none or shipping is off.
 
-        While the destination cannot be listed, its files may be gone. The lag is then at least the time since the last
-        listing.
+        If listing the destination fails, its files may have been lost. The lag is then at least the time since the last
+        successful listing.
         """
         replica, coverage = self._replica, self._coverage
         if self._root is None:
@@ -191,7 +191,7 @@ class LogShipper:
                     await self._begin_timeline("")
 
     async def _supervise(self, root: Bucket) -> None:
-        """Restart the shipping or standby tasks (the session) whenever this member's role or the timeline changes."""
+        """Restart the shipping or standby tasks whenever this member's role or the timeline changes."""
         current, is_shared = None, bool(self._replica.config.backup_url)
         while True:
             replica = self._replica
@@ -229,7 +229,7 @@ class LogShipper:
             )
 
     async def _check_permission(self, root: Bucket) -> None:
-        """Test at startup whether deleting is permitted. Shipping itself would find out only days later."""
+        """Check for delete permission at startup. Otherwise, a missing permission would be noticed only days later."""
         with suppress(BackupError):  # shipping reports all other errors
             await _if_permitted(in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check")))
 
@@ -248,7 +248,7 @@ class LogShipper:
                     what_to_do="move the timelines and backups of other clusters away; see `kvctl backup timelines`",
                 )
 
-    # The tasks of one session: shipping, or standing by
+    # Shipping and standby tasks
 
     async def _stand_by(self, coverage: Coverage | None, term: int) -> None:
         """Track how far another member has shipped, and take over when no member seems to ship."""
@@ -320,7 +320,7 @@ class LogShipper:
             self._prune_at = 0.0
 
     async def _prune(self, writer: TimelineWriter) -> None:
-        """Prune the shipped log if that is due. A failure is not retried early: deleting may be forbidden."""
+        """Prune the shipped log when due. A failure waits for the next regular run, since deleting may be forbidden."""
         if self._replica.now() >= self._prune_at:
             self._prune_at = self._replica.now() + PRUNE_SECONDS
             await _if_permitted(writer.prune())

@@ -33,8 +33,8 @@ log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-# A new base backup is due once the log shipped since the last one exceeds both this size and the size of that backup.
-# With less log, copying the store would cost more than replaying the log.
+# A new base backup is due when the log shipped since the last backup is larger than both RENEW_BYTES and that backup.
+# For a smaller log, copying the store would cost more than replaying the log.
 RENEW_BYTES: Final = 256 << 20
 RENEW_PARTS: Final = 10_000
 RENEW_SECONDS: Final = 86_400.0
@@ -65,8 +65,8 @@ class TimelineWriter:
         self._bucket = coverage.timeline.bucket
         self._session = session
         self._previous = ""  # the fingerprint of entry `shipped`, if it is known
-        # The encryption keys, each with the index after which it is used. The key changes only at a base backup, so
-        # that any one moment can be restored with a single key.
+        # Pairs of (log index, encryption key for the entries after it). The key changes only at a base backup, so that
+        # any point in time can be restored with a single key.
         self._keys: list[tuple[int, bytes | None]] = []
         self._wants_base = False  # set when the encryption key has changed, or a file cannot be read
         self._key_count: int | None = None
@@ -82,7 +82,7 @@ class TimelineWriter:
         self.shipped = self._coverage.next_part_after or self._store.applied_index
         try:
             await self.read_back()
-            # A new timeline has no files that would show that the destination is encrypted.
+            # A new timeline has no files yet, so it cannot show whether the destination is encrypted.
             is_new_and_plain = self._coverage.base is None and self._keys[0][1] is None
             if is_new_and_plain and await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
                 raise missing_key(root.location)
@@ -262,7 +262,7 @@ class TimelineWriter:
     async def drop_past(self) -> None:
         """Write a new base backup, and delete every file from before it."""
         async with self._renewing:
-            # Replace the existing base backups first. If there are none, nothing restorable is being deleted.
+            # If base backups exist, write their replacement first. Otherwise, the old files are not restorable anyway.
             if await in_daemon_thread(self._timeline.bases):
                 await self._write_base()
             async with self._shipping:
@@ -286,7 +286,7 @@ def _last_fingerprint(timeline: Timeline, part: Part, keys: Sequence[bytes], wit
 
 
 def _key_of(timeline: Timeline, base: Base, keys: Sequence[bytes]) -> bytes:
-    """Return which of the keys a base backup was encrypted with, or b"" if it was not."""
+    """Return the key that a base backup was encrypted with, or b"" if it is not encrypted."""
     with timeline.open_base(base, keys) as archive:
         next(archive.decoder.pieces(), None)
         return archive.decoder.key or b""

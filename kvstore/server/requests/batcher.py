@@ -40,15 +40,15 @@ from raft.types import NodeId, Term
 
 log = structlog.get_logger(__name__)
 
-ENTRY_BYTES_MAX: Final = 512 * 1024  # limits an entry, which is the unit that members append and apply
+ENTRY_BYTES_MAX: Final = 512 * 1024  # maximum size of a log entry; members append and apply whole entries
 # While one entry is in flight, a second is proposed as soon as this many bytes are queued. A third or later entry is
 # proposed early only if it reaches ENTRY_BYTES_MAX or ENTRY_REQUESTS_MAX.
 FULL_BYTES: Final = 128 * 1024
-ENTRY_REQUESTS_MAX: Final = 1_000  # the most requests in one entry; writing their changes blocks for 3 ms
-WAITING_REQUESTS_MAX: Final = 10_000  # limits the requests of our own clients that have no response yet
-WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # the limit on queued bytes; own and forwarded requests each get this much
-FORWARDED_REQUESTS_MAX: Final = 20_000  # limits the forwarded requests that the node has not taken yet
-# A request may exceed the size limit by this much, so that its idempotency tag never makes it too large.
+ENTRY_REQUESTS_MAX: Final = 1_000  # maximum requests per entry; applying this many blocks for 3 ms
+WAITING_REQUESTS_MAX: Final = 10_000  # maximum number of pending requests from this member's clients
+WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # maximum queued bytes, counted separately for own and forwarded requests
+FORWARDED_REQUESTS_MAX: Final = 20_000  # maximum number of forwarded requests in the queue
+# Allowance on top of the request size limit, so that adding an idempotency tag never makes a request too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
 NOT_HANDED_OUT: Final = -1
 DEADLINE_CHECK_SECONDS: Final = 0.25  # the interval at which deadlines are checked
@@ -66,7 +66,7 @@ class _Arrival:
     def __init__(self, op: Op, since: float) -> None:
         self.op = op
         self.since = since
-        self.began = Histogram.now()  # the same moment on the clock of the histograms
+        self.began = Histogram.now()  # the arrival time by the histograms' clock
 
 
 @final
@@ -332,10 +332,10 @@ class Batcher(ProposalSource):
     def results(self, results: list[tuple[int, Result]]) -> None:
         """Deliver the results of our own requests, by sequence. Requests that have already failed are skipped."""
         if self.may_begin is not None:
-            # This process has proposed nothing yet, so the results are for an earlier process with our boot number.
+            # This process has proposed nothing yet. The results belong to an earlier one with the same boot number.
             return
         arrival: _Arrival | None = None
-        together = 0  # counts consecutive results of one `add` call, to record their latency in one step
+        together = 0  # consecutive results from the same `add` call; their latency is recorded in one step
         for sequence, result in results:
             waiting = self._waiting.pop(sequence, None)
             if waiting is not None:
@@ -398,7 +398,7 @@ class Batcher(ProposalSource):
 def _measure(arrival: _Arrival | None, good: bool, count: int = 1) -> None:
     """Record the latency of `count` requests that arrived together and complete now.
 
-    good: whether they reached the state machine. As in etcd, a request that was rejected there still counts as good.
+    `good` is true if they reached the state machine, even if it rejected them (as in etcd).
     """
     if arrival is not None:
         REQUESTS[arrival.op.name, good].observe(Histogram.now() - arrival.began, count)

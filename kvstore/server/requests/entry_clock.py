@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
 SLEW_DIVISOR: Final = 10
-# The largest single adjustment of the clock. It is small because after a step back, entry times stand still until the
-# clock has caught up.
+# Maximum size of one clock adjustment. Entry times never decrease, so after a backward adjustment they stand still
+# until the clock catches up. A small limit keeps that pause short.
 SLEW_MAX_NS: Final = 100_000_000
 SKEW_MAX_NS: Final = 1_000_000_000  # clocks count as agreeing if they differ by no more than this
 

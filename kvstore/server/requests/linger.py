@@ -18,10 +18,10 @@ from collections.abc import Callable
 from typing import Final, final
 
 WAIT_SECONDS: Final = 0.003  # about as long as an entry takes on a fast disk; uvloop's timers may be 1 ms early
-# The wait is doubled for more than this many clients, whose requests would just miss it on a slow machine.
+# With more clients than this, the wait is doubled. Otherwise, their requests would arrive too late on a slow machine.
 FEW: Final = 4
 ENOUGH: Final = 100  # a batch this large never waits, since more requests would save little
-SKIPPED_WAITS_MAX: Final = 64  # the most batches that are sent without waiting before another wait is tried
+SKIPPED_WAITS_MAX: Final = 64  # maximum number of consecutive batches that skip the wait
 Later = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
 
