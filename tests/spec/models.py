@@ -58,7 +58,7 @@ MODELS = {
     "announcements": Model(max_term=3, max_log=2, announces=True),
     "announced-reads": Model(max_term=1, max_log=2, commands=True, announces=True, max_reads=1),
     "announced-disks": Model(nodes=2, voters=2, max_term=2, max_log=2, announces=True, slow_disks=2),
-    "announced-members": Model(max_term=2, max_log=3, announces=True, changes=1, crashes=False),
+    "announced-members": Model(max_term=2, max_log=3, announces=True, changes=1),
     "members": Model(max_term=2, max_log=3, changes=1),
     "learners": Model(nodes=4, learners=1, max_term=2, max_log=2),
     "joins": Model(voters=2, max_term=2, max_log=3, changes=1, learners_too=True),

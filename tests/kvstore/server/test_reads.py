@@ -114,7 +114,7 @@ async def test_read_that_arrives_during_a_round_waits_for_the_next_round() -> No
 
 
 async def pipelined(*names: str) -> World:
-    """Return a world with a long round trip, in which each of these reads has a round of its own in flight."""
+    """Return a World with a slow network and one pending read for each name, each in a ReadIndex round of its own."""
     world = World(round_trip=0.030)
     for number, name in enumerate(names, 1):
         world.ask(name, now=number)

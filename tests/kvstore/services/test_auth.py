@@ -309,7 +309,7 @@ async def test_lagging_member_waits_for_the_log_entry_of_a_token(peer: Peer) -> 
     assert (watch.created, watch.canceled) == (True, False)
 
 
-async def test_wait_for_a_token_with_a_future_index_is_limited_in_time_and_number(
+async def test_requests_whose_token_has_a_future_index_time_out_and_only_a_few_may_wait(
     peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     get = pb.RangeRequest(key=b"k")
