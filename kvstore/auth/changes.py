@@ -1,6 +1,4 @@
-"""AuthChanges: holds the changes that a group of log entries makes to users and roles, until the changes are
-committed.
-"""
+"""Holds the changes that a group of log entries makes to users and roles, until they are committed."""
 
 from collections.abc import Mapping
 from typing import NamedTuple, final
@@ -16,7 +14,7 @@ class TokenChange(NamedTuple):
     """
 
     user: str | None  # None revokes the tokens of all users
-    token: bytes = b""  # the digest of the user's new token; empty revokes all tokens of the user
+    token: bytes = b""  # digest of the user's new token, or empty to revoke all of the user's tokens
     time: int = 0  # the time of the log entry, in nanoseconds
 
 
@@ -34,8 +32,7 @@ class AuthChanges:
         self.rows: dict[bytes, bytes | None] = {}
         self.tokens: list[TokenChange] = []
 
-    # Each of these methods raises the auth revision by one, except `enable` and `end_tokens`, which change no
-    # permissions.
+    # These methods increment the auth revision, except `enable` and `end_tokens`, which change no permissions.
 
     def put_user(self, user: User) -> None:
         self._replace_table(users=self._with_users([user]))

@@ -21,7 +21,7 @@ from kvstore.auth.settings import JwtOptions
 from kvstore.auth.table import Identity
 from kvstore.errors import VERIFY_ONLY
 
-KNOWN_MAX: Final = 4096  # the most verified tokens that are cached, so that their signatures are not checked again
+KNOWN_MAX: Final = 4096  # maximum number of verified tokens to cache; a cache hit skips the signature check
 _SIGNED: Final = jwt.PyJWS()
 
 

@@ -82,7 +82,7 @@ def user_grant_role(changes: AuthChanges, request: pb.AuthUserGrantRoleRequest) 
     user = changes.table.users.get(request.user)
     if user is None:
         return errors.USER_NOT_FOUND
-    # The role root need not exist: its name alone gives the permissions.
+    # The root role need not exist, because its permissions follow from its name.
     if request.role != ROOT and request.role not in changes.table.roles:
         return errors.ROLE_NOT_FOUND
     if request.role not in user.roles:

@@ -1,4 +1,4 @@
-"""Ranges: a set of keys as disjoint intervals, so that one look-up tells whether a whole range is in it."""
+"""A set of keys stored as disjoint intervals, so that one lookup tells whether it covers a whole range."""
 
 from bisect import bisect_right
 from collections.abc import Iterable
@@ -28,9 +28,7 @@ class Ranges:
         self._highs = highs
 
     def covers(self, low: bytes, high: bytes | None) -> bool:
-        """Whether all of [low, high) is in the set. As in etcd, an empty range (high <= low) is checked as the key
-        `low`.
-        """
+        """Whether the set covers [low, high). As in etcd, an empty range is treated as the single key `low`."""
         at = bisect_right(self._lows, low) - 1
         if at < 0:
             return False

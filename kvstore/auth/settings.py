@@ -31,9 +31,7 @@ class AuthSettings:
 
 
 def parse_auth_token(text: str) -> JwtOptions | None:
-    """Parse --auth-token into JWT options, or None for simple tokens. Raises ValueError with a text for the
-    operator.
-    """
+    """Parse --auth-token. Return the JWT options, or None for simple tokens. Raises ValueError if it is invalid."""
     kind, *pairs = text.split(",")
     options: dict[str, str] = {}
     for pair in pairs:

@@ -25,7 +25,7 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import AUTH_OLD_REVISION, PERMISSION_DENIED, USER_EMPTY, KvError
 from kvstore.pb.auth_pb2 import Permission, Role, User
 
-ROOT: Final = "root"  # the user that must exist to enable authentication, and the role that may do everything
+ROOT: Final = "root"  # name of the superuser role, and of the user that must exist before auth is enabled
 
 STATE_ROW: Final = b"state"
 _ROLE: Final = b"role/"
@@ -52,8 +52,8 @@ class Identity(NamedTuple):
 
 
 NOBODY: Final = Identity()
-# The identity for requests that members make on their own. It is always accepted: the user root exists while
-# authentication is on, and the revision is too high to become stale.
+# The identity of a member's internal requests. It is always accepted, because the root user exists whenever
+# authentication is on, and this auth revision is too high to ever become stale.
 MEMBER: Final = Identity(ROOT, 2**62)
 
 
@@ -116,10 +116,10 @@ class AuthTable:
         return None if who.user in self.users else PERMISSION_DENIED
 
     def refuse_root(self, who: Identity) -> KvError | None:
-        """Refuse every caller who lacks the role root.
+        """Refuse every caller who lacks the root role.
 
-        As in etcd, a stale auth revision is accepted here. If it were refused, each of an administrator's commands
-        could invalidate the identity that the next command uses.
+        As in etcd, a stale auth revision is accepted here. Admin commands raise the auth revision, so otherwise each
+        command could invalidate the administrator's identity for the next command.
         """
         refused = self.refuse_user(who)
         if refused is not None or not self.enabled:
@@ -133,9 +133,7 @@ class AuthTable:
         return self._refuse_keys(who, key, range_end, True)
 
     def refuse_stale(self, who: Identity) -> KvError | None:
-        """Refuse a caller who is unknown or was identified at an old auth revision. Requests for keys check
-        this first.
-        """
+        """Refuse a caller who is unknown or whose auth revision is stale. This is the first check of a KV request."""
         if not self.enabled:
             return None
         if not who.revision or not who.user:

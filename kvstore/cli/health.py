@@ -40,7 +40,7 @@ def member_config(words: list[str], environment: Mapping[str, str]) -> ServerCon
 def health_url(config: ServerConfig) -> str | None:
     """Choose a URL that serves /health.
 
-    A metrics port with TLS is the last choice, because it also checks the caller's IP address.
+    A metrics port with TLS is the last resort, because such a port also verifies the client's IP address.
     """
     clients = config.listen_client_http_urls or (() if config.rpc == "grpcio" else config.listen_client_urls)
     return min((*clients, *config.listen_metrics_urls), key=is_secure, default=None)
@@ -88,7 +88,7 @@ def main() -> None:
     except (OSError, SettingsError) as error:
         sys.exit(f"the member's settings cannot be read: {error}")
     url = health_url(config)
-    # With grpcio no port may serve /health, which needs HTTP/1.1. Use kvctl then, although it may need a login.
+    # /health needs HTTP/1.1, which grpcio's ports lack. Without a URL, fall back to kvctl, which may need a login.
     if url is None:
         import subprocess
 

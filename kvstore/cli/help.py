@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from typer.core import TyperCommand, TyperGroup
 
-# Placeholders that keep the formatter from breaking a line at a hyphen or counting markup as text.
+# Stand-in characters that stop the formatter from wrapping at hyphens and from counting markup in the line width.
 PLACEHOLDERS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
 SHOWN: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\033[0m"})
 NAMES_WIDTH_MAX: Final = 30  # the width of the left column; longer names get a line of their own

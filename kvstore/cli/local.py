@@ -128,7 +128,7 @@ def _readable(line: str) -> str:
 
 
 def _prepare_child() -> None:
-    """Set up a member's process to exit when its parent dies, even by SIGKILL, and to survive an early SIGHUP."""
+    """Make a member's process exit when its parent dies, even by SIGKILL. Also protect it from an early SIGHUP."""
     hangups.hold()
     assert LIBC is not None
     LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
@@ -253,10 +253,7 @@ def run_local(size: int, data_dir: Path | None, base_port: int, tour: Tour | Non
 
 
 def _check_layout(path: Path, size: int, base_port: int) -> None:
-    """Check that a reused directory keeps its cluster size and ports.
-
-    Member IDs are derived from the ports.
-    """
+    """Check that a reused directory has the same cluster size and ports, since member IDs derive from the ports."""
     layout = {"size": size, "base_port": base_port}
     file = path / LAYOUT_FILE
     try:

@@ -23,7 +23,7 @@ def main() -> None:
     arguments = sys.argv[1:]
     if arguments[:1] == ["serve"]:
         hangups.hold()
-        from kvstore.cli.serve import serve  # imported after `hold`, because this import is most of the startup time
+        from kvstore.cli.serve import serve  # imported after `hold`, so that a SIGHUP during this slow import is safe
 
         arguments[1:] = [as_ours(argument) for argument in arguments[1:]]
         flags = known_flags(arguments[1:])

@@ -1,4 +1,4 @@
-"""Builds typer options from settings and for durations, and defines --version."""
+"""Helpers that build typer options: for settings, for durations and for --version."""
 
 from inspect import Parameter
 from typing import Annotated, Any, Final
@@ -35,7 +35,7 @@ def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
 
 
 def duration_option(help_text: str) -> Any:
-    """Build the typer option for a float of seconds, which the user may also write with units."""
+    """Build a typer option for a duration. It accepts seconds or a number with a unit, and yields float seconds."""
     return typer.Option(parser=_seconds, metavar="DURATION", help=help_text)
 
 

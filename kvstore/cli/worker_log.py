@@ -25,7 +25,7 @@ _RECORD_FIELDS: Final = {
 def set_up(level: str | None, package: str) -> object:
     """Set up logging in a worker or a child process, and return the configuration to pass to `fast_logger`.
 
-    package: the top-level package of the app, whose debug messages are shown at the level "debug".
+    package: the app's top-level package. Its debug messages are shown if `level` is "debug".
     """
     _buffer_lines("stdout")
     _buffer_lines("stderr")
@@ -71,8 +71,8 @@ def _is_printed_by_app(record: logging.LogRecord, ours: logging.Handler) -> bool
 def _yield_to_basic_config(handler: logging.Handler) -> None:
     """Patch `logging.basicConfig` to replace the worker's handler. Normally it does nothing if a handler exists.
 
-    Adding the worker's handler only after the app's import would not work instead. A `logging.info` during the import
-    would then install a default handler, and a `basicConfig` in a hook would still be ignored.
+    It would not be enough to add the worker's handler after importing the app. A `logging.info` call during the import
+    would install a default handler, and a `basicConfig` call in a hook would still be ignored.
     """
     basic_config = logging.basicConfig
 
@@ -101,7 +101,7 @@ def _buffer_lines(name: str) -> None:
 
 
 def enable() -> None:
-    """Enable kvstore's loggers again. By default, `dictConfig` and `fileConfig` disable all loggers that they omit."""
+    """Re-enable kvstore's loggers. By default, `dictConfig` and `fileConfig` disable loggers not in their config."""
     for name, logger in logging.root.manager.loggerDict.copy().items():
         if isinstance(logger, logging.Logger) and name.partition(".")[0] == "kvstore":
             logger.disabled = False

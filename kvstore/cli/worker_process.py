@@ -22,16 +22,16 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 EXIT_SECONDS: Final = 5.0  # how long the exit waits for leftover asyncio tasks and threads
-CALLS_MAX: Final = min(32, (os.cpu_count() or 1) + 4)  # concurrent `to_thread` calls, as in asyncio's executor
+CALLS_MAX: Final = min(32, (os.cpu_count() or 1) + 4)  # maximum concurrent `to_thread` calls, as in asyncio
 THREADS_MAX: Final = 1000
 
 
 @final
 class Threads(ThreadPoolExecutor):
-    """The executor behind `asyncio.to_thread`. Only calls that are still awaited count towards its concurrency limit.
+    """The executor behind `asyncio.to_thread`. Calls that nobody awaits do not count towards its concurrency limit.
 
-    asyncio's default executor also counts calls that still hang after their task has timed out. A few such calls would
-    block all later calls.
+    A call can keep hanging after its task has timed out. asyncio's default executor counts such calls, so a few of them
+    would block all later calls.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -93,7 +93,7 @@ def _end(code: int) -> NoReturn:
     try:
         end(code)
     finally:
-        os._exit(code)  # `end` raises SystemExit instead of exiting if a task has closed stdout or stderr
+        os._exit(code)  # reached if a task has closed stdout or stderr, which makes `end` raise SystemExit
 
 
 def _exit_code(working: "asyncio.Task[None]") -> int:
@@ -112,8 +112,7 @@ def _run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
     task = loop.create_task(work)
     task.add_done_callback(lambda _: loop.stop())
     while not task.done():
-        # A task function may call `sys.exit` in a callback or an asyncio task. That stops the event loop, so run it
-        # again.
+        # A `sys.exit` in the app's callbacks or asyncio tasks stops the event loop. If so, restart the loop.
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
     return task

@@ -1,4 +1,4 @@
-"""Makes `asyncio.all_tasks()` in a task function return only the asyncio tasks that the same attempt has created.
+"""Limits `asyncio.all_tasks()` inside a task function to the asyncio tasks that the current attempt created.
 
 Programs often clean up by cancelling all asyncio tasks and waiting for them. Such code assumes that it has the event
 loop to itself. Without this patch, it would cancel the worker and the other attempts.

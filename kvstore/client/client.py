@@ -76,7 +76,7 @@ class Client(
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
-        self._connect_again = None  # stays None with `make_channel`, whose channels may not work on another loop
+        self._connect_again = None  # stays None if `make_channel` is given: its channels may be tied to one loop
         if make_channel is None:
             self._connect_again = partial(Client, endpoints, tls=tls, user=user, password=password)
             # Only the native transport can skip certificate verification; grpcio cannot.

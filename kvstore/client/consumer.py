@@ -148,8 +148,8 @@ class Consumer:
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
-        # Send pending acknowledgements before delivering this message. If this message kills the process, the cluster
-        # must not blame the messages that were already handled.
+        # Send pending acknowledgements before delivering this message. Otherwise, if this message crashes the process,
+        # the cluster could blame the crash on messages that were already handled.
         if self._flushing is not None and self._inbox.is_start_stored:
             await asyncio.wait([self._flushing])
         return message

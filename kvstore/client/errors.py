@@ -153,7 +153,7 @@ class IdempotencyKeyExpired(PreconditionFailed):
 
 
 class UpgradeRequired(PreconditionFailed):
-    """The request needs a feature that one of the members is too old for."""
+    """The request needs a feature that at least one member is too old to support."""
 
 
 class PermissionDenied(ClientError):
@@ -185,7 +185,7 @@ class NoSpace(Overloaded):
 
 
 class RateLimited(Overloaded):
-    """The user has made too many requests, and would have to wait beyond the call's deadline."""
+    """The user is rate-limited, and the required wait would exceed the call's deadline."""
 
     @property
     def retry_after(self) -> float:
@@ -315,7 +315,7 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
     too_large = _TOO_LARGE.search(message) if code == Code.RESOURCE_EXHAUSTED else None
-    # If the exceeded limit is below the client's limit on responses, it is the server's limit on requests.
+    # gRPC uses this text for both directions. A limit below the client's own must be the server's request limit.
     if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:
         return RequestTooLarge(message, code)
     for prefix, refusal in _BY_PREFIX.items():

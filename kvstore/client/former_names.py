@@ -39,7 +39,7 @@ CLIENT_ALIASES: Final = {
 
 
 def client_alias(module: str) -> Callable[[str], Any]:
-    """Return a module `__getattr__` for that module's alias of `Client`. Importing `Client` there would be a cycle."""
+    """Return a module `__getattr__` that resolves the module's `Client` alias lazily, to avoid an import cycle."""
 
     def find(name: str) -> Any:
         if name != CLIENT_ALIASES[module]:
@@ -50,7 +50,7 @@ def client_alias(module: str) -> Callable[[str], Any]:
 
 
 class FormerNames:
-    """An import hook that maps a former module name to the current module, so both share classes and patches."""
+    """An import hook that resolves an old module name to the current module object, so patches affect both names."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         loader: Any = self

@@ -299,7 +299,7 @@ class KeyCalls:
     async def _open_range(
         self, request: rpc_pb2.RangeRequest, timeout: float, *, is_resumed: bool
     ) -> tuple[Stream, Callable[[Any], Any]]:
-        """Return a stream of the range, and a function that finds the keys in one of its messages."""
+        """Return a stream of the range, and a function that extracts the keys from a stream message."""
         try:
             return await self._calls.open(lambda e: e.kv.RangeStream, request, timeout), lambda m: m.range_response.kvs
         except Compacted:
@@ -311,9 +311,9 @@ class KeyCalls:
 
 
 class KeysAndLeases(KeyCalls, LeaseCalls):
-    """The two parts of `Client` on which sessions, locks and topics are built.
+    """The type of `Client` as seen by sessions, locks and topics, which need only keys and leases.
 
-    It has no code. Those modules use it as the type of a client, because importing `Client` would be an import cycle.
+    This class has no code. It exists because those modules cannot import `Client` without an import cycle.
     """
 
     _pool: EndpointPool

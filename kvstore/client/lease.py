@@ -26,7 +26,7 @@ from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
 RENEWALS_PER_TTL: Final = 3
-RESPONSE_SECONDS_MAX: Final = 2.0  # the wait for a response before the client tries another member
+RESPONSE_SECONDS_MAX: Final = 2.0  # maximum time to wait for a response before trying another member
 POLL_SECONDS: Final = 0.25
 _Once: TypeAlias = Callable[..., Awaitable[rpc_pb2.LeaseKeepAliveResponse]]
 
@@ -206,7 +206,7 @@ class KeepAlive:
 
     @property
     def patience(self) -> float:
-        """How many seconds to wait for a response, so that time is left to try another member."""
+        """The response timeout in seconds. It is short enough to try another member before the lease expires."""
         return min(RESPONSE_SECONDS_MAX, self.ttl / (2 * RENEWALS_PER_TTL)) if self.ttl else RESPONSE_SECONDS_MAX
 
 

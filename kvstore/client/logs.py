@@ -9,7 +9,7 @@ from kvstore.common.redaction import redact_urls
 
 
 class Event(dict[str, Any]):
-    """A structlog event that converts to a line of text, for the program's own `logging` handlers."""
+    """A structlog event whose `str` is one line of text, so that standard `logging` handlers can print it."""
 
     def __str__(self) -> str:
         hidden = ("event", "level", "logger", "ts", "timestamp", "exception")
@@ -19,7 +19,7 @@ class Event(dict[str, Any]):
 
 @final
 class Logger:
-    """A structlog logger that writes to `logging`, and not to stdout, unless the program has configured structlog."""
+    """A structlog logger. If the program has not configured structlog, it writes to `logging` instead of stdout."""
 
     def __init__(self, name: str) -> None:
         self._name = name

@@ -27,8 +27,8 @@ class PrefixQuota:
     max_keys: int
     used_bytes: int
     used_keys: int
-    counting: bool  # True while existing keys are still being counted, so that the usage is too low
-    backlog_bytes: int = 0  # bytes of tasks, or of unread messages and their ids; also limited to `max_bytes`
+    counting: bool  # True while existing keys are still being counted, in which case the usage is understated
+    backlog_bytes: int = 0  # size of tasks, or of unread messages and their IDs; `max_bytes` caps this too
 
     @classmethod
     def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":
@@ -44,7 +44,7 @@ class UserQuota:
     user: str  # "*" for the default quota
     max_requests_per_second: int
     max_watches: int
-    watches: int  # open watches on the member that responded; for "*", the most that one client has
+    watches: int  # open watches on the responding member; for "*", the highest count of any one client
     rate_limited: int  # the requests that this member has refused since it started
 
     @classmethod
@@ -56,7 +56,7 @@ class UserQuota:
 @final
 @dataclass(frozen=True, slots=True)
 class TopicLimits:
-    """The limits beyond which a topic drops its oldest messages. A limit of 0 means no limit."""
+    """A topic's retention limits. The oldest messages are dropped when one is exceeded. 0 means no limit."""
 
     topic: str
     max_age: float  # in seconds
@@ -86,7 +86,7 @@ class QuotaCalls:
     async def quotas(self, *, timeout: float | None = None) -> Quotas:
         """Return the quotas with their usage. Requires kvstore.
 
-        A user without the root role gets its own quota, and those of the prefixes that it may read or write entirely.
+        A non-root user sees only their own quota, and the quotas of prefixes that they may read or write in full.
         """
         found = await self._calls.read(lambda e: e.quotas.List, pb.ListQuotasRequest(), timeout)
         return Quotas(

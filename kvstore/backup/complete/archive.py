@@ -22,7 +22,7 @@ from kvstore.common.fsync import sync_directory
 
 KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # the placeholders are the time and the revision
-UNCOPIED: Final = "uncopied-"  # the file name prefix of a backup that a job failed to copy to its destination
+UNCOPIED: Final = "uncopied-"  # file name prefix for backups that could not be copied to their destination
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON may contain these code points, but printing them fails
 
@@ -42,11 +42,11 @@ class Header:
     time_ns: int  # when the backup was taken
     version: str  # the kvstore version that wrote the backup
     is_current: bool  # whether a majority confirmed that the member had every acknowledged write
-    files: dict[str, int]  # the size of each of the store's files, in the order in which the body holds them
+    files: dict[str, int]  # maps each store file to its size, in the order of the files in the body
     # Earlier releases do not write the following fields.
     timeline: str = ""  # the name of the cluster's shipped log, if it has one (timeline.py)
     lineage: str = ""  # what the cluster knows about earlier shipped logs, encoded (lineage.py)
-    keys: int | None = None  # the approximate number of keys; only in a base backup
+    keys: int | None = None  # approximate number of keys; set only in base backups
     job: str = ""  # the id of the task that took the backup
     attempt: int = 0  # the attempt number of that task
 

@@ -36,11 +36,11 @@ T = TypeVar("T")
 ATTEMPTS: Final = 4
 RETRY_SECONDS: Final = 0.1  # the delay before the second attempt; it triples with each further attempt
 TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the lower and upper limit of a small request's timeout
-WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # the range of Link.window; the maximum bounds log shipping's memory
+WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # bounds of Link.window; the upper one caps log shipping's memory use
 WINDOW_SECONDS: Final = 2.0
 DOWNLOADS: Final = 8  # how many small files are downloaded in parallel
 CHUNK_BYTES_MIN: Final = 5 << 20  # the smallest chunk of a multipart upload that S3 accepts
-CHUNKS_MAX: Final = 5_000  # the most chunks in one upload; S3 accepts twice as many
+CHUNKS_MAX: Final = 5_000  # maximum number of chunks per upload; half of S3's limit
 
 
 @final
@@ -114,8 +114,8 @@ class Bucket:
         try:
             put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
         except TimedOut:
-            # Count this as a slow upload, which lengthens the deadlines of large requests. Raising the base timeout
-            # would not help, since the next small request resets it.
+            # Record a timeout of a large request, which extends the deadlines of later large requests. Recording it as
+            # a small request would not last, because the next small request that succeeds resets that timeout.
             self.link.timed_out(max(chunk_bytes, self.link.window))
             raise
 

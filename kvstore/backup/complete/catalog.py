@@ -34,7 +34,7 @@ _ADVICE: Final = (
     "restart on empty disks."
 )
 _FILES_MAX: Final = 100  # how many of the newest backup files are compared with the timelines
-_HEADERS_MAX: Final = 3  # the most base backups that are tried, newest first, to find a readable header
+_HEADERS_MAX: Final = 3  # maximum number of base backups to try, newest first, when looking for a readable header
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +96,8 @@ class File(NamedTuple):
     def is_covered_by(self, one: Summary) -> bool:
         header = self.header
         if not header.timeline and header.time_ns < started_at(one.name):
-            # This file names no timeline, because an earlier release wrote it. It counts as included if the timeline's
-            # first base backup has at least its index and revision, which is not so for a cluster that began empty.
+            # Files from earlier releases do not name their timeline. Such a file is covered if the timeline's first
+            # base backup has reached the file's index and revision. A cluster that started empty fails this test.
             if any(base.last >= header.index and base.revision >= header.revision for base in one.bases[:1]):
                 return True
             return one.lineage.settles(self.source, self.end)
@@ -141,9 +141,9 @@ class Catalog:
         return [one for one in self.files if not one.is_covered_by(chosen)]
 
     def _complete(self, time: int | None) -> Summary | None:
-        """Return a timeline that accounts for all writes of the others, or None if there is none.
+        """Return a timeline whose cluster restored or deliberately discarded every write of the other timelines.
 
-        A write is accounted for if the timeline's cluster restored it or deliberately discarded it.
+        Return None if there is no such timeline.
         """
         begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
         for one in reversed(begun):
@@ -168,9 +168,9 @@ def read_catalog(location: str) -> Catalog:
 
 
 def is_encrypted(root: Bucket, timeline: str) -> bool:
-    """Whether the newest backup of a job, or the newest base backup of the timeline with this name, is encrypted.
+    """Whether the destination is encrypted, judging by the newest job backup and the timeline's newest base backup.
 
-    If that timeline has no base backup yet, as after a restore, the newest timeline that has one is checked instead.
+    If the timeline has no base backup yet, as after a restore, the newest timeline that has one is checked instead.
     """
     newest = [(root, name) for name, _ in job_files(root)[-1:]]
     names = sorted(timeline_names(root), key=lambda name: (name == timeline, name), reverse=True)

@@ -25,9 +25,9 @@ BLOCK_BYTES_MAX: Final = 4 << 20  # a header must fit into one block
 _VERSION: Final = 1
 _FIRST_LINE: Final = re.compile(rb"kvstore ([a-z]+) ([0-9]+)\n")
 _BLOCK_HEAD: Final = Struct(">IQ")
-_LEVEL: Final = -1  # the strongest Zstandard level that skips entropy coding, which halves the speed
+_LEVEL: Final = -1  # highest Zstandard level without entropy coding; entropy coding would halve the speed
 _COPY_LEVEL: Final = -100_000  # a Zstandard level that hardly looks for matches, and so is nearly a plain copy
-KEYS_MAX: Final = 100  # the most keys in a key file
+KEYS_MAX: Final = 100  # maximum number of keys in a key file
 _SAMPLE_BYTES: Final = 16 << 10
 _SAVING_MIN: Final = 0.15  # data is compressed only if a sample of it shrinks by this fraction
 
@@ -121,7 +121,7 @@ class _Chain:
 
 @final
 class Encoder:
-    """Builds a file from compressed data. Write `start`, then each result of `add`, then that of `finish`."""
+    """Builds a file from compressed data. The caller writes out `start`, the `add` results, then `finish()`."""
 
     def __init__(self, kind: str, header: dict[str, Any], key: bytes | None) -> None:
         first_line = f"kvstore {kind} {_VERSION}\n".encode()

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 CHUNKS_AT_ONCE: Final = 2  # chunks of a multipart upload that are sent in parallel
 _CHUNK_RETRIES: Final = 5
-_DOWNLOAD_SECONDS: Final = 3600.0  # the time limit of one download request, even if its data arrives steadily
+_DOWNLOAD_SECONDS: Final = 3600.0  # total time limit for one download request, even if data keeps arriving
 _DOWNLOAD_PIECE_BYTES: Final = 256 << 10
 
 _STATUS: Final = re.compile(r"status code: (\d{3})")
 _BAD_CREDENTIALS: Final = re.compile("SignatureDoesNotMatch|InvalidAccessKeyId|ExpiredToken|InvalidToken|TimeTooSkewed")
 _WANTS_CHECKSUM: Final = re.compile("checksum|content-?md5", re.IGNORECASE)
-_ADVICE: Final = {  # advice for errors that only a setting can fix, keyed by a pattern in the error text
+_ADVICE: Final = {  # maps a pattern in an error message to advice on which setting to change
     "NoSuchBucket": "create the bucket, or correct its name",
     "incorrectly configured region|AuthorizationHeaderMalformed": "set AWS_REGION to the region of the bucket",
     "builder error": "check AWS_ENDPOINT, and set AWS_ALLOW_HTTP=true if it has no TLS",

@@ -1,4 +1,4 @@
-"""The lineage: what a cluster that was restored or forced into a new cluster knows about earlier timelines.
+"""A cluster's lineage: its record of the timelines that preceded a restore or a forced new cluster.
 
 The lineage is a row of the store, and only a restore writes that row. Every base backup has the lineage in its header.
 A later restore uses it to tell whether another timeline has writes that were neither restored nor deliberately
@@ -21,14 +21,14 @@ class Position(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Lineage:
     parent: str = ""  # the timeline whose state the cluster began with
-    # For each timeline, the position up to which its writes are in this cluster or were discarded by an operator.
+    # Maps each timeline to a position. Its writes up to that position were either restored or deliberately discarded.
     settled: Mapping[str, Position] = field(default_factory=dict)
 
     def settles(self, name: str, end: Position) -> bool:
         """Whether all writes of the timeline `name`, which ends at `end`, were restored or deliberately discarded.
 
-        Terms are compared too: a cluster that was recreated from one member's data may have kept entries that a later
-        leader had replaced.
+        Terms are compared as well as indexes. If a cluster was recreated from one member's data, that member may have
+        held entries that a later leader overwrote on the other members.
         """
         known = self.settled.get(name)
         return known is not None and end.entry <= known.entry and end.term <= known.term

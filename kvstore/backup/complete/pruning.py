@@ -19,8 +19,7 @@ from kvstore.backup.complete.archive import UNCOPIED, Header, describe, job_file
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.timeline import Base, Part, Timeline, started_at
 
-# At least this many base backups are kept, in case one is corrupt. An erasure or a lack of disk space can lower that
-# number.
+# Minimum number of base backups to keep, in case one is corrupt. An erasure or a full disk may leave fewer.
 BASES_MIN: Final = 2
 DISK_SHARE: Final = 4  # a shipped log may use 1/DISK_SHARE of the disk space that is available to it
 RESERVE_BYTES_MAX: Final = 2 << 30
@@ -29,7 +28,7 @@ _BLOCK_BYTES: Final = 4096  # the disk space that even the smallest file takes
 
 
 def reserve_bytes(folder: Path, store_bytes: int) -> int:
-    """Return how much must stay free in a folder: room for a scheduled backup, and a tenth of the disk up to 2 GiB."""
+    """Return the bytes to keep free: room for one scheduled backup, plus 10% of the disk (at most 2 GiB)."""
     folder = folder.absolute()
     total = shutil.disk_usage(next(one for one in (folder, *folder.parents) if one.exists())).total
     return store_bytes + min(total // 10, RESERVE_BYTES_MAX)
@@ -38,8 +37,8 @@ def reserve_bytes(folder: Path, store_bytes: int) -> int:
 def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool = False) -> None:
     """Delete this cluster's backup files, except for those of the last `keep` jobs. Raises BackupError.
 
-    A job that fails to copy its backup to the destination leaves a file with the prefix UNCOPIED. Such files are
-    counted separately, and with `has_failed` only they are deleted. Files dated after `newest` are kept but not
+    A job that fails to copy its backup to the destination leaves a file with the prefix UNCOPIED. These files are
+    counted separately. If `has_failed` is true, no other files are deleted. Files dated after `newest` are kept but not
     counted, since their dates may come from a wrong clock.
     """
     # `kept[True]` counts the kept files of failed jobs, and `kept[False]` those of successful jobs.
@@ -73,8 +72,8 @@ def _is_same_cluster(header: Header, own: Header) -> bool:
 def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Container[str] = ()) -> Base | None:
     """Delete the files that are not needed to restore to cluster time `since` or later.
 
-    If disk space is short, delete more base backups and return the oldest one left. Otherwise return None. Raises
-    BackupError, OSError.
+    If low disk space forces the deletion of further base backups, return the oldest remaining one. Otherwise, return
+    None. Raises BackupError or OSError.
     """
     bases, parts = timeline.bases(), timeline.parts()
     usable = [base for base in bases if base.size and base.name not in unusable]

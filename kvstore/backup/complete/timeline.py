@@ -68,7 +68,7 @@ class PartHeader(NamedTuple):
     timeline: str
     previous: str  # the fingerprint of the entry before the first one, or "" if the member did not know it
     last: str  # the fingerprint of the last entry
-    keys: int | None = None  # about how many keys the cluster had; earlier releases do not write it
+    keys: int | None = None  # approximate number of keys in the cluster; not written by earlier releases
 
 
 class Span(NamedTuple):
@@ -87,7 +87,7 @@ def is_name(name: str) -> bool:
 
 
 def started_at(name: str) -> int:
-    """Return when the timeline of this name began, in nanoseconds, or 0 if it is not the name of a timeline."""
+    """Return the start time in a timeline's name, in nanoseconds, or 0 if `name` is not a timeline name."""
     found = _TIMELINE.fullmatch(name)
     try:
         return int(datetime.strptime(found[1] + "+0000", _STARTED + "%z").timestamp() * 1e9) if found else 0
@@ -135,7 +135,7 @@ class Timeline:
     """The files of one timeline."""
 
     def __init__(self, bucket: Bucket, name: str = "") -> None:
-        """`name` is the timeline's name, or "" if its folder has some other name."""
+        """`name` is the timeline's name, or "" if the folder is not named after a timeline."""
         self.bucket = bucket
         self.name = name
 
@@ -153,7 +153,7 @@ class Timeline:
         return sorted(Part(*numbers) for numbers in self._list(_PART, PARTS, f"{after + 1:020}"))
 
     def _list(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
-        """Return the numbers in each matching file's name, followed by its size."""
+        """Return one list per matching file: the numbers in the file's name, then the file's size."""
         files = [(pattern.fullmatch(name), size) for name, size in self.bucket.list(folder, after)]
         return [[*map(int, found.groups()), size] for found, size in files if found]
 
@@ -186,7 +186,7 @@ class Timeline:
 def body_of(part: Part, decoder: codec.Decoder) -> bytes:
     """Read the entries of a log file.
 
-    Fails if they exceed the size in the file name, because a few compressed bytes can expand to gigabytes.
+    A few compressed bytes can expand to gigabytes, so fail if the entries exceed the size given in the file name.
     """
     left = part.data_bytes + ENTRY_HEAD.size * (part.last - part.first + 1)
     pieces = []

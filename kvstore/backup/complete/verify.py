@@ -17,7 +17,7 @@ from kvstore.common.times import shown_ns
 
 T = TypeVar("T")
 
-_BATCH: Final = 256  # log parts that are read as one batch; an error or Ctrl-C waits for at most one batch
+_BATCH: Final = 256  # log parts to read per batch; after an error or Ctrl-C, only the current batch finishes
 
 
 @dataclass(slots=True)

@@ -1,7 +1,7 @@
 """Verifies a snapshot file and summarises its contents.
 
 A snapshot file is a database followed by its SHA-256. A copy of etcd's own database (DATA/member/snap/db) has no
-SHA-256, which the size of the file reveals.
+SHA-256. The file size tells the two apart.
 """
 
 import hashlib

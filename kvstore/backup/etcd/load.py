@@ -42,7 +42,7 @@ TERM: Final = 1
 TTL_MAX: Final = 9_000_000_000  # the same limit as etcd's
 _BATCH_BYTES: Final = 1 << 20
 _CHUNK: Final = 1024
-_ROW_BYTES: Final = 40  # the approximate bytes that a change takes in the store besides its key and value
+_ROW_BYTES: Final = 40  # approximate storage overhead per change, on top of its key and value
 
 M = TypeVar("M", bound=Message)
 
@@ -217,7 +217,7 @@ class _Loading:
             self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
 
     def _load_history(self, meta: dict[bytes, bytes], compact: int) -> None:
-        """Load the retention policy and the record of pruned history, from which subscriptions detect gaps."""
+        """Load the retention policy and the record of what was pruned. Subscriptions use it to detect gaps."""
         if schema.HISTORY not in meta:
             return
         state = _parsed(HistoryState, schema.HISTORY, meta[schema.HISTORY])
@@ -237,7 +237,7 @@ class _Loading:
             self._put(rows.META_FORMAT, rows.pack_u64(needed))
 
     def _load_messages(self, meta: dict[bytes, bytes], compact: int) -> None:
-        """Load into the history the messages that are older than the compact revision."""
+        """Load the messages that are older than the compact revision into the history."""
         if meta.get(schema.MESSAGES_COMPACTION) != schema.pack_u64(compact):
             # etcd has compacted this database since kvstore saved the messages, and may have dropped later deletions of
             # their keys. Loading the messages could then bring deleted keys back.
@@ -267,7 +267,7 @@ class _Loading:
     def _load_event(
         self, row: bytes, value: bytes, revision: int, sub: int, is_tombstone: bool, *, is_latest: bool
     ) -> None:
-        """Store one event. With `is_latest` it also becomes the key's current state, and not only its history."""
+        """Store one event in the history. If `is_latest` is true, also make it the key's current state."""
         kv = _parsed(KeyValue, row, value)
         if not kv.key:
             raise BboltError(f"revision {revision}.{sub} has no key")

@@ -42,7 +42,7 @@ class Messages:
         self._view = view
         self._budget = budget
         self._end = view.compact_revision + 1
-        self._depth = Horizon()  # for each key, how many revisions before `_end` are needed
+        self._depth = Horizon()  # maps each key to the number of revisions before `_end` to keep
         self._revisions = RevisionSet()
 
     async def find(self) -> None:
@@ -64,8 +64,8 @@ class Messages:
 
     def intervals(self) -> Iterable[tuple[int, int]]:
         """Return intervals [low, high) of revisions that together contain all messages."""
-        # `find` relies on the key index. If an earlier release has deleted old rows of that index, `find` has missed
-        # some revisions, so return all of them.
+        # `find` scans the key index. If an earlier release deleted old index rows, the scan was incomplete, so return
+        # the whole range of revisions.
         is_indexed = self._view.indexed_revision <= self._view.first_revision
         return self._revisions.intervals() if is_indexed else [(0, self._end)]
 
@@ -91,7 +91,7 @@ class Messages:
             kv = KeyValue.FromString(value)
             if (offset := decode_offset(kv.value)) and kv.key.removeprefix(SUBSCRIPTION_KEYS) not in registered:
                 yield b"", None, offset[0]
-        # Waiting and dead-lettered messages are still needed, although their subscription's offset has passed them.
+        # A subscription's offset is already past its waiting and dead-lettered messages, but they must be kept too.
         for kind in (DELIVERIES, UNSUCCESSFUL):
             async for row, _ in self._task_rows(kind):
                 offset = message_offset(row.decode(errors="replace"))

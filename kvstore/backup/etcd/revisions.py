@@ -16,7 +16,7 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 
 _BLOCK: Final = 4096  # revisions in one bitmap
-_GAP: Final = 64  # intervals are merged across gaps up to this size, as reading on is cheaper than a seek
+_GAP: Final = 64  # merge intervals that are at most this far apart; reading the gap is cheaper than a seek
 
 
 @final

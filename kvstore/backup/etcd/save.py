@@ -46,8 +46,8 @@ from kvstore.state.cluster.versions import long, read_versions
 log = structlog.get_logger(__name__)
 
 BLOB_BYTES: Final = 32 << 10  # the bytes in each message to the client, as in etcd
-FILES_MAX: Final = 4  # limits the files that are being made or sent at the same time
-FILE_PREFIX: Final = "snapshot-file-"  # the prefix of temporary files, on file systems that name them
+FILES_MAX: Final = 4  # maximum number of snapshot files being built or sent at once
+FILE_PREFIX: Final = "snapshot-file-"  # name prefix, for file systems without unnamed temporary files
 ROOM_BYTES: Final = DISK_RESERVE_BYTES
 _PIECE_BYTES: Final = 1 << 20  # bytes that are read or written at once
 _CHUNK: Final = 256  # rows that are read from the store at once
@@ -108,7 +108,7 @@ class Pinned:
         self.has_tasks = bool(store.scan(rows.TASK, rows.after(rows.TASK)).keys(1))
         self.has_ttls = ttls.has_ttls(self.view)
         version = read_versions(store.get).cluster or (0, 0)
-        # etcd 3.7 has the file format of 3.6, but 3.6 would refuse a file that is marked as 3.7.
+        # etcd 3.7 uses the same file format as 3.6. Mark the file as 3.6, because etcd 3.6 would reject "3.7".
         self.storage_version = long(schema.FIRST_WITH_VERSION) if version >= schema.FIRST_WITH_VERSION else ""
 
     def close(self) -> None:

@@ -37,10 +37,10 @@ READ_AHEAD_MAX: Final = 100
 
 @final
 class _Handover(Generic[R]):
-    """A coroutine that runs on the loop while another thread waits for it.
+    """Runs a coroutine on the loop while another thread waits for the result.
 
-    It replaces `asyncio.run_coroutine_threadsafe`, whose two futures and condition variable cost as much as a client
-    call. This class needs only one lock.
+    `asyncio.run_coroutine_threadsafe` uses two futures and a condition variable, which cost as much as a client call.
+    This class does the same job with one lock.
     """
 
     __slots__ = ("_call", "_task", "ended", "error", "has_ended", "result")
@@ -70,7 +70,7 @@ class _Handover(Generic[R]):
 
     def cancel(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._task is not None:
-            # Cancel after the task's first step. A task that is cancelled earlier never enters `_run`.
+            # Defer the cancellation until the task has started. Otherwise, the task would never enter `_run`.
             loop.call_soon(self._task.cancel)
 
 
@@ -95,8 +95,8 @@ class LoopThread:
             loop.call_soon_threadsafe(handover.start, loop)
             handover.ended.acquire()
         except BaseException:
-            # Wait for `ended` only if the coroutine is unfinished. Otherwise this thread may already have acquired that
-            # lock, and would block on it.
+            # If the coroutine has finished, this thread may already hold the `ended` lock, and acquiring it again would
+            # deadlock. So wait only for an unfinished coroutine.
             if not handover.has_ended:
                 loop.call_soon_threadsafe(handover.cancel, loop)
                 handover.ended.acquire(timeout=INTERRUPTED_SECONDS)
@@ -116,8 +116,8 @@ class LoopThread:
     def clean_up(self, call: Coroutine[Any, Any, object]) -> None:
         """Run a cleanup coroutine and wait for it.
 
-        On the loop's own thread the coroutine is only scheduled, and while Python shuts down it is dropped. Both cases
-        can arise when the garbage collector exits the `with` block of an abandoned generator.
+        If called on the loop's own thread, schedule the coroutine without waiting. If Python is shutting down, drop it.
+        Both can happen when the garbage collector exits the `with` block of an abandoned generator.
         """
         if sys.is_finalizing():
             call.close()
@@ -241,7 +241,7 @@ def iterating(
 
 
 def making(method: Callable[Concatenate[A, P], R], kind: Callable[[R], S]) -> Callable[Concatenate[Blocking[A], P], S]:
-    """Wrap a plain method so that its result is passed to the blocking wrapper `kind`."""
+    """Wrap a non-async method so that it returns its result wrapped in the blocking class `kind`."""
 
     @_wraps(method, kind)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
@@ -253,7 +253,7 @@ def making(method: Callable[Concatenate[A, P], R], kind: Callable[[R], S]) -> Ca
 def finding(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], kind: Callable[[R], S]
 ) -> Callable[Concatenate[Blocking[A], P], S]:
-    """Wrap a coroutine method so that it blocks, and its result is passed to the blocking wrapper `kind`."""
+    """Like `blocking`, but also wrap the method's result in the blocking class `kind`."""
 
     @_wraps(method, kind)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:

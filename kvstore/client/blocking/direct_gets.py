@@ -18,13 +18,12 @@ from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 
 GETS_MIN: Final = 100  # the shortcut opens its connection after this many consecutive gets
-# After this long without a get, the direct connection is closed and the count of gets restarts. An idle connection
-# might otherwise break unnoticed.
+# An idle connection can break unnoticed, so after this long without a get, close it and reset the count of gets.
 IDLE_SECONDS: Final = 30.0
 # After a failure, gets avoid the direct connection for this long. That also keeps a client from evading a
 # per-connection rate limit by reconnecting.
 PAUSE_SECONDS: Final = 60.0
-WAIT_SHARE: Final = 0.25  # a direct get waits for this fraction of `slow_seconds`, and then uses the loop
+WAIT_SHARE: Final = 0.25  # fraction of `slow_seconds` to wait for a direct get before falling back to the loop
 
 _RANGE: Final = "/etcdserverpb.KV/Range"
 
@@ -51,8 +50,8 @@ class DirectGets:
         except BaseException as error:
             self._drop()
             self._paused_until = time.monotonic() + PAUSE_SECONDS
-            # Re-raise a TimeoutError that comes long before the socket's timeout. It comes from the program's own
-            # signal handler.
+            # A TimeoutError long before the socket's timeout must come from a signal handler in the user's program, so
+            # re-raise it.
             is_early = time.perf_counter() < began + wait_seconds / 2
             if isinstance(error, OSError) and not (is_early and isinstance(error, TimeoutError) and not error.errno):
                 return None

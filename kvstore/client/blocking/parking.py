@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, final
 
-PARK_SECONDS_MAX: Final = 1.0  # the longest wait at exit for the loop's thread to block, in case it is stuck
+PARK_SECONDS_MAX: Final = 1.0  # maximum time to wait at exit for the loop's thread to park
 
 
 @final
@@ -60,8 +60,8 @@ class _Trigger:
         self._process = os.getpid()
 
     def __del__(self) -> None:
-        # At exit, this method has no calling Python frame. If it has one, the program is not exiting: a library is
-        # clearing the `atexit` handlers.
+        # At exit, the interpreter calls this method directly, so there is no caller frame. A caller frame means that a
+        # library is clearing the `atexit` handlers while the program keeps running.
         has_caller = sys._getframe().f_back is not None
         if self._process == os.getpid() and not has_caller:  # a forked child lacks the loop's thread
             self._parking.park()

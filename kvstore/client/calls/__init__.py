@@ -1,7 +1,7 @@
 """Sends reads, writes and streamed reads to the cluster. attempts.py and keyed_write.py decide when to retry them.
 
-On a ready native channel, a call's first attempt is only a stream and a future. Everything that retries need is set up
-when that attempt has failed or turned out to be slow.
+If a native channel is ready, a call's first attempt allocates only a stream and a future. The retry state is created
+only if that attempt fails or is slow.
 """
 
 import asyncio
@@ -54,8 +54,9 @@ class Calls:
         return self._keys.limits
 
     async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
-        """Raise `UpgradeRequired` if the cluster is below `level`. Call this before sending a field that an older
-        member would ignore.
+        """Raise `UpgradeRequired` if the cluster's feature level is below `level`.
+
+        Call this before sending a field that an older member would ignore.
         """
         if self._keys.level >= level:
             return
@@ -107,8 +108,9 @@ class Calls:
     def repeat_without_key(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
-        """Send an idempotent write, with retries but without an idempotency key. This suits frequent writes that carry
-        their own id, by which the cluster detects a retry.
+        """Send an idempotent write with retries but without an idempotency key.
+
+        Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
         """
         return self._call(Write, method, request, timeout, True)
 
@@ -123,9 +125,7 @@ class Calls:
         timeout: float | None,
         is_idempotent: bool,
     ) -> R:
-        """Make a call. An instance of the class `kind` handles retries, and is created only if the call does not
-        succeed at once.
-        """
+        """Make a call. If the first attempt fails or is slow, create an instance of `kind` to handle the retries."""
         pool, keys, timeout = self._pool, self._keys, timeout or self.timeout
         endpoint, begun = pool.pick(), None
         rpc: Any = method(endpoint) if endpoint.is_ready and timeout > 0 else None
@@ -172,14 +172,14 @@ class Calls:
             return first
 
         call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
-        # Retry a failed login only for `dial_timeout`, and not for `timeout`. The latter may be minutes, to give the
-        # member time to build the first message.
+        # `timeout` may be minutes long, because the member needs time to build the first message. So retry a failed
+        # login only for `dial_timeout`.
         call.waits_for_login = False
         return await call.run()
 
 
 class Stream:
-    """A streamed response. One message is read ahead, so that opening the stream proves that it works."""
+    """A streamed response. The first message is read on opening, to confirm that the stream works."""
 
     def __init__(self, call: Any, endpoint: Endpoint, pool: EndpointPool) -> None:
         self._call = call

@@ -41,8 +41,8 @@ Headers: TypeAlias = list[tuple[str, str]] | None
 # Timeouts are capped at about 30 years, because grpcio treats a deadline after the year 2262 as expired.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
-# An error with one of these codes is the final result of a write. A member may return any other error before it looks
-# up the idempotency key, so an earlier attempt may still have been applied.
+# Error codes that are the final result of a write. Other errors can occur before the member looks up the idempotency
+# key, so they do not rule out that an earlier attempt was applied.
 _OUTCOME_CODES: Final = frozenset(
     {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
 )
@@ -105,7 +105,7 @@ class Call(Generic[Q, R]):
         self._loop = loop = asyncio.get_running_loop()
         self._connected_at = now = loop.time()  # `dial_timeout` counts from this time
         self._deadline = now + timeout
-        self._busy = _NO_MEMBERS  # members that an earlier attempt is still waiting for
+        self._busy = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
         self._hedges = 0
 
     async def run(self, begun: Begun[R] | None = None) -> R:
@@ -141,9 +141,7 @@ class Call(Generic[Q, R]):
         return left if left > 0 else 0.0
 
     def _share(self, seconds: float) -> float:
-        """Return how many of `seconds` to spend on one member. If there are other members, half is kept for them, in
-        case this one never responds.
-        """
+        """Return the part of `seconds` to spend on one member: half if there are other members to try, or else all."""
         return seconds / 2 if len(self._pool.endpoints) > 1 else seconds
 
     async def _connect(self, endpoint: Endpoint) -> None:
@@ -217,7 +215,8 @@ class Call(Generic[Q, R]):
         response = None if begun is None else begun.response
         if seconds <= 0 and response is None:
             raise DeadlineExceeded("the deadline expired before the request could be sent")
-        # Round up to a millisecond, so that calls have identical timeout headers, which are much cheaper to process.
+        # Round up to whole milliseconds, so that calls share the same timeout header. Repeated headers are much
+        # cheaper.
         seconds = ceil(1000 * seconds) / 1000
         if self._pool.credentials is None:
             return self._send_once(endpoint, seconds) if response is None else response
@@ -234,7 +233,7 @@ class Call(Generic[Q, R]):
         left = self._left
         if isinstance(error, RateLimited):
             on_rate_limit.get()()
-            # Add jitter to the wait, but leave the next attempt at least half of the time that it would have had.
+            # Add jitter, but let it use at most half of the time that remains after the required wait.
             wait = error.retry_after
             return min(with_jitter(wait), (wait + left) / 2) if wait < left else None
         if left and not self._pool.is_closed and self._may_retry(error):
@@ -279,7 +278,7 @@ class Write(Call[Q, R]):
     def _final(self, error: ClientError) -> ClientError:
         if self._doubt is None or error.outcome_unknown:
             return error
-        if isinstance(error, Unavailable):  # this error would wrongly imply that no attempt was sent
+        if isinstance(error, Unavailable):  # Unavailable would wrongly suggest that nothing was sent
             return self._doubt
         error.outcome_unknown = True
         return error

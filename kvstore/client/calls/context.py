@@ -1,4 +1,4 @@
-"""A callback for rate-limited calls. The client retries them silently, so a worker could not otherwise notice."""
+"""A callback that tells a worker when a call is rate-limited, since the client retries such calls silently."""
 
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -44,7 +44,7 @@ class Endpoint:
         self.url = url
         self._credentials = credentials
         self.failures = 0  # consecutive failures
-        self.retry_at = 0.0  # the event loop's time until which other endpoints are preferred
+        self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self._make_channel = make_channel
 
     @cached_property
@@ -135,8 +135,8 @@ class Endpoint:
     ) -> T:
         """Make a call, or await `begun` if the call has already been sent. If the token is rejected, log in and retry.
 
-        Any change to a user or role invalidates all JWTs. After a rejection for that reason, logging in is repeated as
-        often as needed, until the timeout.
+        Any change to a user or role invalidates all JWTs. If that is why the token was rejected, keep logging in and
+        retrying until the timeout.
         """
         loop = asyncio.get_running_loop()
         end, is_repeated = loop.time() + timeout, False
@@ -184,7 +184,7 @@ class EndpointPool:
         self.endpoints = list(self._by_url.values())
         self._given = list(self._by_url)
         self._preferred = 0
-        self.is_closed = False  # the client was closed, so waiting for a connection is futile
+        self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
 
     @cached_property
     def timers(self) -> Deadlines:
@@ -286,7 +286,7 @@ def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation
 
 
 def with_jitter(seconds: float) -> float:
-    """Lengthen a wait at random, so that calls that were refused together do not all return together."""
+    """Add random jitter to a wait, so that calls that were rejected together do not all retry together."""
     return seconds * random.uniform(1.0, 1.5)
 
 
@@ -295,7 +295,7 @@ async def wait_for_quota(refusal: ClientError) -> None:
 
     Meanwhile another stream may close, or the member may notice a broken stream and stop counting it.
     """
-    # structlog is avoided here: by default it writes to standard output, where the program may be printing the stream.
+    # Use `logging`, because structlog writes to stdout by default and could mix with the program's own output.
     log = logging.getLogger("kvstore.client.endpoints")
     log.warning("a stream was refused and will be retried: %s", refusal.message)
     await asyncio.sleep(with_jitter(QUOTA_RETRY_SECONDS))

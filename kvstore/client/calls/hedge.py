@@ -14,14 +14,14 @@ from typing import Any, Final, Protocol, final
 from kvstore.client.calls.endpoints import Endpoint
 from kvstore.rpc.wire.deadlines import Deadlines
 
-ATTEMPT_SECONDS: Final = 1.0  # the wait before the next member is tried; the shortest election takes as long
+ATTEMPT_SECONDS: Final = 1.0  # delay before trying the next member; equal to the shortest election timeout
 ATTEMPTS_MIN: Final = 4  # an attempt that has used 1/ATTEMPTS_MIN of the call's timeout counts as slow
-HEDGES_MAX: Final = 100  # the most extra attempts of one call; cancelling more could recurse too deeply
-POLL_SECONDS: Final = 0.1  # how often to look for a member that has no attempt of this call in progress
+HEDGES_MAX: Final = 100  # maximum number of hedged attempts per call; they nest, so this bounds the recursion depth
+POLL_SECONDS: Final = 0.1  # polling interval while every member already has a pending attempt of this call
 
 
 def slow_seconds(timeout: float) -> float:
-    """Return after how many seconds an attempt of a call with this timeout counts as slow."""
+    """Return the number of seconds after which an attempt counts as slow, given the call's timeout."""
     share = timeout / ATTEMPTS_MIN
     return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
 
@@ -67,8 +67,8 @@ class Hedge:
             self._caller.cancel()
 
     def stop_waiting(self) -> bool:
-        """Report that the slow attempt has ended. Return True if the caller's task was cancelled by this object and by
-        nothing else.
+        """Stop the timer once the slow attempt has ended. Return True if only this hedge cancelled the
+        caller's task.
         """
         self._is_waiting = False
         self._timers.remove(self, self._grain)

@@ -19,11 +19,11 @@ from kvstore.pb.peer_pb2 import FeaturesRequest
 
 # How long a member's features and time are cached. Refreshing them detects an upgrade and limits clock drift.
 REFRESH_SECONDS: Final = 60.0
-# The length of a generated key's random part, at four bits per digit. That is enough, because a key must differ only
-# from the keys that the same user generates in the same millisecond.
+# Number of random digits in a generated key, at four bits each. A key only has to be unique per user and millisecond,
+# so this is enough.
 RANDOM_DIGITS: Final = 20
-# The characters of a generated key. They have long Huffman codes, so HTTP/2 sends the key uncompressed. Decompressing
-# it would add a tenth to a member's time for a put.
+# The alphabet of generated keys. These characters have long Huffman codes, so HTTP/2 sends the key uncompressed.
+# Decompressing the key would make a put 10% more expensive for the member.
 _DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
 _SUFFIXES: Final = _DIGITS[:16].decode()
 
@@ -91,9 +91,7 @@ class KeySource:
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
 
     def new_key(self) -> str:
-        """Return a new idempotency key. The keys of one millisecond share their random digits, because a system call
-        for each key is expensive.
-        """
+        """Return a new idempotency key. Random digits cost a system call, so they are drawn once per millisecond."""
         log_time_ms = int((time.monotonic() + self._log_time_offset) * 1000)
         if log_time_ms != self._prefix_ms or self._prefix_forks != _Forks.count or self._used == len(_SUFFIXES):
             self._prefix = timed_key(max(0, log_time_ms), os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode())
@@ -104,7 +102,7 @@ class KeySource:
 
 @functools.cache
 def takes_key(request_type: Any) -> bool:
-    """Return whether members honour an idempotency key in the call that takes this type of request."""
+    """Return whether the RPC with this request type supports idempotency keys."""
     message = request_type.DESCRIPTOR
     paths = {
         f"/{service.full_name}/{method.name}"
@@ -116,9 +114,7 @@ def takes_key(request_type: Any) -> bool:
 
 
 def check_key(key: str) -> None:
-    """Raise ValueError unless a caller's idempotency key is valid. Spaces at either end are invalid, because HTTP/2
-    would drop them.
-    """
+    """Raise ValueError if the key is invalid. HTTP/2 strips leading and trailing spaces, so they are rejected."""
     is_text = isinstance(key, str) and key.isascii() and key.isprintable()
     if not (is_text and 0 < len(key) <= KEY_LENGTH_MAX and key == key.strip()):
         raise ValueError(

@@ -28,9 +28,9 @@ from kvstore.client.errors import (
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
 from kvstore.errors import Code, KvError
 
-RETRY_SECONDS_MAX: Final = 0.25  # the longest wait between attempts, so that a write completes soon after an election
-# The longest timeout of a write whose idempotency key the caller supplies. Such a key has no timestamp, so the cluster
-# would apply a retry again once it has forgotten the key.
+RETRY_SECONDS_MAX: Final = 0.25  # maximum retry delay; short, so that writes resume soon after an election
+# Maximum timeout for a write with a caller-supplied idempotency key. Such a key has no timestamp, so the cluster cannot
+# reject a late retry. Once the key has expired, the retry would be applied a second time.
 OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
 
 NOT_SUPPORTED: Final = (
@@ -60,7 +60,7 @@ class KeyedWrite(Write[Q, R]):
         self._key: str | None = None  # None if the cluster does not support keys
         self._doubt = None
         self._cluster_id = 0  # a retry is recognised only by the cluster that received the first attempt
-        self._has_user = False  # whether the first attempt was authenticated; retries must match
+        self._has_user = False  # whether the first attempt was authenticated; a retry must be the same
 
     def _resume(self, begun: Begun[R]) -> Awaitable[R]:
         self._key, self._cluster_id, self._has_user = begun.key or None, begun.cluster_id, begun.has_user
@@ -80,7 +80,7 @@ class KeyedWrite(Write[Q, R]):
                 raise Unimplemented(NOT_SUPPORTED)
             self._key = (self._own_key or keys.new_key()) if keys.is_supported else None
         elif not self.is_idempotent:
-            if not has_queried:  # query again before a retry: the cluster may run an older release by now
+            if not has_queried:  # check again before retrying, in case the cluster was downgraded
                 return self._query_and_attempt(endpoint)
             if not keys.is_supported:  # this member may only be lagging, so raise to try the next one
                 raise Unavailable(f"{endpoint.url} does not support idempotency keys")
@@ -143,7 +143,7 @@ class KeyedWrite(Write[Q, R]):
 
     @staticmethod
     def _is_temporary(error: ClientError, status: KvError) -> bool:
-        """Return whether the error is temporary, so that a retry may still learn if the write was applied."""
+        """Return whether the error is temporary, in which case a retry may still reveal the write's outcome."""
         if isinstance(error, Unavailable | Overloaded):
             return not isinstance(error, NoSpace)
         return error.code is Code.CANCELLED or status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)

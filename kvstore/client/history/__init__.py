@@ -60,7 +60,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class CaughtUp:
-    """Marks that `follow` has delivered all changes that existed when it started, up to this revision."""
+    """Marks that `follow` has caught up: it has delivered all changes up to this revision."""
 
     revision: int
 
@@ -134,7 +134,7 @@ class Past(Generic[T]):
                 if not self._request.range_end:
                     return
                 if self._request.limit and not self._left:
-                    self.more = True  # the stream broke at the limit, before it said whether more keys follow
+                    self.more = True  # the stream broke just at the limit, so assume that more keys follow
                     return
                 self._request.key, self._request.limit = last + b"\0", max(self._left, 0)
                 await self.open()
@@ -227,11 +227,11 @@ class HistoryCalls:
         self, request: pb.ReadHistoryRequest, limit: int, timeout: float, *, has_filters: bool
     ) -> AsyncIterator[Change]:
         """Yield the changes. `has_filters` means that the request has fields that older members would ignore."""
-        # `yielded` counts all changes so far, and `at_revision` those in the latest revision, `revision`.
+        # `yielded` counts all changes so far. `at_revision` counts those that belong to the latest `revision`.
         yielded = at_revision = revision = 0
         while True:
-            # The server starts at the beginning of a revision, so the changes already yielded from that revision arrive
-            # again and are skipped.
+            # A resumed stream restarts at the beginning of a revision. Raise the limit to allow for the repeated
+            # changes, which are skipped.
             request.limit = limit - yielded + at_revision if limit else 0
             skip, before = at_revision, yielded
             stream = await self._calls.open(lambda e: e.history.Read, request, timeout)

@@ -54,7 +54,7 @@ class ErasureProgress:
     member_id: int
     name: str
     finished: int  # all erasures up to this number are complete in the member's files
-    activity: str  # what the member is doing for the unfinished erasures
+    activity: str  # the member's current work on unfinished erasures
     problem: str  # why the member cannot continue: it is unreachable, or lacks disk space
 
 

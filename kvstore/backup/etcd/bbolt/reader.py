@@ -97,7 +97,7 @@ class BboltReader:
     # ---- the meta pages and the root
 
     def _read_meta(self) -> _Meta:
-        """Return the newest valid meta page. Try every page size, since the first page, which states it, may be bad."""
+        """Return the newest valid meta page. Page 0 states the page size but may be corrupt, so try every size."""
         found: list[_Meta] = []
         for offset in (0, *PAGE_SIZES):
             with suppress(BboltError):
@@ -221,7 +221,7 @@ def _slice(page: _Page, start: int, size: int) -> bytes:
 def _leaf(page: _Page, last: bytes) -> list[tuple[int, bytes, bytes]]:
     """Return the elements of a leaf. Their keys must ascend, and be greater than `last`."""
     found: list[tuple[int, bytes, bytes]] = []
-    left = len(page.data)  # limits the keys and values, or overlapping elements could exhaust the memory
+    left = len(page.data)  # byte budget for keys and values, so that overlapping elements cannot exhaust memory
     for at, (flags, pos, ksize, vsize) in _heads(page, LEAF_ELEMENT):
         left -= ksize + vsize
         if left < 0:

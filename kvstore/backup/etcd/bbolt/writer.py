@@ -28,7 +28,7 @@ class _Level:
 
     def __init__(self) -> None:
         self.items: list[tuple[bytes, bytes | int, int]] = []  # (key, value or child page ID, flags)
-        self.size = 0  # the bytes of the elements with their keys and values
+        self.size = 0  # total bytes of the elements, including their keys and values
 
 
 @final
@@ -148,7 +148,7 @@ class BboltWriter:
         )
 
     def _meta(self, root: int, number: int) -> bytes:
-        """Encode a meta page. The two differ only in the transaction id, as in a file that bbolt has just created."""
+        """Encode a meta page. As in a new bbolt file, the two meta pages differ only in their transaction ID."""
         meta = fmt.META.pack(fmt.MAGIC, fmt.VERSION, PAGE_BYTES, 0, root, 0, _FREELIST, self._pages, number)
         page = PAGE.pack(number, PageKind.META, 0, 0) + meta + fmt.CHECKSUM.pack(fmt.checksum(meta))
         return page.ljust(PAGE_BYTES, b"\0")
