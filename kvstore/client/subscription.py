@@ -42,7 +42,7 @@ from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
 PREFIX: Final = SUBSCRIPTION_KEYS.decode()
-NAME_BYTES_MAX: Final = 107  # the longest name with which a subscription can be registered
+NAME_BYTES_MAX: Final = 107  # longer names cannot be registered with the cluster
 
 Place = Offset  # the former name
 
@@ -87,7 +87,7 @@ class Subscription:
             only_new=only_new,
             **options,
         )
-        # Derive the topic's key range here, because the cluster cannot do so for an unregistered subscription.
+        # The cluster resolves a topic to a key range only for registered subscriptions, so resolve it here.
         if topic:
             source = self._request.subscription
             try:
@@ -159,8 +159,9 @@ class Subscription:
         return request
 
     async def _open(self, request: pb.TaskSetSubscriptionRequest) -> pb.Subscription | None:
-        """Register the subscription and return it as stored. Returns None if the name is too long or unprintable, or if
-        the cluster cannot register subscriptions.
+        """Register the subscription and return the stored version.
+
+        Return None if the name is too long or unprintable, or if the cluster does not support registration.
         """
         if not (self._name.isprintable() and 0 < len(self._name.encode()) <= NAME_BYTES_MAX):
             return None

@@ -267,7 +267,7 @@ class SyncSubscription(BlockingContext[Subscription]):
         return self._reach()[1]._loops.admit(self._changes())
 
     def _changes(self) -> Iterator[Change]:
-        """Yield the changes without reading ahead, because the subscription must know which one is being handled."""
+        """Yield the changes. Do not read ahead, because the subscription must know which change is being handled."""
         thread, target = self._reach()
         thread.run(target._restart())
         while (item := target._next_ready() or thread.run(target._next())) is not None:
@@ -333,7 +333,7 @@ def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | Non
         began = monotonic()
         if (result := client._direct_gets.get(thread, args[0], seconds)) is not None:
             return result
-        # Subtract the time spent on the direct get. Round it, because members process identical timeouts faster.
+        # Subtract the time spent on the direct get. Round it, because repeated timeout headers are faster to parse.
         timeout = seconds - min(round(monotonic() - began, 2), seconds / 2)
     return thread.run(client.get(*args, timeout=timeout, **options))
 

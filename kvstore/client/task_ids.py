@@ -12,7 +12,7 @@ from kvstore.pb.tasks_pb2 import Task
 log = Logger(__name__)
 
 _GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
-# `is_generated` treats an older id as chosen by the program, even if `new_id` made it. That mistake is harmless.
+# Maximum age at which `is_generated` recognizes an ID from `new_id`. Not recognizing an older ID is harmless.
 _GENERATED_NS_MAX: Final = 3600 * 10**9
 
 
@@ -28,9 +28,9 @@ def is_generated(id_: str, age_ns_max: int = _GENERATED_NS_MAX) -> bool:
 
 
 def warn_if_reused(duplicates: Iterable[Task]) -> None:
-    """Log a warning for each task that was skipped as a duplicate although it has a generated id and no unique key.
+    """Warn about each duplicate task that has a generated ID and no unique key.
 
-    The program expects such a task to be new, and the result of `done` does not report skipped tasks.
+    The program expects such a task to be new, and `done` does not report that it was skipped.
     """
     for task in duplicates:
         if is_generated(task.id) and not task.unique_key:
@@ -38,5 +38,5 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
 
 
 def is_chosen(id_: str) -> bool:
-    """Whether the program certainly chose the id. Ids from `new_id` are recognized for ten years."""
+    """Whether the ID definitely came from the program, as opposed to a `new_id` call in the last ten years."""
     return bool(id_) and not is_generated(id_, 10 * 365 * 86_400 * 10**9)

@@ -190,7 +190,7 @@ def message(
     """Build an operation that publishes a message. A transaction can publish one message per topic and key."""
     headers = dict(headers) if headers else {}
     for name, text in headers.items():
-        if not isinstance(text, str):  # consumers could not decode such headers, and would see them as body
+        if not isinstance(text, str):  # consumers would misread non-string headers as part of the body
             raise InvalidOption(f"the header {name!r} must be a str, not {type(text).__name__}")
     body = topics.encode(_message_part("value", value), headers)
     return rpc_pb2.PutRequest(key=topics.topic_key(topic, _message_part("key", key)), value=body)

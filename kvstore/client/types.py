@@ -73,7 +73,7 @@ class KeyValue:
     mod_revision: int
     version: int
     lease: int
-    erased: bool = field(default=False, repr=False)  # a past value that has been erased, so `value` is empty
+    erased: bool = field(default=False, repr=False)  # True if this past value was erased; `value` is then empty
 
     @classmethod
     def of(cls, message: kv_pb2.KeyValue) -> KeyValue:
@@ -226,7 +226,7 @@ class Event:
     kv: KeyValue  # for a DELETE, only `key` and `mod_revision` are set
     prev_kv: KeyValue | None
     expired: bool = field(default=False, repr=False)  # a DELETE because the key's TTL ran out
-    ttl: float | None = field(default=None, repr=False)  # in seconds: the TTL that a PUT set, or that has expired
+    ttl: float | None = field(default=None, repr=False)  # seconds; a PUT's new TTL, or the TTL that expired
     ttl_user: str = field(default="", repr=False)  # the user who set that TTL
 
     @classmethod
@@ -302,7 +302,7 @@ class Change:
 
 
 class _LazyChange:
-    """Builds a message's `change` on first use. That is most of the cost of a message, and few consumers use it."""
+    """Builds a message's `change` lazily. It accounts for most of a message's cost, and few consumers need it."""
 
     __slots__ = ("_encoded_change",)
 
@@ -468,7 +468,7 @@ class Shipping:
 
     is_standby: bool  # another member ships to the same URL
     restorable_time_ns: int  # Unix time of the newest state that can be restored, or 0 if there is none
-    lag: float  # the age in seconds of the oldest write that cannot be restored, or 0 if all can
+    lag: float  # seconds since the oldest write that is not yet restorable, or 0 if there is none
     is_stale: bool  # the lag is above a minute
 
     @classmethod
@@ -492,7 +492,7 @@ class Peer:
 
     @property
     def is_reachable(self) -> bool:
-        """Whether the member responds to the serving member, or to another member that it queried."""
+        """Whether the serving member, or any other member that it queried, can reach this member."""
         return self.answers
 
 

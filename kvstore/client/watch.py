@@ -31,7 +31,7 @@ from kvstore.errors import Code, KvError
 from kvstore.pb import kv_pb2, rpc_pb2
 
 BUFFERED_EVENTS_MAX: Final = 4096  # per watch; the last response may exceed this limit
-EVERY_WATCH: Final = -1  # the id in a progress report for all watches of a stream
+EVERY_WATCH: Final = -1  # the watch ID of a progress notification that applies to all watches
 
 
 class WatchOptions(TypedDict, total=False):
@@ -63,7 +63,7 @@ def watch_request(
         prev_kv=prev_kv,
         progress_notify=progress_notify,
         filters=[unwanted[only]] if only else [],
-        fragment=True,  # a revision that is too large for one message comes in several
+        fragment=True,  # let the server split a large revision across several messages
     )
 
 

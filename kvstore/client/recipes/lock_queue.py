@@ -31,7 +31,7 @@ class Contender:
         self._prefix = _prefix_of(name)
         self.key = b"%b%x" % (self._prefix, session.lease)
         self.revision = 0
-        self.header: Header | None = None  # from the response that showed the contender to be first
+        self.header: Header | None = None  # header of the response that confirmed first place in the queue
 
     async def win(self, value: Bytes = b"") -> None:
         """Wait until this contender is first in the queue. Raises SessionExpired. Call `delete` when giving up."""
@@ -147,7 +147,7 @@ async def observe(client: KeysAndLeases, name: Bytes) -> AsyncIterator[GetResult
         options: Any = {"start_revision": found.header.revision + 1}
         if found.kvs:
             key = found.kvs[0].key
-            if found.kvs[0] != last:  # after a compaction, the same holder must not be yielded again
+            if found.kvs[0] != last:  # a restart after a compaction may find the same holder again
                 last = found.kvs[0]
                 yield found
         else:

@@ -56,7 +56,7 @@ class Session:
     async def _grant(self) -> int:
         if not self._outlasts_outages:
             return (await self.client.lease_grant(self._ttl)).id
-        # This is a worker's session, which must also be able to start while the NOSPACE alarm is active.
+        # A worker must be able to start during a NOSPACE alarm, so mark this lease request as a worker's.
         header, request = ("request-id", WORKER_LEASE), LeaseGrantRequest(TTL=self._ttl)
         return (await self.client._calls.mutate(lambda e: with_header(e.lease.LeaseGrant, header), request, None)).ID
 

@@ -48,7 +48,7 @@ class Submitted:
     ids: tuple[str, ...]  # empty if the transaction's comparisons failed
     repeated: bool  # the request was a duplicate
     txn: TxnResult | None
-    duplicates: tuple[str, ...] = ()  # the requested ids of the tasks whose id or unique key was taken
+    duplicates: tuple[str, ...] = ()  # requested IDs of tasks skipped because their ID or unique key was taken
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,14 +158,14 @@ class SubscriptionInfo:
     topic: str  # a name or pattern; empty if the group reads the keys from `key` to `range_end`
     key: bytes
     range_end: bytes
-    waiting: int  # unassigned messages; counting stops at 1,000 in the queue plus 10,000 not yet queued
+    waiting: int  # unassigned messages; counts at most 1,000 queued plus 10,000 not yet queued
     running: int  # messages assigned to consumers
     delayed: int  # failed messages that wait for a retry
     parked: int  # the former name of `dead_letters`
     readers: int  # the former name of `consumers`
     revision: int  # the offset: messages up to this revision are processed or in the group's queue
     missed_revision: int  # unread messages before this revision were pruned; 0 if none were
-    is_ordered: bool = False  # if only older clients have used it, `key`, `range_end` and `waiting` are unknown
+    is_ordered: bool = False  # if True and only older clients have used it, its key range and `waiting` are unknown
     active_consumer: str = ""  # an ordered subscription's active subscriber: its host and process id, or its lease
     retries: int | None = None  # this field, `backoff` and `run_timeout` are None if they are not set
     backoff: float | None = None  # seconds
@@ -205,7 +205,7 @@ class SubscriptionInfo:
 
 
 _COMPLETED: Final = Completed(True, None)
-_PAUSE_TRIES: Final = 10  # `pause_schedule` retries if the schedule changes or runs between its read and write
+_PAUSE_TRIES: Final = 10  # attempts of `pause_schedule`, whose write fails if the schedule has changed or run
 
 
 def state_name(state: "TaskState.ValueType") -> str:
@@ -241,8 +241,8 @@ class TaskCalls:
         for task in tasks:
             if not task.id:
                 task.id = new_id()
-            # Use an idempotency key, because this task's id is not enough to detect a retry. The cluster may have
-            # forgotten the id by then, or may report the retry as a duplicate task.
+            # For these tasks the ID does not reliably identify a retry: the cluster may already have forgotten the ID,
+            # or may report the retry as a duplicate task. So send an idempotency key.
             if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
         request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))

@@ -10,7 +10,7 @@ from kvstore.client.errors import Unavailable, from_status
 from kvstore.errors import APPLIED, Code
 from kvstore.pb import tasks_pb2 as pb
 
-COMPLETIONS_MAX: Final = 100  # the most completions in one request
+COMPLETIONS_MAX: Final = 100  # maximum number of completions per request
 COMPLETION_BYTES_MAX: Final = 8 << 10  # a larger completion is sent in its own request
 
 
@@ -57,7 +57,7 @@ class CompletionBatcher:
             for one, found in zip(batch, response.attempts, strict=True):
                 if not found.code:
                     one.succeed(found.response)
-                elif found.error.startswith(APPLIED):  # resending would run its transaction again
+                elif found.error.startswith(APPLIED):  # already applied; resending would run the transaction twice
                     one.fail(from_status(Code(found.code), found.error, mutation=True))
                 else:
                     refused.append(one)  # resend it alone; it may succeed after a retry or a new login

@@ -23,8 +23,8 @@ async def submit_in_parts(
     position = GroupPart(group=secrets.token_hex(16))
     response = await send(TaskSubmitRequest(tasks=first, part=position))
     position.offset = len(first)
-    # The final task's id normally comes with the last response. If the cluster has older members, it comes with the
-    # first, because such a cluster creates the tasks of each request immediately.
+    # Normally the last response carries the final task's ID. A cluster with older members creates each part's tasks
+    # immediately, so it returns that ID in the first response.
     final_id = response.ids[0] if response.ids else ""
     for part in others:
         request = TaskSubmitRequest(tasks=part, part=position)

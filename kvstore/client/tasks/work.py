@@ -13,7 +13,7 @@ from kvstore.common.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
 CONNECT_SECONDS: Final = 2.0
-RESEND_SECONDS: Final = 1.0  # the interval for resending a start report, which Raft may lose without an error
+RESEND_SECONDS: Final = 1.0  # resend interval for start reports, since Raft may drop them silently
 
 
 def must_confirm(attempt: pb.TaskAttempt) -> bool:

@@ -51,7 +51,7 @@ class TopicCalls:
     """The part of `Client` that publishes to topics and event streams. It uses the client's keys and leases."""
 
     _calls: Calls
-    _ids: tuple[int, float] = (0, 0.0)  # the lease that new message ids are attached to, and until which loop time
+    _ids: tuple[int, float] = (0, 0.0)  # (lease for new message IDs, loop time at which to replace it)
 
     @property
     def _kv(self) -> KeysAndLeases:
@@ -114,7 +114,7 @@ class TopicCalls:
                 self._ids = (0, 0.0)
 
     async def _id_lease(self) -> int:
-        """Return the lease for keys that record message ids. Each lease is used for ten minutes and lasts twenty."""
+        """Return the lease for message ID markers. A new lease with a 20-minute TTL is granted every 10 minutes."""
         now = asyncio.get_running_loop().time()
         if now >= self._ids[1]:
             self._ids = ((await self._kv.lease_grant(2 * ID_SECONDS)).id, now + ID_SECONDS)
@@ -170,7 +170,7 @@ class TopicCalls:
         timeout: float | None,
         version_key: bytes | None,
     ) -> int:
-        """Append the events. `version_key` stores the version, so that deleting the last events does not lower it."""
+        """Append the events. The version is also stored at `version_key`, so that it survives deleting events."""
         while True:  # the loop repeats only if a concurrent append has succeeded
             stored = [] if version_key is None else (await self._kv.get(version_key, timeout=timeout)).kvs
             last = await self._last_event(stream, timeout)

@@ -11,7 +11,7 @@ BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Un
 
 
 def error_text(error: object) -> str:
-    """Return text that the cluster can store. A long traceback keeps its end, which names the exception."""
+    """Format an error for storage. A long traceback is cut at the start, since its end names the exception."""
     text = "".join(traceback.format_exception(error)) if isinstance(error, BaseException) else str(error)
     text = text.encode(errors="backslashreplace").decode()
     return text[-ERROR_LENGTH_MAX:] if isinstance(error, BaseException) else text[:ERROR_LENGTH_MAX]
@@ -26,6 +26,6 @@ def _is_failure(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(map(_is_failure, error.exceptions))
     if isinstance(error, SystemExit):
-        is_signal = isinstance(error.code, int) and error.code > 128  # the usual exit status of a SIGTERM handler
+        is_signal = isinstance(error.code, int) and error.code > 128  # by convention, signal handlers exit with 128+N
         return bool(error.code) and not is_signal
     return not isinstance(error, BLAMELESS)

@@ -1,4 +1,4 @@
-"""Gaps: how both kinds of subscription tell their consumer that unread messages were pruned.
+"""Reports gaps (unread messages that were pruned) to the consumers of both kinds of subscription.
 
 A subscription reads ahead of its consumer, so it buffers a gap among its messages, as a `PendingGap`. The gap is
 reported and marked as seen only when the consumer reaches it. If the consumer stops earlier, the next consumer gets it.
@@ -66,7 +66,7 @@ class PendingGap:
 
 
 def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
-    """Return the error if this task of a consumer group reports pruned messages, or None if it is a message."""
+    """Return a `MessagesPruned` error if the attempt represents a gap, or None if it is an ordinary message."""
     match attempt.task.name.split():
         case ["gap", first, last]:
             return MessagesPruned(attempt.task.queue.removeprefix(SUBSCRIPTION_QUEUE), int(first), int(last))

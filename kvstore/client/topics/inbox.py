@@ -1,7 +1,7 @@
-"""The messages that are assigned to one consumer of a group, until they are acknowledged or have failed.
+"""Holds the messages assigned to one consumer of a group, until they are acknowledged or have failed.
 
-A background task reads the worker's stream into a buffer. A message starts only when the consumer's loop takes it. So
-no timeout runs for a prefetched message, and a failure can be blamed on the one message that the loop was handling.
+A background task reads the worker's stream into a buffer. A message's attempt starts only when the consumer takes it
+from the buffer. So prefetched messages cannot time out, and a failure is attributed only to the message being handled.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ class Inbox:
         self._is_closed = False
         self._stream: WorkStream | None = None
         self._reading: asyncio.Task[None] | None = None
-        # The task ids of messages that are not yet acknowledged or failed, by fencing token.
+        # Maps fencing token to task ID, for each message that is not yet acknowledged or failed.
         self._assigned: dict[int, str] = {}
         # Prefetched messages and gaps. Some may have been reassigned to another consumer since they arrived.
         self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()
@@ -111,7 +111,7 @@ class Inbox:
     async def next(self) -> Message | PendingGap | None:
         """Wait for the next message or gap, and start its attempt. Returns None once the `with` block has ended.
 
-        If the consumer then raises an exception, a message counts as failed, but a gap does not.
+        If the consumer raises while handling a message, the message counts as failed. This does not apply to a gap.
         """
         self._current = 0
         if not self._is_opened:

@@ -18,11 +18,11 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import RETRY_SECONDS, Session, T
 from kvstore.client.topics.throttling import until_admitted
 
-# The lease is no longer renewed if a handler without a `run_timeout` blocks the event loop for longer than this.
+# Stop renewing the lease if a handler blocks the event loop for this long. A `run_timeout` overrides this limit.
 BLOCKED_SECONDS_MAX: Final = 300.0
 PINGS_PER_TTL: Final = 10
 PING_SECONDS_MAX: Final = 0.5
-# A renewal is trusted for only this fraction of the TTL, since it may have happened earlier than it was noticed.
+# A renewal may be noticed some time after it happened, so trust it for only this fraction of the TTL.
 TRUSTED_PART: Final = 0.8
 
 
@@ -50,9 +50,7 @@ class SubscriptionSession(Session):
         return await super().retry(lambda: until_admitted(call))
 
     async def pause(self) -> None:
-        """Yield to the event loop. If the lease may have expired, wait until that is known, since another consumer may
-        have taken over.
-        """
+        """Yield to the event loop. If the lease may have expired, wait until it is renewed or known to be lost."""
         await asyncio.sleep(0)
         while self._is_in_doubt() and not self.is_lost:  # noqa: ASYNC110 (either of two threads may renew the lease)
             await asyncio.sleep(RETRY_SECONDS)

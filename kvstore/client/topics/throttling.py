@@ -1,6 +1,4 @@
-"""Makes consumers wait until a rate limit admits their call. Giving up would count as a failed attempt of the message,
-which is not at fault.
-"""
+"""Makes consumers wait out rate limits. Otherwise, a rate-limited call would count as a failure of the message."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

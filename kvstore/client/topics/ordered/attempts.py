@@ -1,9 +1,9 @@
-"""Counts the failed attempts of an ordered subscription's changes, also when a handler kills its process.
+"""Counts failed attempts for an ordered subscription's changes, including attempts that crash the process.
 
-If the subscription has `retries`, a key stores the counts and whether a subscriber is active. A new subscriber that
-finds the key still marked as active knows that its predecessor crashed. It does not know on which change, because
-acknowledgements are batched. So it records the start of each of the next changes, and only a crash during a recorded
-change counts as a failed attempt. Without a crash or a failure, nothing is written for a change.
+If the subscription has `retries`, a key stores the counts and an "active" flag. If a new subscriber finds the flag
+still set, its predecessor crashed. Acknowledgements are batched, so the change that caused the crash is unknown. The
+new subscriber therefore records each of the next changes before delivering it. Only a crash during a recorded change
+counts as a failed attempt. Without a crash or a failure, nothing is written per change.
 """
 
 import json
@@ -16,7 +16,7 @@ from kvstore.client.topics.ordered.turn import Turn
 from kvstore.common.offsets import Offset, attempts_key
 from kvstore.pb.tasks_pb2 import Subscription
 
-# The number of changes that are suspected after a subscriber's crash. The cluster records the start of each.
+# Maximum number of changes whose start is recorded after a crash, to identify the change that caused it.
 SUSPECTS_MAX: Final = 2048
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
@@ -74,7 +74,7 @@ class Attempts:
             await self._store()
 
     async def finish(self) -> None:
-        """Record that the handler has returned without crashing, and forget the failures of committed changes."""
+        """Record that the handler returned without crashing. Also drop the failure counts of committed changes."""
         if self._started is not None:
             await self._turn.flush()
             started, self._started = self._started, None

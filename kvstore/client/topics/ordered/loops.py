@@ -1,6 +1,7 @@
-"""Keeps two threads or asyncio tasks from iterating over one ordered subscription at the same time.
+"""Prevents two threads or asyncio tasks from iterating over one ordered subscription at the same time.
 
-They would receive the same changes, and since there is one offset, each would acknowledge the other's unfinished work.
+Both would receive the same changes. They would also share one offset, so each would acknowledge the other's unfinished
+work.
 """
 
 import asyncio

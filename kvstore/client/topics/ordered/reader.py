@@ -27,7 +27,7 @@ class ChangeReader:
         self, calls: Calls, request: TaskSetSubscriptionRequest, after: Offset, changed: asyncio.Event
     ) -> None:
         self.pending: deque[Change] = deque()
-        self.gap: MessagesPruned | None = None  # pruned changes that follow `pending`; reading pauses meanwhile
+        self.gap: MessagesPruned | None = None  # a gap that follows `pending`; reading pauses while it is set
         self.error: Exception | None = None  # the error that stopped reading; it is raised after `pending` is delivered
         self.backlog_end: Offset | None = None  # the last change that existed when reading began, once it is known
         self._calls = calls

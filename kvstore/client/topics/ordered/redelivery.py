@@ -1,8 +1,8 @@
-"""Delivers the dead letters of an ordered subscription that someone has retried.
+"""Redelivers an ordered subscription's dead letters after a user retries them.
 
-A retried dead letter is a task in the subscription's queue, so the active subscriber is a worker of that queue. The
-subscription's offset is already past these changes, so they are delivered out of order, between the others. The
-worker's stream also tells the subscriber when its queue is paused.
+A retried dead letter is a task in the subscription's queue, so the active subscriber also acts as a worker for that
+queue. The subscription's offset is already past these changes, so they are delivered out of order, between ordinary
+changes. The worker's stream also tells the subscriber when the queue is paused.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ class Redelivery:
     def __init__(self, turn: Turn, tasks: TaskCalls, name: str) -> None:
         self.waiting: TaskAttempt | None = None  # a retried dead letter that is assigned but not yet delivered
         self.change: Change | None = None  # the change that was delivered last
-        self.is_held = False  # `change` has not been acknowledged or failed yet
+        self.is_held = False  # True until `change` is acknowledged or reported as failed
         self._attempt = TaskAttempt()  # the attempt that delivered `change`
         self._turn = turn
         self._tasks = tasks

@@ -37,7 +37,7 @@ class Subscriber:
     def __init__(
         self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first: bool
     ) -> None:
-        """`request` holds the subscription as the cluster stores it. Its id is 0 if it is not registered."""
+        """`request` holds the stored subscription, whose ID is 0 if the subscription is not registered."""
         self.turn = turn
         self._calls = calls
         self._request = request
@@ -95,7 +95,7 @@ class Subscriber:
     # Delivering
 
     def next_ready(self) -> Change | None:
-        """Return the next change if that needs neither waiting nor the event loop. Any thread may call this."""
+        """Return the next change if it is available without waiting or using the event loop. Callable on any thread."""
         reader = self._reader
         if reader is None or not reader.pending or self.turn.is_over or self._redelivery.waiting is not None:
             return None
@@ -172,8 +172,8 @@ class Subscriber:
                 await self._skip(self._dead_letter)
             return
         if failure is not None and (backoff := self._attempts.backoff(failure)):
-            # Sleep for the backoff, but wake up if the lock is lost, which ends the first background task
-            # (`Turn.watch`).
+            # Sleep for the backoff, but wake up early if the lock is lost. `_background[0]` is `Turn.watch`, which
+            # returns in that case.
             await asyncio.wait(self._background[:1], timeout=backoff)
         await self._attempts.start(_offset(change))
         if not self.turn.is_over and reader is self._reader and reader.pending and reader.pending[0] is change:
@@ -201,7 +201,7 @@ class Subscriber:
     # Acknowledging and failing
 
     def own(self, given: Change | Message) -> Change:
-        """Return the `Change` that a handler has passed back, directly or inside a `Message`.
+        """Return the `Change` that the handler passed in, unwrapping a `Message` if necessary.
 
         Raises `InvalidOption` for a change of another subscription, because committing it would skip unread changes.
         """

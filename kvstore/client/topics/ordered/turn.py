@@ -51,13 +51,13 @@ class Turn:
         self.is_over = False
         self.is_paused = False
         self.error: Exception | None = None  # why the subscriber cannot continue; iteration raises this error
-        self.changed = asyncio.Event()  # set when the lock is lost, or anything else that the subscriber awaits happens
+        self.changed = asyncio.Event()  # set on lock loss, and on any other event that the subscriber waits for
         self._client = session.client
         self._tasks = tasks
         self._key = offset_key(name)
         self._contender = Contender(session, self._key)
         self._stored: bytes | None = None  # the value of the offset's key
-        # The offset of the last commit that was sent, which may or may not be stored
+        # The offset of the last commit sent. That commit may or may not have been applied.
         self._unsure: Offset | None = None
         self._is_expired = False  # the lock was lost because the lease expired
         self._has_successor = False
@@ -113,7 +113,7 @@ class Turn:
         self._has_successor = True
 
     async def _persist(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Retry a call through outages and rate limits. Unlike `Session.retry`, continue if the lease is lost."""
+        """Retry a call through outages and rate limits. Unlike `Session.retry`, keep retrying if the lease is lost."""
         while True:
             self.session._check_client()
             with suppress(Unavailable, RateLimited):
@@ -163,7 +163,7 @@ class Turn:
         return stored, offset
 
     async def _reload(self) -> None:
-        """Reload the offset from the cluster, unless the lock is lost: another subscriber may then have changed it."""
+        """Reload the offset from the cluster. Do not adopt it if the lock is lost, since it may be a successor's."""
         stored, offset = await self._read_offset()
         if not await self._check():
             return
@@ -187,7 +187,7 @@ class Turn:
         return done.succeeded or bool(await self._check())
 
     def ack(self, offset: Offset) -> None:
-        """Advance the offset in the background. An error that retrying cannot cure stops the subscriber."""
+        """Advance the offset in the background. A non-retryable error stops the subscriber."""
         if offset > self.newest_ack:
             self._acked = self.newest_ack = offset
         if self._flushing is None or self._flushing.done():
@@ -253,8 +253,8 @@ class Turn:
                 await self._reload()
                 if self.offset != before:
                     return True
-                # Retry with `Client.txn`, which skips duplicate tasks instead of failing. If all tasks exist already,
-                # leave them out, since tasks in a `txn` need feature level 4.
+                # Retry with `Client.txn`, which skips duplicate tasks instead of failing. It needs feature level 4 to
+                # submit tasks, so omit the tasks if they all exist already.
                 succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
             warn_if_reused([task for task in tasks if task.id in made.duplicates])
         else:
