@@ -92,8 +92,8 @@ from raft.types import NO_NODE, Role
 
 log = structlog.get_logger(__name__)
 
-# Thrifty replication: followers outside the fastest majority get their entries with up to this delay, which is long
-# enough to batch a few consecutive writes of one client.
+# Thrifty replication: entries for followers outside the fastest majority are delayed by up to this long. That is enough
+# to batch a few consecutive writes of one client.
 THRIFT_SECONDS: Final = 0.005
 INLINE_BYTES_MAX: Final = 64 << 10  # larger log writes run in a thread, so an entry can be applied meanwhile
 PUBLISH_RETRY_SECONDS: Final = 0.5
@@ -132,7 +132,7 @@ class KvServer:
     leader_changes = 0  # how often a new leader became known
     _role = Role.FOLLOWER
     leader_id = NO_NODE  # stays NO_NODE while no leader is known
-    _leader_since = 0.0  # when the current leader became known, in the seconds of `now`
+    _leader_since = 0.0  # when the current leader became known, by the monotonic clock
     _timer: asyncio.TimerHandle | None = None
 
     def __init__(
@@ -145,9 +145,9 @@ class KvServer:
         tracer: Tracer | None = None,
         make_leader_calls: "Callable[[KvServer], LeaderCalls] | None" = None,
     ) -> None:
-        """runtime, wall_clock: where this member's time and random numbers come from, so that tests can control them.
+        """Tests can pass `runtime` and `wall_clock` to control time and random numbers.
 
-        make_leader_calls: reaches the other members in another way than through the peers' port.
+        `make_leader_calls` replaces the default way of calling other members, which uses the peer port.
         """
         runtime = Runtime() if runtime is None else runtime
         self._clock = runtime.clock
@@ -170,7 +170,7 @@ class KvServer:
         self.admission = Admission(self, calls, self.peers, self.membership, transport)
         self.autopilot = AutopilotLoop(self, calls, self.peers, self.membership, self.failure_detector)
         self.versions = ClusterVersions(self, calls, self.peers)
-        self.published = asyncio.Event()  # set once this member's name and URLs have gone through the log
+        self.published = asyncio.Event()  # set once this member's name and URLs are committed and applied
         self.features = FeatureGate(self, calls, self.peers, self.published)
         self.clocks = Clocks(self, calls, self.peers, self.features, self._clock)
         self.alarms = Alarms(self, self.versions)
@@ -362,7 +362,7 @@ class KvServer:
     # Starting and stopping
 
     async def start(self) -> None:
-        """Join the cluster. Returns once everything known to be committed has been applied again."""
+        """Join the cluster. Returns once all entries known to be committed have been replayed."""
         await fail_async("startBeforeReplay")
         await self.leases.load()
         self.housekeeper.stagger(self.member_id, [one.id for one in self.cluster.members()])
@@ -548,7 +548,7 @@ class KvServer:
             self.versions.leader_changed()
 
     def _timeout_error(self, since: float) -> KvError:
-        """Return etcd's error for the likeliest reason why a request that arrived at `since` has timed out."""
+        """Return the etcd error for the most likely cause of a request's timeout. `since` is its arrival time."""
         elections = 2 * self.config.election_timeout / 1000
         if self._leader_since - elections < since < self._leader_since:
             return TIMEOUT_LEADER_FAIL

@@ -30,8 +30,8 @@ from raft.types import Entry, Index
 
 log = structlog.get_logger(__name__)
 
-# The store is flushed after this many bytes or seconds of applying, which limits the replay after a crash if entries
-# are large or slow. Without these limits, a member that crashes again during the replay would start over each time.
+# Flush the store after applying this many bytes, or after the time limit below. This bounds the replay after a crash
+# when entries are large or slow. Otherwise, a member that crashes during the replay would start over each time.
 APPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
 APPLIED_SECONDS_MAX: Final = 5.0
 
@@ -39,7 +39,7 @@ RECOVERY_PAGE: Final = '"A log entry stops members" in docs/operations/troublesh
 
 
 class LogCompactor(Protocol):
-    """What the housekeeper needs of a raft.Node."""
+    """The part of a raft.Node that the housekeeper uses."""
 
     async def compact(self, index: Index) -> None: ...
 
@@ -64,10 +64,10 @@ class Housekeeper:
         self.visible()
 
     def stagger(self, member_id: int, members: list[int]) -> None:
-        """Schedule one early flush, after an amount of data that is different for each member.
+        """Schedule one early flush, at a different point on each member.
 
-        Otherwise members that start together would always flush at the same moment, and every majority would be slowed
-        down by busy disks.
+        Otherwise, members that start together would always flush at the same time, and every quorum would wait for busy
+        disks.
         """
         place = sum(other < member_id for other in members)
         if place:
@@ -118,7 +118,7 @@ class Housekeeper:
                 with COMPACTIONS.time():
                     await self._compactor.run()
                 self.compacted_at = time.time()
-            # Repeat the loop if work is left. The sweeper and the compactor can each block some of the other's work.
+            # Run again if work is left, since the sweeper and the compactor may have been waiting for each other.
             self.visible()
 
 

@@ -46,7 +46,7 @@ UNCOUNTED_STREAMS: Final = frozenset(
         "/grpc.health.v1.Health/Watch",
     )
 )
-# The limits on open streams of one method: (per client, for all clients together). They apply even without a quota.
+# Maximum number of open streams per method, as (per client, total). These limits apply even without a quota.
 SLOTS: Final = (1_000, 2_000)
 SLOTS_BY_METHOD: Final = {
     "/kvstore.v1.History/Diff": (16, 32),  # each may take 5 MB of memory
@@ -74,7 +74,7 @@ class UserQuotas:
         self._slots: dict[str, Slots] = {}  # by method
 
     def guard(self, rules: Rules) -> None:
-        """Make an RPC server count its streams here, and give it a rate limiter while any user has a rate limit."""
+        """Enforce stream limits on an RPC server, and attach a rate limiter while any user has a rate limit."""
         rules.open_stream = self._open_stream
         limiter = RateLimiter(self, self._now)
 

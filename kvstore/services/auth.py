@@ -25,9 +25,9 @@ from kvstore.state.command import Op
 # What RoleGet shows for the role root: permission for everything.
 ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, key=b"", range_end=b"\0")
 
-# The size limit of all users and roles together, which every member holds in memory.
+# Maximum total size of all users and roles. Every member keeps them in memory.
 TABLE_BYTES_MAX: Final = 16 << 20
-PERMISSIONS_MAX: Final = 10_000  # the most permissions in one role, since each change of a role rewrites them all
+PERMISSIONS_MAX: Final = 10_000  # maximum permissions per role; each change to a role rewrites all of them
 _GROWING: Final = (Op.AUTH_USER_ADD, Op.AUTH_USER_GRANT_ROLE, Op.AUTH_ROLE_ADD, Op.AUTH_ROLE_GRANT_PERMISSION)
 
 

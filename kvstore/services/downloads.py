@@ -18,7 +18,7 @@ log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-ERASURE_STALL_SECONDS: Final = 10.0  # replaces STALL_SECONDS while the download's files are holding up an erasure
+ERASURE_STALL_SECONDS: Final = 10.0  # used instead of STALL_SECONDS while an erasure waits for the download
 CHECK_SECONDS: Final = 1.0
 
 

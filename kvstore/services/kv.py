@@ -46,10 +46,10 @@ from kvstore.state.txn import read_txn
 log = structlog.get_logger(__name__)
 
 LONG_READS_MAX: Final = 64  # concurrent long reads; each holds a view and its response in memory
-FIRST_READS: Final = 10  # the first reads of a list are fetched in a batch this small, so that they are answered sooner
+FIRST_READS: Final = 10  # size of the first fetch for a list of reads; small, so that the first responses go out early
 # Once the large responses to one list of reads exceed this size, the remaining reads wait for a later loop iteration.
 TURN_BYTES_MAX: Final = 4 << 20
-# How long a read waits for memory. Within this time, stalled clients are dropped and their memory is freed.
+# How long a read waits for memory. This is long enough for stalled clients to be dropped and their memory freed.
 MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS
 MEMORY_POLL_SECONDS: Final = 0.1
 COMPACTION_POLL_SECONDS: Final = 0.02
@@ -215,7 +215,7 @@ class KvService:
         REQUESTS["RANGE", False].observe(Histogram.now() - began, ranges)
 
     def _read_now(self, reads: list[tuple[Call, Read]], began: float, may_wait: bool = True) -> None:
-        """Serve reads from the current state. They arrived at `began`. With `may_wait`, threads load uncached rows."""
+        """Serve reads that arrived at `began` from the current state. With `may_wait`, threads load uncached rows."""
         store = self._server.store
         header = self._server.header(store.current_revision)
         guarded = store.auth.enabled
@@ -327,7 +327,7 @@ class KvService:
     async def _read_when_there_is_room(self, call: Call, request: Query) -> None:
         """Retry a read until there is memory for its response. Raises KvError.
 
-        Only one read retries at a time, so that the retries do not compete for the memory again.
+        Reads retry one at a time, so that they do not compete with each other for memory.
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + MEMORY_WAIT_SECONDS

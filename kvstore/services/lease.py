@@ -42,11 +42,11 @@ from kvstore.state.command import Op
 from kvstore.state.space_cost import LEASE_BYTES
 from raft.varint import varint
 
-LEASES_MAX: Final = 1_000_000  # the most leases, which take about 190 MB of memory; further grants are refused
+LEASES_MAX: Final = 1_000_000  # maximum number of leases (about 190 MB of memory); further grants are refused
 QUEUED_BYTES_MAX: Final = 4 << 20  # the limit on a stream's unread responses
-CHECKING_MAX: Final = 1000  # the most batches of keep-alives that may await a permission check per stream
+CHECKING_MAX: Final = 1000  # maximum number of keep-alive batches per stream that await a permission check
 LISTED_MAX: Final = 4000  # leases encoded in one step
-_ID_BYTES: Final = 11  # the largest size of a keep-alive request that has only an id
+_ID_BYTES: Final = 11  # maximum size of a keep-alive request that contains only an id
 UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this number
 
 

@@ -39,9 +39,9 @@ log = structlog.get_logger(__name__)
 
 # The TTL in seconds of the lease that is created for a caller without one. As in etcd, it is never renewed.
 SESSION_TTL: Final = 60
-# The limits on waiting Lock and Election calls: (per client, in total). Each call costs a task and a watch.
+# Maximum number of waiting Lock and Election calls, as (per client, total). Each needs a task and a watch.
 WAITER_SLOTS: Final = (10_000, 12_000)
-TIDY_SECONDS: Final = 1.0  # how long a stopping member spends on deleting the keys of cancelled calls
+TIDY_SECONDS: Final = 1.0  # time limit at shutdown for deleting the keys of cancelled calls
 
 Value: TypeAlias = tuple[ResponseHeader, KeyValue]
 
@@ -113,9 +113,9 @@ class Queue:
         self._prefix = name + b"/"
 
     async def join(self, lease: int, value: bytes) -> tuple[Contender, TxnResponse]:
-        """Join the queue by creating the lease's key, or find that key if it exists already.
+        """Join the queue by creating a key for the lease, unless that key already exists.
 
-        In the response, `succeeded` says whether the key was created, and the second result is the queue's oldest key.
+        The response's `succeeded` is true if the key was created. Its second result is the oldest key in the queue.
         """
         if not lease:
             lease = await new_lease(self._inner)

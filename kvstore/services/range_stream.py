@@ -14,7 +14,7 @@ from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
 from kvstore.state.checks import check_range
 
-# Limits the chunks that are read concurrently, because the memory budget does not count a chunk while it is being read.
+# Maximum number of chunks read concurrently. The memory budget does not count a chunk while it is being read.
 READS_MAX: Final = 8
 
 
@@ -44,7 +44,7 @@ class RangeStreamService:
                     chunk = await anext(chunks)
                 header = self._server.header(chunk.revision) if chunk.last else b""
                 response = field(b"\x0a", range_response(header, chunk.kvs, chunk.count, chunk.more))
-                # The response holds a copy of the keys. Free the originals, which no budget counts, before yielding.
+                # The response has a copy of the keys. No budget counts the originals, so free them before yielding.
                 chunk.kvs.clear()
                 yield response
                 if chunk.last:

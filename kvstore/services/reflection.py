@@ -14,7 +14,7 @@ from kvstore.rpc.server.interface import RpcServer
 
 @final
 class _Pools:
-    """Looks up protobuf descriptors in kvstore's own pool, and then in the default pool, which has gRPC's own."""
+    """Looks up protobuf descriptors in kvstore's pool, then in the default pool, which has gRPC's descriptors."""
 
     def __getattr__(self, name: str) -> Any:
         def find(*arguments: Any) -> Any:

@@ -91,8 +91,8 @@ class WatchHandler:
         self._watches = watches
         self._on_closed = on_closed
         self._login = Login(server.auth, stream)
-        # A stream with more unread bytes than this is closed. The hub limits only events, so a client that never reads
-        # could otherwise pile up control responses.
+        # Close the stream if it has more unread bytes than this. The hub's limit covers only events, so control
+        # responses to a client that never reads would otherwise pile up.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
 
     def received(self, messages: list[bytes]) -> None:

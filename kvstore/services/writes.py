@@ -38,7 +38,7 @@ from kvstore.state.draining import only_progress
 from kvstore.state.space_cost import txn_cost
 from kvstore.state.txn import is_read_only, measure_txn
 
-MEASURED_MAX: Final = 16  # the most concurrent cost measurements; each holds a view and uses loop time
+MEASURED_MAX: Final = 16  # maximum number of concurrent cost measurements; each holds a view and uses loop time
 CHUNK: Final = 1024  # keys counted in one step
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128
@@ -68,7 +68,7 @@ class Writes:
         self._slots = asyncio.Semaphore(MEASURED_MAX)
 
     def write(self, op: Op, calls: list[Call], arm: bytes = b"") -> list[tuple[Call, Any]]:
-        """Handle calls of the KV and Keys services. Returns the valid txns that only read, which need no log entry."""
+        """Handle calls of the KV and Keys services. Returns the valid read-only txns, which need no log entry."""
         reads: list[tuple[Call, Any]] = []
         writes: list[tuple[Call, tuple[AnyTxn, bool]]] = []
         for call in calls:
@@ -163,7 +163,7 @@ class Writes:
     def _is_permitted(self, call: Call, txn: AnyTxn) -> bool:
         """Whether the caller may run the txn. Raises KvError.
 
-        Size checks are skipped for other callers, because their errors would reveal the number or size of the keys.
+        Size checks must be skipped for unauthorised callers, since the errors would reveal the number or size of keys.
         """
         table = self._server.store.auth
         return not table.enabled or refuse_txn(table, self._server.auth.identify(call), txn) is None
@@ -216,7 +216,7 @@ class Writes:
 def _check_kept_ttls(txn: AnyTxn) -> None:
     """Refuse a put that has both keep_ttl and ttl_ms.
 
-    Apply cannot refuse it, because older members accept such a put and all members must get the same result.
+    This check cannot be in apply: older members accept such a put, and all members must get the same result.
     """
     if any(isinstance(op, KeysOp) and op.request_put.keep_ttl and op.request_put.ttl_ms for op in all_ops(txn)):
         raise TTL_AND_KEEP.fresh()

@@ -49,7 +49,7 @@ COMPATIBLE: Final = [
     _alias("experimental-distributed-tracing-service-name", "text", "distributed-tracing-service-name"),
     _alias("experimental-distributed-tracing-instance-id", "text", "distributed-tracing-instance-id"),
     Setting("feature-gates", "text", "", "etcd 3.6's feature gates, such as LeaseCheckpoint=true.", OTHER),
-    _ignored("client-cert-file"),  # etcd's gateway dials its own server with this; kvstore's gateway does not dial
+    _ignored("client-cert-file"),  # etcd's gateway uses this to connect to its own server; kvstore's does not connect
     _ignored("client-key-file"),
     # This key may appear in the client section of etcd's YAML file, but has no meaning there.
     _ignored("skip-client-san-verification", "bool", "false", "true"),
@@ -166,8 +166,8 @@ GATES: Final = {
     "TxnModeWriteWithSharedBuffer": "",
 }
 
-# Maps the sections of etcd's YAML file to flag prefixes. A key's flag is its section's prefix plus the key, unless
-# FILE_KEYS lists the key.
+# Maps the sections of etcd's YAML file to flag prefixes. The flag name for a key is the prefix followed by the key,
+# except for the keys in FILE_KEYS.
 FILE_SECTIONS: Final = {
     "client-transport-security": "",
     "peer-transport-security": "peer-",

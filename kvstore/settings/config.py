@@ -86,7 +86,7 @@ class ServerConfig:
     advertise_client_urls: tuple[str, ...] = (LOCAL_CLIENT,)
     initial_advertise_peer_urls: tuple[str, ...] = (LOCAL_PEER,)
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = (("default", (LOCAL_PEER,)),)
-    # True if the user set the initial cluster or its token. An existing data directory is then compared with them.
+    # True if the user set the initial cluster or its token. If so, they are checked against any existing data.
     initial_cluster_given: bool = False
     initial_cluster_state: str = "new"
     force_new_cluster: bool = False
@@ -188,8 +188,8 @@ def resolve(
             notes.append(note)
     config = _build(Values(SETTINGS, found), notes)
     if "initial-cluster-token" in empty - found.keys():
-        # An empty token in the file means the default token. An old data directory may have been created with a token
-        # that is really empty, so do not compare the two.
+        # An empty token in the file means the default token. But an old data directory may have been created with a
+        # literally empty token, so skip the check that the directory matches.
         return replace(config, initial_cluster_given=False)
     return config
 

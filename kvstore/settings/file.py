@@ -15,8 +15,8 @@ from kvstore.settings.compatible import FILE_KEYS, FILE_SECTIONS
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SECONDS_MAX, SettingsError, check_known
 
-NANOSECONDS_MIN: Final = SECONDS_MAX  # a bare number from here on means nanoseconds; no setting is below 0.1 s
-UNCLEAR_MIN: Final = 10**6  # bare numbers from here on are ambiguous: this is 1 ms, or twelve days
+NANOSECONDS_MIN: Final = SECONDS_MAX  # unitless numbers this large are nanoseconds; no setting is below 0.1 s
+UNCLEAR_MIN: Final = 10**6  # unitless numbers this large are ambiguous: 10**6 could mean 1 ms or twelve days
 
 
 def read_file(path: Path, notes: list[str]) -> dict[str, tuple[str, str]]:

@@ -55,10 +55,10 @@ __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
 
 COMMAND: Final = 0  # the kind of entry that carries a RequestBatch
 CONFIGURATION: Final = 2  # the kind of entry that carries a Raft configuration, with a MemberChange as its context
-# A write group is committed after the entry that brings it to this size. Writing that much takes 2 to 3 ms.
+# A write group is committed as soon as an entry brings it to this size. Such a write takes 2 to 3 ms.
 GROUP_BYTES: Final = 256 << 10
 
-_WARMED_KEYS_MAX: Final = 4096  # the most keys prefetched at once; their cache lookups take about 10 ms
+_WARMED_KEYS_MAX: Final = 4096  # maximum number of keys prefetched at once (about 10 ms of cache lookups)
 _NO_MEMBER: Final = -1  # no member has this id
 
 _PAUSE_MASK: Final = 15  # on the fast path, check the time slice only every 16 requests
@@ -85,7 +85,7 @@ def _no_configurations(data: bytes) -> tuple[bool, bytes]:
 
 
 class ApplySinks(Protocol):
-    """Callbacks that run after each commit, in the order below, except as `results` says. They must not raise."""
+    """Callbacks that run after each commit, in the order below (`results` may run earlier). They must not raise."""
 
     @property
     def watched(self) -> bool:
@@ -95,7 +95,7 @@ class ApplySinks(Protocol):
         """Rows of the cluster have changed: members, alarms or versions."""
 
     def events(self, batch: list[RevisionEvents]) -> None:
-        """There are new revisions. `batch` lacks those that were applied while `watched` was false."""
+        """Receives the events of new revisions, except those applied while `watched` was false."""
 
     def results(self, results: list[tuple[int, Result]]) -> None:
         """Receives the results of the requests that this member has received since its start, by sequence number.
@@ -169,8 +169,8 @@ class Applier:
         group.has_subscriptions = bool(self.tasks.ledger.sources)
         await fail_async("applyBeforeCommit")
         await group.settle()
-        # Assignments must wait for the commit if it may change what a delivery reads from the store: the message, or
-        # the consumer's permissions.
+        # A delivery reads the message and the consumer's permissions from the store. If this commit may change either,
+        # assignments must wait for it.
         must_wait = self.tasks.ledger.assigned and (has_changes or group.auth.table.enabled)
         if group.has_data_only and not must_wait:
             # Send assignments and responses before the commit, which takes as long as all the preceding work. That is
@@ -218,7 +218,7 @@ class Applier:
     async def _apply_plain_puts_fast(
         self, group: WriteGroup, entry: LogEntry, runs: list[Run], revisions: list[int]
     ) -> list[tuple[int, Result]]:
-        """Apply an entry of plain or guarded puts that no quota refuses, with the same outcome as `_apply_batch`.
+        """Fast equivalent of `_apply_batch` for an entry with only plain or guarded puts that no quota can refuse.
 
         The revision of each put is appended to `revisions`. They need not be consecutive, because a put over an expired
         key first deletes that key in a separate revision.
@@ -409,7 +409,7 @@ class Applier:
 
 
 def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
-    """Prefetch keys, guided by the first request: the key of each put, or the first compared key of each txn."""
+    """Prefetch the key of each put, or the first compared key of each txn, depending on the first request's type."""
     if requests[0].HasField("put"):
         group.read_ahead([one.put.key for one in requests])
     elif requests[0].HasField("txn"):
@@ -445,7 +445,7 @@ def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
 
 
 def _tagged_revisions(runs: list[Run], revisions: list[int]) -> list[int]:
-    """Return the revisions of the puts with an idempotency tag, given those of all puts."""
+    """Given the revisions of all puts, return those of the puts that have an idempotency tag."""
     tagged: list[int] = []
     first = 0
     for run in runs:

@@ -61,7 +61,7 @@ def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
     """Require nothing here: `refuse` checks the request's txn, and state/tasks/permissions.py checks its queues."""
 
 
-# The requests that change users and roles. Each function receives the Request field that its key names.
+# Handlers for the requests that change users and roles, keyed by the name of the Request field that they receive.
 _MANAGE: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {
     "auth_enable": lambda changes, _: manage.enable(changes),
     "auth_disable": lambda changes, _: manage.disable(changes),
@@ -128,8 +128,8 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:
     """Check that the user may write all keys of a lease.
 
-    To bound the cost, only one key is read in each range that the user may write. A key outside these ranges causes a
-    refusal, unless the lease's index is stale and the key no longer belongs to the lease.
+    Once a key is found to be writable, the rest of its permitted range is skipped, which bounds the cost. A key that is
+    not writable causes a refusal, unless its index entry is stale and it no longer belongs to the lease.
     """
     budget = group.budget()
     keys = group.leases.keys(lease) if group.has_lease(lease) else iter(())

@@ -23,7 +23,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds, as in etcd
-# The most operations in one request, counting nested ones. A large --max-txn-ops raises this limit.
+# Maximum number of operations per request, including nested ones. A large --max-txn-ops raises this limit.
 ALL_OPS_MAX: Final = 20_000
 PEER_URLS_MAX: Final = 64  # per member
 URL_LENGTH_MAX: Final = 1024
@@ -88,10 +88,10 @@ def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
 
 
 def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
-    """Check the number of compares and operations in all txns of one request, at all levels and in all branches.
+    """Limit the total number of compares and operations in a request, across all txns, levels and branches.
 
-    `max_ops` limits only each path through the nesting. Without this total limit, a deeply nested request could take
-    seconds just to be checked.
+    `max_ops` applies only to each path through the nested txns. Without a total limit, just validating a deeply nested
+    request could take seconds.
     """
     left = max(ALL_OPS_MAX, 3 * max_ops)
     unseen = list(txns)

@@ -11,7 +11,7 @@ from kvstore.pb.command_pb2 import TimeCorrection, TimeCorrections
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
-CORRECTIONS_MAX: Final = 100  # the most time corrections, so that all of them fit into one small row
+CORRECTIONS_MAX: Final = 100  # maximum number of time corrections; all are stored in one small row
 
 
 def time_offset(rows: TaskRows) -> int:

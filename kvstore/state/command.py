@@ -159,7 +159,7 @@ def parse_batch(data: bytes) -> RequestBatch:
 
 
 def _readable_part(data: bytes) -> RequestBatch:
-    """Parse a batch without the requests that protobuf cannot read, which no member can ever have applied.
+    """Parse a batch, omitting the requests that protobuf cannot parse. No member can have applied those.
 
     Such requests occur only in old logs: earlier releases accepted txns that were nested too deeply to be read.
     """

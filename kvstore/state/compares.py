@@ -69,7 +69,7 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
 
 
 def holds_for_none(compare: Compare) -> bool:
-    # A missing key compares like one whose numbers are all 0, but it has no value, not even an empty one.
+    # A missing key has revisions, version and lease 0. It has no value, so any value comparison fails.
     return compare.target != _VALUE and compares(compare, _ZERO)
 
 

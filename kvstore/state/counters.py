@@ -21,7 +21,7 @@ _SHOWN_BYTES: Final = 100  # how much of a key an error shows
 
 
 def _refusal(kind: str, key: bytes, problem: str) -> KvError:
-    """Build an error without the key's value. Errors are stored for retries, and an erasure would miss that copy."""
+    """Build an error that omits the key's value. Errors are stored for retries, where an erasure cannot reach."""
     return KvError(Code.FAILED_PRECONDITION, f"{kind}the value of {repr(key[:_SHOWN_BYTES])[1:]} {problem}")
 
 

@@ -58,7 +58,7 @@ def drains(group: WriteGroup, prefix: bytes, ops: list[AnyOp], queue: str) -> bo
 
 
 def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:
-    """Whether all of the txn's writes that need space only record an ordered subscriber's progress."""
+    """Whether every write in the txn that needs space is a progress update of an ordered subscriber."""
     return txn is not None and all(is_progress(table, level, op.request_put) for op in all_ops(txn) if op_cost(op))
 
 

@@ -60,7 +60,7 @@ async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> byte
 
 
 def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
-    """Delete the keys with the earliest deadlines, if these have passed, and remove the rows of cancelled TTLs."""
+    """Delete expired keys, earliest deadline first, and remove the rows of cancelled TTLs."""
     limit, bytes_left = min(request.limit, EXPIRED_KEYS_MAX), EXPIRED_BYTES_MAX
     rows = group.ttls.due(group.entry_time, limit)
     keys = deadline_keys(rows)

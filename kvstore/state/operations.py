@@ -20,7 +20,7 @@ from kvstore.state.txn import AppliedResult, is_plain, single, try_compare_and_s
 
 Result: TypeAlias = AppliedResult | KvError
 
-NO_RESULT: Final = AppliedResult(0, b"")  # a placeholder result, used if the request's client waits on another member
+NO_RESULT: Final = AppliedResult(0, b"")  # placeholder for requests whose client is on another member
 
 
 def txn_in(request: Request) -> AnyTxn | None:

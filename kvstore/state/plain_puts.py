@@ -40,7 +40,7 @@ class Guard:
 
     def __init__(self, mod_revision: int, start: int, end: int) -> None:
         self.mod_revision = mod_revision  # 0 if the key must not exist
-        self.start = start  # where the encoded Request is in its batch
+        self.start = start  # the encoded Request's offset in its batch
         self.end = end
 
 
@@ -82,7 +82,7 @@ def time_of(batch: bytes) -> int:
 
 
 def runs_of(batch: bytes) -> list[Run]:
-    """Parse an encoded RequestBatch. Returns [] if any request is of another kind, or has a user or a request id."""
+    """Parse an encoded RequestBatch. Returns [] unless it has only plain or guarded puts without user or request id."""
     runs: list[Run] = []
     at = _REQUESTS_AT if batch.startswith(_BATCH) else _NO
     try:

@@ -65,7 +65,7 @@ def check_tasks(group: WriteGroup, tasks: Iterable[Task]) -> None:
 
 
 def check_new_offset(group: WriteGroup, name: str) -> None:
-    """Raise KvError unless a new subscription's offset key fits the quotas. Later puts of it are never refused."""
+    """Raise KvError if a new subscription's offset key exceeds a quota. Later updates of the key are exempt."""
     quotas, key = group.quotas, offset_key(name)
     if quotas is not None:
         for prefix in quotas.covering(key):
@@ -114,7 +114,7 @@ async def check_txn(
 def _net_writes(
     group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes]
 ) -> tuple[dict[bytes, int], list[bytes]]:
-    """Return the txn's net writes: the value size of each key that remains put, and the deleted key intervals."""
+    """Return the txn's net effect: the value size of each key that it leaves written, and the deleted intervals."""
     written = {op.request_put.key for op in ops} | counters.keys()
     puts: dict[bytes, int] = {}
     deleted: list[bytes] = []
@@ -136,7 +136,7 @@ def _net_writes(
 
 
 def _add_put(group: WriteGroup, quotas: QuotaChanges, growths: dict[bytes, _Growth], key: bytes, size: int) -> None:
-    """Add the put of a value of this size to the growth of each of the key's prefixes."""
+    """Charge a put with a value of `size` bytes to every prefix quota that covers the key."""
     prefixes = quotas.covering(key)
     prev = group.get_latest(key) if prefixes else None
     added = len(key) + size - (0 if prev is None else stored_bytes(prev))

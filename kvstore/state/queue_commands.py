@@ -47,14 +47,14 @@ from kvstore.state.topics.subscriptions import (
 )
 from kvstore.state.txn import AppliedResult
 
-# The next two limits apply from LEVEL_GUARDED on. A task that they hold back waits for the leader's next proposal
+# The next two limits apply from LEVEL_GUARDED on. Tasks over a limit wait for the leader's next proposal
 # (server/tasks/timers.py).
-STARTS_MAX: Final = 10_000  # the most attempts that one entry starts
-RUNNING_MAX: Final = 100_000  # the most attempts that run at a time; every member keeps them in memory
+STARTS_MAX: Final = 10_000  # maximum number of attempts started by one log entry
+RUNNING_MAX: Final = 100_000  # maximum number of running attempts; every member keeps them in memory
 
 
 class TaskEvents(NamedTuple):
-    """What a write group did to tasks, for the services that notify workers and waiting clients."""
+    """The task changes of a write group. Services use them to notify workers and waiting clients."""
 
     assigned: list[Delivery]
     cancelled: list[tuple[int, int]]  # (worker, token) of attempts that are no longer wanted
@@ -100,7 +100,7 @@ class Tasks:
             self.ledger.limit(STARTS_MAX, RUNNING_MAX)
 
     def definition(self, id_: str) -> bytes:
-        """Return the encoded Task of an unfinished task, which may be one of the current write group."""
+        """Return the encoded Task of an unfinished task, even one that the current write group has created."""
         return self._rows.peek_large(TASKS + id_.encode())
 
     @property

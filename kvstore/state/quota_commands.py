@@ -29,9 +29,9 @@ from kvstore.state.prefix_quotas import prefix_bounds
 from kvstore.state.txn import AppliedResult
 
 EVERYONE: Final = "*"  # the user name under which the default quota is set
-QUOTAS_MAX: Final = 1000  # the most prefixes with a quota, and also the most users
+QUOTAS_MAX: Final = 1000  # maximum number of prefix quotas, and separately of user quotas
 PREFIX_BYTES_MAX: Final = 256
-TOPICS_MAX: Final = 256  # the most topics with limits, since pruning scans each of them separately
+TOPICS_MAX: Final = 256  # maximum number of topics with limits; pruning scans each one separately
 # Existing keys are counted in steps of a few milliseconds. A step ends at whichever limit it reaches first.
 STEP_KEYS: Final = 1000
 STEP_BYTES: Final = 2 << 20

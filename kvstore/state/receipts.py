@@ -24,11 +24,10 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.state.txn import AppliedResult
 
 DIGEST_BYTES: Final = 8
-# An idempotency tag normally contains the retention period of its key's timestamp. If the key has no timestamp, the tag
-# contains these bytes instead.
+# Stands in for the generation in an idempotency tag if the idempotency key has no timestamp.
 OPAQUE: Final = b"\xff" * GENERATION_BYTES
 INLINE_BYTES_MAX: Final = 512  # a response up to this size is always stored for repeats
-RESPONSES_BYTES_MAX: Final = 128 << 20  # The most bytes of separately stored responses in one retention period.
+RESPONSES_BYTES_MAX: Final = 128 << 20  # maximum total size of separately stored responses per generation
 # One response may take 1/RESPONSE_PARTS of the remaining space, so that large responses leave room for small ones.
 RESPONSE_PARTS: Final = 64
 
@@ -54,7 +53,7 @@ class Receipts:
     def __init__(self, store: MvccStore) -> None:
         self.rows = ReceiptRows(store)
         self._number = -1  # the number of the current generation, which is a period of RETENTION_MS
-        self._kept: list[bytes] = []  # the ids of the previous, current and next retention period
+        self._kept: list[bytes] = []  # the ids of the previous, current and next generation
         # Counts since this process started, for /metrics.
         self.repeats = 0
         self.reused = 0
@@ -122,10 +121,10 @@ class Receipts:
     def remember(
         self, tag: bytes, user: str, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
     ) -> None:
-        """Remember an applied request. `body` is None if not all members have built the response.
+        """Store the receipt of an applied request. `body` is None unless every member has built the response.
 
         A response with values gets a row of its own, so that an erasure can remove it and leave the receipt.
-        succeeded: whether the compares of the request's txn held; None without a txn.
+        `succeeded` is the result of the txn's compares, or None if the request has no txn.
         """
         name = self._names(tag, user)[0]
         if body is not None and not has_values and len(body) <= INLINE_BYTES_MAX:
@@ -141,7 +140,7 @@ class Receipts:
     # The fast path for plain puts, which have no user and an empty response
 
     def new_names(self, tags: list[bytes]) -> list[bytes] | None:
-        """Return a row name for each tag's receipt, or None if an idempotency key is a repeat or has a bad time."""
+        """Return the receipt row name for each tag, or None if any key is a repeat or has an out-of-range timestamp."""
         names = looked = [tag[DIGEST_BYTES:] for tag in tags]
         generation = min(names)[:GENERATION_BYTES]
         if not (generation in self._kept and max(names).startswith(generation)):

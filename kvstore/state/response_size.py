@@ -23,8 +23,8 @@ class Read(NamedTuple):
 
     key: bytes
     range_end: bytes
-    is_past: bool  # whether it reads an old revision; an erasure can make members differ there
-    written: list[int]  # the sizes of what the request itself may write in this range before the read
+    is_past: bool  # whether an old revision is read; during an erasure, members may differ on those
+    written: list[int]  # sizes of the values that the same request may write to this range before the read
 
 
 def reads_of(txn: AnyTxn | None) -> list[Read]:

@@ -27,7 +27,7 @@ from raft.round_trip import in_flight_max
 from raft.types import Index
 
 SLOW_SECONDS: Final = 0.5  # a round that takes longer is counted as slow; etcd retries after this time
-WAITING_MAX: Final = 20_000  # the most waiting callers; a batch of reads counts as one caller
+WAITING_MAX: Final = 20_000  # maximum number of waiting callers; a batch of reads counts as one
 
 Done = Callable[[KvError | None], None]
 Callers = deque[tuple[float, Done]]  # each with the time of its arrival, oldest first
@@ -63,7 +63,7 @@ class ReadBarrier:
         self._complete = float("-inf")  # the store has every write that was acknowledged before this time
         self._reads = 0  # how many reads wait for the next round
         self._linger = BatchLinger(get_running_loop().call_later, self._begin_round)
-        self._may_begin = False  # false before `start`, and while the task of the next round has not run yet
+        self._may_begin = False  # false before `start`, and while a round's task is spawned but not yet running
         self._stopped = False
         self.failed = 0  # callers that timed out
         self.slow = 0  # rounds that took longer than SLOW_SECONDS
@@ -90,7 +90,7 @@ class ReadBarrier:
         return now - self._complete
 
     def _begin_round(self) -> None:
-        """Begin a round for the waiting callers, unless they have to wait for a round in flight or for the linger."""
+        """Start a round for the waiting callers, unless too many rounds are in flight or the batch is lingering."""
         if not self._waiting or self._linger.should_wait(self._reads) or not self._may_begin:
             return
         if len(self._rounds) < in_flight_max(self._node.round_trip):

@@ -19,7 +19,7 @@ NEXT_MS_MAX: Final = 7_000_000_000_000  # the latest run time, in the year 2191;
 
 
 def too_long(schedule: TaskSchedule) -> str:
-    """Return why the schedule's text must not be parsed, or "" if it is within its bounds."""
+    """Return an error message if a text field of the schedule is too long to parse, or "" otherwise."""
     for name, text, most in (
         ("cron", schedule.cron, CRON_BYTES_MAX),
         ("time_zone", schedule.time_zone, TIME_ZONE_BYTES_MAX),
@@ -79,8 +79,8 @@ def _next_cron(schedule: TaskSchedule, after_ms: int) -> int:
     zone = _zone(schedule.time_zone)
     try:
         moments = CronSim(schedule.cron, datetime.fromtimestamp(after_ms // 1000, UTC).astimezone(zone))
-        # Skip moments that are already past. When daylight saving time ends and an hour repeats, cronsim returns the
-        # first occurrence of a time of day.
+        # Skip times that are already past. When an hour repeats at the end of daylight saving time, cronsim returns the
+        # first occurrence of a time, which may be in the past.
         return next(found for moment in moments if (found := int(moment.timestamp()) * 1000) > after_ms)
     except CronSimError as error:
         raise _bad(f"cron {schedule.cron!r}: invalid {str(error).removeprefix('Bad ')}") from None

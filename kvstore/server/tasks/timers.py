@@ -26,8 +26,8 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
 REFUSED_SECONDS: Final = 1.0
-TIMERS_MAX: Final = 500  # limits the timers in one proposal
-CALENDAR_SECONDS: Final = 0.02  # the time that one poll may spend on schedules; the next poll does the rest
+TIMERS_MAX: Final = 500  # maximum number of timers per proposal
+CALENDAR_SECONDS: Final = 0.02  # time budget for schedules in one poll; the rest wait for the next poll
 POSTPONED_MS: Final = 3_600_000
 # A longer gap between two polls counts as an outage, during which workers could not report their results.
 PAUSE_SECONDS: Final = 2.0
@@ -87,7 +87,7 @@ class TaskClock:
     def _timed_out(self, now: int) -> list[int]:
         """Return the fencing tokens of the attempts that have exceeded their run timeout.
 
-        Returns none for REPORT_SECONDS after an outage, which may have delayed the workers' completions.
+        An outage may delay workers' completions, so the list is empty for REPORT_SECONDS after an outage.
         """
         ledger, moment = self._tasks.ledger, asyncio.get_running_loop().time()
         if moment - self._polled_at > PAUSE_SECONDS and ledger.overdue(now + int(REPORT_SECONDS * 1000) * MILLISECOND):

@@ -64,7 +64,7 @@ async def _task_rows(
 @final
 @dataclass(slots=True)
 class Search:
-    """The search for the first change that one subscription wants after its offset."""
+    """A search for a subscription's first matching change after its offset."""
 
     source: Subscription
     offset: Place
@@ -87,10 +87,10 @@ class _Event(NamedTuple):
 
 
 async def search_all(store: MvccStore, searches: Sequence[Search], end_revision: int) -> None:
-    """Run the searches up to a revision, in one pass over the events, so that many idle subscriptions cost little.
+    """Run all searches up to `end_revision` in one pass over the events, so that idle subscriptions are cheap.
 
-    The pass also covers pruned revisions. Pruning keeps the newest put of every key, and finding such a put shows that
-    a subscription has missed a change. Only changes of deleted keys cannot be detected this way.
+    The pass also covers pruned revisions, where only the newest put of each key remains. Finding such a put shows that
+    the subscription has missed a change. Missed changes of deleted keys cannot be detected this way.
     """
     budget, end = store.background_budget(), schema.event_from(end_revision)
     later = sorted(searches, key=lambda one: one.start, reverse=True)
@@ -98,7 +98,7 @@ async def search_all(store: MvccStore, searches: Sequence[Search], end_revision:
     begin = b""
     while active or later:
         begin = begin if active else later[-1].start
-        # Read only one event when no search is under way yet, since a search usually matches its first event.
+        # A search usually matches its first event, so read only one event if no search is in progress.
         events, begin = await _chunk(store, begin, end, _CHUNK if active else 1, budget)
         if not events:
             return
@@ -135,7 +135,7 @@ def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> byt
             continue
         is_earlier = search.start <= row and (not found or row < found)
         if is_earlier and search.source.kind in (Change.ANY, kind) and is_wanted(pattern, key):
-            # Ignore an event that subscribers would not receive either, because `events_of` skips it as pruned.
+            # Ignore an event that `events_of` skips as pruned, since subscribers would never receive it.
             is_skipped = begin <= schema.split_event(row)[0] < store.pruned.at(key)
             found = found if is_skipped else row
     return found

@@ -23,8 +23,8 @@ from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
-KEYS_MAX: Final = 500  # limits the keys in one proposal
-BYTES_MAX: Final = 1 << 20  # limits the key and value bytes per proposal, because its compares read them all
+KEYS_MAX: Final = 500  # maximum number of keys per proposal
+BYTES_MAX: Final = 1 << 20  # maximum key and value bytes per proposal; its compares read all of them
 AGE_BITS: Final = 8  # ages are rounded to this many significant bits, to keep their histogram small
 _ROWS: Final = 256  # rows that are read at once
 
@@ -48,7 +48,7 @@ class TopicKeys:
         prefix: bytes = TOPIC_KEYS,
         revision: int | None = None,
     ) -> None:
-        """between: called after each step of a pass, so that other work need not wait for the whole pass."""
+        """`between` is called after each step of a scan, so that other work can run during a long scan."""
         self._replica = replica
         self._between = between
         self._revision = replica.store.current_revision if revision is None else revision
@@ -124,7 +124,7 @@ class TopicKeys:
             await budget.pause_if_spent()
 
     async def _delete(self, keys: list[_Key]) -> None:
-        """Delete the keys. Each has its own nested transaction, so a key with a new message does not stop the rest."""
+        """Delete each key unless it has changed. One nested txn per key keeps a changed key from failing the rest."""
         request = TxnRequest()
         for one in keys:
             nested = request.success.add().request_txn

@@ -49,7 +49,7 @@ log = structlog.get_logger(__name__)
 # The search for unread changes looks this many revisions past the pruning point. Its result then stays valid for
 # several prunings, so an idle subscription needs fewer log entries.
 LOOKAHEAD: Final = 100_000
-ITEMS_MAX: Final = 1000  # limits the checks and pruned messages in one request
+ITEMS_MAX: Final = 1000  # maximum number of checks and pruned messages per request
 
 _NOTHING: Final = Horizon()
 
@@ -76,7 +76,7 @@ class _Progress:
     def droppable(self, messages: list[tuple[int, Delivery]]) -> list[tuple[int, Delivery]]:
         """Return the messages that may be dropped.
 
-        A topic's limit does not drop messages that are assigned to consumers. If it did, a lagging group could never
+        Messages that are assigned to consumers are exempt from topic limits. Otherwise, a lagging group might never
         finish a message.
         """
         return [(revision, one) for revision, one in messages if not one.holder or revision < self.retained]
@@ -106,8 +106,8 @@ class SubscriptionRetention:
         ids = {queue: source.id for queue, source in self._ledger.sources.items()}
         found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD, floor)
         holds = [(one.needed, *one.bounds, one.source.name) for one in found]
-        # The key range of an unregistered subscription is unknown, so keep the history of all keys from its offset on,
-        # unless that offset is already pruned.
+        # An unregistered subscription has no known key range, so keep the history of all keys from its offset on.
+        # Offsets that are already pruned are ignored.
         offsets = [(next_revision(one.place), one.name) for one in strangers]
         holds += [(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
         # A subscription that was created or moved meanwhile was not examined, so keep everything after its offset.
@@ -133,10 +133,10 @@ class SubscriptionRetention:
         await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
 
     async def prunable_topics(self) -> dict[bytes, int]:
-        """Return, by topic, how far to prune the messages that the topic's limits have dropped.
+        """Return, for each topic, the revision up to which its dropped messages can be pruned.
 
-        Topics with nothing to prune are left out. Pruning waits for any subscription that spans several topics, because
-        its single offset cannot skip the messages of just one topic.
+        Topics with nothing to prune are omitted. A subscription to several topics has a single offset and cannot skip
+        the messages of just one topic, so pruning waits for such subscriptions.
         """
         store, budget = self._replica.store, self._replica.store.background_budget()
 
@@ -184,9 +184,9 @@ class SubscriptionRetention:
             raise CHANGED.fresh()
 
     async def _can_record(self, found: Sequence[_Progress], horizon: Horizon) -> bool:
-        """Whether the feature level allows logging what subscriptions lose by pruning.
+        """Whether the feature level allows recording gaps in the log.
 
-        This tries to raise the level only if there is a gap to record, because raising it rules out a downgrade.
+        Raising the level rules out a downgrade, so this method tries to raise it only if there is a gap to record.
         """
         if any(one.pending < horizon.highest(*one.bounds) for one in found):
             await self._features.prefer_level()
@@ -275,7 +275,7 @@ class SubscriptionRetention:
         ]
 
     async def _record(self, found: Sequence[_Progress], due: Horizon, horizon: Horizon) -> None:
-        """Log each subscription's gap, or that it has none, for a history that begins at `horizon`. Raises KvError."""
+        """Record in the log which changes each subscription loses, if any, by pruning to `horizon`. Raises KvError."""
         checks: list[SubscriptionCheck] = []
         for one in found:
             first = horizon.highest(*one.bounds)
@@ -308,9 +308,9 @@ class SubscriptionRetention:
 def _steps(pruned: list[Delivery]) -> list[list[str]]:
     """Split the ids of pruned messages into requests, each of which removes at most about ITEMS_MAX messages.
 
-    The messages of a key are removed newest first, because removing the oldest would deliver the next one. Those that
-    wait behind the oldest are only marked as cancelled, and are deleted together with it. So they also count towards
-    the size of the request that removes the oldest.
+    Removing a key's oldest message would deliver the next one, so a key's messages are removed newest first. The newer
+    messages are at first only marked as cancelled, and are deleted together with the oldest. They therefore count
+    towards the size of that request too.
     """
     behind = Counter([one.order for one in pruned if one.is_behind])
     steps: list[list[str]] = [[]]

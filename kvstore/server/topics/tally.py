@@ -13,7 +13,7 @@ from kvstore.mvcc.history.log import indexed_rows
 from kvstore.mvcc.quotas import stored_bytes
 from kvstore.mvcc.store import MvccStore
 
-PRECISION: Final = 1024  # this many of the newest messages are counted exactly, older ones to within 1/PRECISION
+PRECISION: Final = 1024  # number of newest messages counted exactly; older counts are accurate to 1/PRECISION
 _ROWS: Final = 128  # rows that are read at once
 
 

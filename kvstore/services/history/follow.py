@@ -67,7 +67,7 @@ async def _changes(
         async for changes in lists:
             if waiting.changes:
                 yield waiting
-            # The next list may have more changes of the last revision, so report only the previous one as complete.
+            # More changes of the last revision may follow, so report progress only up to the revision before it.
             waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1)
     waiting.revision = last
     yield waiting

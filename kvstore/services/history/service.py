@@ -36,10 +36,10 @@ from kvstore.services.permissions import check, identify, may_read_range, while_
 
 T = TypeVar("T")
 
-HEARTBEAT_SECONDS: Final = 1.0  # the longest time between two responses of a stream
+HEARTBEAT_SECONDS: Final = 1.0  # maximum time between two responses of a stream
 DIGEST_SLOTS: Final = (16, 32)  # concurrent digests: per client, and in total
-ERASURES_MAX: Final = 100  # the most erasures in one response
-ERASE_KEY_BYTES_MAX: Final = 4096  # bounded, because the record of an erasure is kept for ever
+ERASURES_MAX: Final = 100  # maximum number of erasures per response
+ERASE_KEY_BYTES_MAX: Final = 4096  # limited because erasure records are never deleted
 
 
 class HistoryService(HistoryServicer):
@@ -234,7 +234,7 @@ def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revisi
 
 
 async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
-    """Yield each list with a flag that is true if it was truncated, up to `limit` items in total (0: no limit).
+    """Yield (items, is_truncated) for each list, stopping after `limit` items in total (0: no limit).
 
     An empty list is a heartbeat.
     """

@@ -21,21 +21,19 @@ _AWAITS_START: Final = TaskAttempt(awaits_start=True).SerializeToString()
 
 @final
 class AttemptEncoder:
-    """Encodes attempts. Use one encoder for attempts that are sent together, since it caches their history records."""
+    """Encodes attempts and caches their history records. Use one encoder for each batch of attempts."""
 
     def __init__(self, store: MvccStore, tasks: Tasks) -> None:
         self._store = store
         self._tasks = tasks
         self._records: Records | None = None
-        # A cache of the last message's history record, author and their encoding. The next message usually shares them.
+        # The previous message's history record, author and their encoding. The next message usually has the same.
         self._record: EntryRecord | None = None
         self._author = (0, "", "")
         self._provenance = b""
 
     def encode(self, delivery: Delivery) -> bytes:
-        """Return one encoded item of TaskWorkResponse.attempts. Encoding by hand is three times faster than
-        protobuf.
-        """
+        """Encode one item of TaskWorkResponse.attempts by hand, which is three times faster than protobuf."""
         id_ = delivery.item
         parts = [field(b"\x0a", self._tasks.definition(id_))]  # TaskAttempt.task, which is stored encoded
         parts += [b"\x10", varint(delivery.number), b"\x18", varint(delivery.attempt)]  # `token` and `number`

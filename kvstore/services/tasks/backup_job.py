@@ -74,7 +74,7 @@ class BackupJob:
         return made
 
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
-        """Raise BackupError if this member has no key, and would add plaintext to encrypted backups."""
+        """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""
         if self._server.config.backup_key_file is None:
             with suppress(Forbidden):  # with write-only credentials, a member cannot check this
                 if await in_daemon_thread(partial(is_encrypted, bucket, self._server.cluster.timeline())):
@@ -112,7 +112,7 @@ def _move(source: Path, target: Path) -> None:
 
 
 async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:
-    """Delete old backups. A failure yields only a warning, because failing the job would rerun it and add a backup."""
+    """Delete old backups. A failure is only a warning, since retrying the job would add yet another backup."""
     try:
         if keep:
             await in_daemon_thread(partial(prune_files, bucket, newest, keep, has_failed=has_failed))

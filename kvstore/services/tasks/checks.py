@@ -37,10 +37,10 @@ from kvstore.state.tasks.submission import unknown_tasks
 
 DEFAULT_QUEUE: Final = "default"
 NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id and a unique key
-ANY_ID_BYTES_MAX: Final = 256  # for ids of existing tasks, which are longer if the cluster generated them
+ANY_ID_BYTES_MAX: Final = 256  # for existing tasks, since ids that the cluster generates can be longer
 FUNCTION_BYTES_MAX: Final = 1024  # for Task.name
 GROUP_MAX: Final = 100_000  # tasks in one group
-SCHEDULE_NAME_BYTES_MAX: Final = 100  # lower than NAME_BYTES_MAX: a scheduled task's id is this name plus a time
+SCHEDULE_NAME_BYTES_MAX: Final = 100  # below NAME_BYTES_MAX, since a time is appended to form a task id
 QUEUES_MAX: Final = 64  # queues that one worker may serve
 CAPACITY_MAX: Final = 1000  # tasks that one worker holds at a time
 RATE_MIN: Final = 0.001  # the lowest rate limit of a queue, in task starts per second
@@ -76,7 +76,7 @@ def check_id(id_: str) -> None:
 
 
 def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
-    """Before proposing a command, run the checks that apply omits at older feature levels. Raises KvError."""
+    """Run the checks that apply skips at older feature levels. Call it before proposing. Raises KvError."""
     if store.feature_level < schema.LEVEL_TRANSACTIONS and (field := _newest_field(command)):
         raise KvError(
             Code.FAILED_PRECONDITION,

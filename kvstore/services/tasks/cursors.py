@@ -18,7 +18,7 @@ class Cursors:
         self._positions: dict[str, str] = {}  # the real positions, keyed by handle, oldest first
 
     def make(self, seen: str, position: str) -> str:
-        """Return a cursor for the task id `position`. `seen` is the last id up to there that the caller may see."""
+        """Return a cursor for the task id `position`. `seen` is the last id so far that is visible to the caller."""
         if seen == position:
             return seen
         if len(self._positions) >= KEPT_MAX:

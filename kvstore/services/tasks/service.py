@@ -57,9 +57,9 @@ from kvstore.state.tasks.submission import NO_TASK
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
-LISTED_MAX: Final = 1000  # the most tasks in one List response
+LISTED_MAX: Final = 1000  # maximum number of tasks per List response
 PAGE_TASKS: Final = 100  # tasks that are read in one step
-LOOKED_MAX: Final = 20_000  # the most tasks that one List request examines
+LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per List request
 WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again
 TICK_SECONDS: Final = 0.5
 
@@ -168,8 +168,8 @@ class TaskService:
         if name != "complete_many":
             raw, tag = commands[0].SerializeToString(), idempotency_tag_of(call, name.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, tag)]
-        # An idempotency tag covers only one command, and each attempt has its own. So there is no tag here: the
-        # attempts' fencing tokens already make a retry safe.
+        # Each attempt is a separate command, and an idempotency tag can cover only one. No tag is needed here, because
+        # the attempts' fencing tokens already make retries safe.
         answer = Completions(len(commands), done).answer
         return [
             Proposal(Op.TASK, command.SerializeToString(), partial(answer, at), who.user, who.revision, request_id)
@@ -234,8 +234,9 @@ class TaskService:
         wanted = min(request.limit or 100, LISTED_MAX)
         found: list[pb.TaskStatus] = []
         seen, after = self._cursors.read(request.after)
-        # `after` is None if the cursor comes from another member. The page must then end at a task that the caller may
-        # see, or a client that keeps switching members might never get past a long run of hidden tasks.
+        # A hidden position is known only to the member that made the cursor. If that was another member (`after` is
+        # None), end the page at a visible task. Otherwise, a client that switches members could get stuck at hidden
+        # tasks.
         may_end_hidden = after is not None
         after, looked, size = after or seen, 0, 0
         budget, is_full, auth = store.budget(), False, store.auth

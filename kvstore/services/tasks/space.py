@@ -31,9 +31,9 @@ def admit(
     def cost(request: Any) -> int:
         return sum([_cost(server, command) for command in commands(request)])
 
-    # During a NOSPACE alarm, refuse every call that needs space. Let a call with an idempotency key through, since it
-    # may be a retry of a successful write, but only if all its commands have a `task_cost`. Apply refuses such commands
-    # unless they are retries, whereas it would accept the others.
+    # During a NOSPACE alarm, refuse every call that needs space. A call with an idempotency key may be a retry of a
+    # successful write, so leave the decision to apply. That is safe only if every command has a `task_cost`, because
+    # apply never refuses the other commands for lack of space.
     if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
         free = []
         for call, request in calls:
@@ -55,9 +55,9 @@ def _cost(server: KvServer, command: TaskCommand) -> int:
 
 
 def _growth(server: KvServer, wanted: TaskSchedule) -> int:
-    """Return the bytes by which a schedule grows.
+    """Return the number of bytes by which a schedule grows.
 
-    Only growth counts, so that a program can set the same schedule at startup, or pause it, even in a full store.
+    Only growth is charged, so that a program can still pause a schedule, or set it again, when the store is full.
     """
     stored = read_schedule(TaskRows(server.store), wanted.name)
     return wanted.ByteSize() if stored is None else max(0, wanted.task.ByteSize() - stored.task.ByteSize())

@@ -31,7 +31,7 @@ def propose_as_member(server: KvServer, command: pb.TaskCommand, done: Callable[
 class WorkerCleanup:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._checked: AuthTable | None = None  # the users and roles against which the leader last checked all workers
+        self._checked: AuthTable | None = None  # the auth table at the leader's last check of all workers
 
     def closed(self, worker: int, stream: int) -> None:
         """Stop assigning tasks to a worker whose stream has closed. Its tasks are reassigned unless it returns soon."""
@@ -47,7 +47,7 @@ class WorkerCleanup:
     def check_all(self) -> None:
         """On the leader, call `denied` for each worker that has lost access.
 
-        This is a fallback for workers whose own member is down, and so cannot notice that itself.
+        Normally the worker's own member does this. This check covers the case that the member is down.
         """
         table, ledger = self._server.store.auth, self._server.tasks.ledger
         before, self._checked = self._checked, table if self._server.leads else None

@@ -117,7 +117,7 @@ class WorkerStream:
         self._beats: dict[int, float] = {}  # the time of each attempt's last heartbeat, by fencing token
         self._progress: dict[int, str] = {}  # progress reports that are not in the log yet, by fencing token
         self._progress_at = 0.0
-        # Fencing tokens of attempts with a start or stall report on its way to the log
+        # Fencing tokens of attempts whose start or stall report is being proposed
         self._proposing: set[int] = set()
         self._groups: set[str] = set()  # the worker's queues that belonged to a subscription at the last check
         self._is_paused: bool | None = None  # the pause state last sent to an ordered subscriber, or None
@@ -143,7 +143,7 @@ class WorkerStream:
                 self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
 
     def _start(self, tokens: list[int]) -> None:
-        """Propose that these attempts are starting, and confirm it to the worker. The worker retries until then."""
+        """Propose the start of these attempts, and confirm it to the worker. The worker retries until confirmed."""
 
         def confirm(_: Result | None = None) -> None:
             self._proposing.difference_update(proposed)
@@ -181,7 +181,7 @@ class WorkerStream:
         self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
 
     def _cancel_ended(self, tokens: list[int]) -> None:
-        """Tell the worker to cancel those attempts that have ended, in case it missed that while disconnected."""
+        """Tell the worker to cancel attempts that have ended, in case it was disconnected when they ended."""
         holder = self._workers.cleanup.holder(self._worker, self._number)
         # `holder` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
         if holder is not None and self._is_told and not self._is_dropped:
@@ -331,7 +331,7 @@ class WorkerStream:
     def _report_deleted_groups(self) -> None:
         """Tell the worker if one of its subscriptions was deleted.
 
-        This is a response and not a NOT_FOUND error, which older clients would mistake for an expired lease.
+        Older clients would mistake a NOT_FOUND error for an expired lease, so a normal response is sent instead.
         """
         holder, sources = self._workers.cleanup.holder(self._worker, self._number), self._server.tasks.ledger.sources
         if not (sources or self._groups):

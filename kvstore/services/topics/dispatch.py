@@ -39,12 +39,12 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.topics.gaps import row_after
 from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
 
-WINDOW: Final = 1000  # the most messages in a group's queue; it is refilled when half empty
+WINDOW: Final = 1000  # maximum number of messages in a group's queue; it is refilled when half empty
 FED_MAX: Final = 500  # messages in one log entry
-DEFERRED_MAX: Final = 64  # the most deferred keys per group; their offsets are rewritten whenever its queue changes
-KEY_BYTES_MAX: Final = 1024  # a task stores at most this much of its message's key, which bounds a log entry
+DEFERRED_MAX: Final = 64  # maximum deferred keys per group; each queue change rewrites their offsets
+KEY_BYTES_MAX: Final = 1024  # message keys are truncated to this length in tasks, to bound the entry size
 PASSED_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
-READS_MAX: Final = 16  # subscriptions that read events at the same time; each holds their values meanwhile
+READS_MAX: Final = 16  # maximum number of subscriptions reading events at once; each holds values in memory
 CALM_POLLS: Final = 8  # after finding no key to defer, a stalled dispatcher skips this many polls
 
 Bounds = tuple[bytes, bytes | None]
@@ -58,7 +58,7 @@ class Shared:
         self.server = server
         self.count = 0  # the number of running dispatchers
         self.full: dict[str, Dispatcher] = {}  # by queue: the dispatchers that wait for room in their windows
-        # Maps the task id of a deferred key's last queued message to an event that is set when that message finishes.
+        # Events that are set when a deferred key's last queued message finishes, keyed by that message's task id.
         self.tails: dict[str, asyncio.Event] = {}
         self.reads = asyncio.Semaphore(READS_MAX)
 
@@ -82,7 +82,7 @@ class Dispatcher:
         self._polled = 0  # how many messages the full queue had at the last poll
         self._drained = 0  # how many messages left the queue between the last two polls
         self._calm = 0  # polls still to skip before looking for keys to defer again
-        self._overflow = 0  # extra room in the window for messages that wait behind another message of their key
+        self._overflow = 0  # extra window space for messages queued behind another message with the same key
 
     async def run(self) -> None:
         """Dispatch until an error occurs, which is raised in an ExceptionGroup."""
@@ -206,7 +206,7 @@ class Dispatcher:
             self._wake.set()
 
     def wake_if_stalled(self) -> None:
-        """Wake the dispatcher if its window has been full for a whole poll while consumers have almost no work."""
+        """Wake the dispatcher if consumers are nearly idle although the window has been full since the last poll."""
         queue, before = self._ledger.queues.get(self._queue), self._polled
         self._polled = fed(self._ledger, self._queue)
         self._calm = max(self._calm - 1, 0)
@@ -217,7 +217,7 @@ class Dispatcher:
             self._wake.set()
 
     def _grow_if_stuck(self) -> None:
-        """Let more messages into the queue, so that other keys get past stuck keys that could not be deferred.
+        """Enlarge the window, so that stuck keys that could not be deferred do not block other keys.
 
         The extra room doubles each time, so that few rounds are needed.
         """
@@ -231,8 +231,8 @@ class Dispatcher:
     async def _defer_busy_keys(self) -> None:
         """Give each busy key its own offset, so that its messages do not fill the group's queue.
 
-        A key is busy if it has more messages in the queue than the whole group finishes between two polls. Each
-        deferred key costs another pass over the history, which this threshold spares fast groups.
+        A key is busy if it has more queued messages than the whole group finishes between two polls. Each deferred key
+        costs an extra pass over the history. With this threshold, fast groups avoid that cost.
         """
         store, features = self._server.store, self._server.features
         await features.prefer_level()
@@ -336,7 +336,7 @@ def _fed(queue: str, key: bytes) -> bytes:
 
 
 def order_digest(queue: str, key: bytes) -> bytes:
-    """Return the digest of a key's ordering key, which its tasks carry as `order`, or b"" if it has no ordering."""
+    """Return the digest of the ordering key of `key` (the `order` field of its tasks), or b"" if there is none."""
     order = order_of(key)
     return blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest() if order else b""
 

@@ -42,10 +42,10 @@ from kvstore.state.topics.subscriptions import NO_KEYS
 
 SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # the name is part of a queue's name
 KEY_BYTES_MAX: Final = 4096  # bounded, because every member has all subscriptions in memory
-PAGE: Final = 500  # the most subscriptions per response, and the most tasks cancelled in one batch
+PAGE: Final = 500  # maximum number of subscriptions per response, and of tasks cancelled per batch
 SKEW_SECONDS: Final = 2  # how far a start time may lie in the future, since the client's clock may be ahead
 CLEARING_POLL_SECONDS: Final = 0.05
-CLEARING_POLLS: Final = 40  # the most polls for which a response waits until old messages are removed
+CLEARING_POLLS: Final = 40  # maximum number of polls while waiting for old messages to be removed
 
 _ORDERED: Final = "ordered subscriptions"
 # The fields that a client may set
@@ -174,7 +174,7 @@ class SubscriptionService:
         return revision_since(self._server.store, time)
 
     def _complete_for_older_members(self, request: pb.TaskSetSubscriptionRequest) -> None:
-        """Fill in the subscription's unchanged settings, because below LEVEL_DELIVERY apply overwrites them all."""
+        """Fill in the settings that the request omits. Below LEVEL_DELIVERY, apply overwrites all settings."""
         source = updated(self._known(request.subscription.name), request.subscription)
         if not source.key:
             raise NO_KEYS.fresh()
@@ -196,7 +196,7 @@ class SubscriptionService:
         if self._is_unregistered(request.name):
             await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
         # From LEVEL_DELIVERY on, apply removes the unfinished messages, so cancel only the dead letters here.
-        # Cancelling unfinished messages could hit a new subscription of the same name.
+        # Cancelling the others could affect a new subscription with the same name.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
         await self._propose(call, TaskCommand(delete_subscription=request))
         store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name

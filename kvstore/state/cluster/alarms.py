@@ -23,7 +23,7 @@ from kvstore.state.txn import AppliedResult
 
 Raised = frozenset[int]  # the types of all active alarms
 
-# etcd lacks this error: it does not validate alarm requests, and an invalid one crashes all its members.
+# etcd has no such error. It does not validate alarm requests, and an invalid request crashes all etcd members.
 UNKNOWN_ALARM: Final = KvError(Code.INVALID_ARGUMENT, "etcdserver: unknown alarm type or action")
 
 _ROWS: Final = schema.CLUSTER + b"alarm/"

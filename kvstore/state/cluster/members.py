@@ -117,7 +117,7 @@ def _decode(row: bytes) -> Member:
 
 
 def _first_of(members: list[Member]) -> list[Member]:
-    """Return the members as `bootstrap` wrote them, without what the log added later."""
+    """Return the members as `bootstrap` wrote them, without the fields that log entries set later."""
     return [Member(id=one.id, name=one.name, peer_urls=one.peer_urls) for one in members]
 
 
@@ -161,7 +161,7 @@ class ClusterTable:
         return (self._store.get(_TIMELINE) or b"").decode()
 
     def lineage(self) -> str:
-        """Return the encoded origin of a cluster that was restored or forced to a new membership, or ""."""
+        """Return the encoded lineage (ancestor timelines) after a restore or --force-new-cluster, or ""."""
         return (self._store.get(_LINEAGE) or b"").decode(errors="replace")
 
     def first(self) -> list[Member]:
@@ -264,10 +264,9 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
 def replace_members(
     group: WriteGroup, cluster: int, members: list[Member], lineage: str, *, is_same_cluster: bool
 ) -> None:
-    """Make these the only members, without a log entry. Every member must then start from the resulting store.
+    """Replace the member list without a log entry. Every member must then start from the resulting store.
 
-    With `is_same_cluster`, the former members that are left out are recorded as removed. Without it, they are
-    forgotten.
+    If `is_same_cluster` is set, the omitted members are recorded as removed. Otherwise, no record of them is kept.
     """
     before = _members(group)
     ranges = [(_MEMBERS, _MEMBERS_END), (_INVITATIONS, _INVITATIONS_END)]

@@ -81,7 +81,7 @@ def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
 
 
 def _stop_run_timeouts(tasks: Lifecycle, tokens: Sequence[int]) -> None:
-    """Cancel the run timeouts of attempts that are blocked waiting for the cluster. Their workers time them instead."""
+    """Cancel the run timeouts of attempts that are waiting for the cluster. Their workers enforce the timeouts."""
     for token in tokens:
         delivery = tasks.ledger.held.get(token)
         if delivery is not None:

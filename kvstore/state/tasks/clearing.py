@@ -25,9 +25,9 @@ def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
 
 
 def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
-    """Remove the next batch of messages. Running ones go first, so that their consumers can no longer complete them."""
+    """Remove the next batch of messages. Running messages go first, so that consumers cannot complete them."""
     ledger = tasks.ledger
-    # Messages that finished earlier in this entry may have successors. Enqueue those first, to clear them too.
+    # A message that finished earlier in this entry may have a successor. Enqueue it now, so that it is cleared too.
     tasks.match(now)
     queue = ledger.queues.get(name)
     if queue is None or not queue.row.clearing:
@@ -54,7 +54,7 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
     row.clearing = ""
     source = ledger.sources.get(name)
     if source is not None and not source.is_ordered:
-        # The dispatcher's requests were refused during clearing. A new subscription id makes it restart.
+        # The dispatcher's proposals were refused during clearing, so change the subscription id to restart it.
         source.id = ledger.next_number()
         ledger.changed_sources.add(name)
 
@@ -79,7 +79,7 @@ def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int
 
 
 def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
-    """Delete a dequeued message, and enqueue its successor with the same ordering key, to be cleared in turn."""
+    """Delete a dequeued message. Enqueue the next message with the same ordering key, so that it is cleared too."""
     ledger = tasks.ledger
     ledger.totals.bytes -= tasks.rows.delete_large(TASKS + delivery.item.encode()) + TASK_BYTES + delivery.error_bytes
     tasks.ended.append(delivery.item)

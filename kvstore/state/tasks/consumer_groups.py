@@ -21,7 +21,7 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.tasks.ledger.assignment import Ledger
 
-# The options of a subscription that an update leaves unchanged unless the request sets them.
+# Subscription options that an update keeps unless the request sets them.
 OPTIONS: Final = ("retries", "backoff_ms", "backoff_max_ms", "run_timeout_ms")
 _OFFSET: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
 KEEP_MESSAGE_MS: Final = 60_000  # how long a completed message is kept, so that repeating the completion is idempotent
@@ -57,7 +57,7 @@ def options_of(source: Subscription) -> Subscription:
 
 
 def updated(known: Subscription | None, wanted: Subscription) -> Subscription:
-    """Return a copy of the subscription with the keys and options that a request names."""
+    """Return a copy of the subscription, updated with the keys and options that the request sets."""
     source = Subscription(name=wanted.name)
     if known is not None:
         source.CopyFrom(known)

@@ -66,11 +66,11 @@ class Groups:
         return left == 1
 
     def one_retried(self, id_: str) -> None:
-        """Make a final task wait for one more task, because a task that counted as finished is being retried."""
+        """Make a final task wait for one more task. Call it when a task that was counted as finished is retried."""
         self._set_left(id_, (self.left(id_) or 0) + 1)
 
     def bind(self, id_: str, identity: str) -> None:
-        """Tie a task to its group, so that it does not count for a later group that reuses the final task's id."""
+        """Record a task's group, so that the task is not counted for a later group with the same final task id."""
         self._rows.put(_BOUND + id_.encode(), identity.encode())
 
     def bound_group(self, id_: str) -> str | None:

@@ -41,14 +41,14 @@ from raft.varint import varint
 
 DELIVERIES: Final = b"d"  # row prefixes
 HELD: Final = b"h"
-SHARE: Final = 10  # the number of running tasks that each queue is allowed despite the global limit
+SHARE: Final = 10  # each queue may run this many tasks even when the global limit is reached
 
 TOTALS: Final = b"n"
 _LAST: Final = b"l"
 _ID: Final = Struct(">q")
 _FIRST_ATTEMPT: Final = b"\x20\x01\x28"  # Delivery.attempt = 1, and the tag of Delivery.number
 _NO_LIMIT: Final = 2**60
-_OPENED_MAX: Final = 1000  # the most queues that `opened` returns
+_OPENED_MAX: Final = 1000  # maximum number of queues that `opened` returns
 
 
 def _worker_row(worker: int) -> bytes:
@@ -75,7 +75,7 @@ class Ledger:
         self.load()
 
     def limit(self, starts: int, held: int) -> None:
-        """Allow at most `starts` more assignments. Once `held` tasks are running, each queue may run only SHARE."""
+        """Allow at most `starts` more assignments. Once `held` tasks are running, cap each queue at SHARE tasks."""
         self._starts_left, self._held_max = starts, held
 
     def _has_share(self, queue: Queue) -> bool:
@@ -126,7 +126,7 @@ class Ledger:
             self._list(worker)
 
     def _queue(self, name: str) -> Queue:
-        """Return a queue, creating it in memory only. Commands must use `touch`, which also stores the queue."""
+        """Return a queue, creating it in memory if needed. Commands must use `touch`, which also persists the queue."""
         found = self.queues.get(name)
         if found is None:
             found = self.queues[name] = Queue(name, LedgerQueue())
@@ -196,7 +196,7 @@ class Ledger:
                 tail = Delivery(hold_ms=hold_ms, since=now)
                 _set_holder(tail, worker, now)
                 tails[worker.id] = tail.SerializeToString()
-            token, count = token + 2, count + 1  # skip one number, to match `offer`, which draws two per item
+            token, count = token + 2, count + 1  # `offer` uses two numbers per item, so do the same
             id_ = item.encode()
             encoded = b"".join([head, field(b"\x12", id_), _FIRST_ATTEMPT, varint(token), tails[worker.id]])
             self._hold(Delivery.FromString(encoded), encoded, id_, token, queue, worker)
@@ -254,7 +254,7 @@ class Ledger:
         self.offer(delivery, now)
 
     def next_since(self, queue: Queue) -> int:
-        """Return the time since which the queue's next item has waited, or 0 if no item waits."""
+        """Return the time at which the queue's next item began to wait, or 0 if no item is waiting."""
         found = self.read(self._rows, queue.first_waiting(self._rows)) if queue.row.waiting else None
         return 0 if found is None else found.since
 
@@ -329,7 +329,7 @@ class Ledger:
         return [token for token, delivery in self.held.items() if 0 < delivery.at <= now]
 
     def opened(self, now: int) -> list[str]:
-        """Return the queues that a rate limit or a global limit held back, and that can now assign a task."""
+        """Return the queues that were blocked by a rate limit or a global limit but can now assign a task."""
         queues = self.queues if self._is_behind else self._limited
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
         ready = [queue for queue in waiting if self._next_worker(queue) is not None]
@@ -408,7 +408,7 @@ class Ledger:
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
-        """Return the worker's queue that was served least recently, among those that can start an item."""
+        """Return the least recently served of the worker's queues that can start an item."""
         found: Queue | None = None
         for name in worker.queues:
             queue = self.queues[name]
@@ -418,7 +418,7 @@ class Ledger:
         return found
 
     def _list(self, worker: Worker) -> None:
-        """List a worker with spare capacity as free in each of its queues. `_next_worker` drops stale entries."""
+        """If the worker has capacity, add it to the free list of its queues. `_next_worker` drops stale entries."""
         if worker.has_room:
             for name in worker.queues:
                 queue = self.queues[name]
