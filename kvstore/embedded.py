@@ -30,7 +30,7 @@ PORT_TRIES: Final = 5
 class MemberFailed(SystemExit):
     """The member hit a fatal error.
 
-    This is a `SystemExit`, so that the member's event loop stops before it sends another response.
+    This subclasses `SystemExit`, so that the member's event loop stops before it can send another response.
     """
 
 

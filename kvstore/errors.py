@@ -153,8 +153,8 @@ RESPONSE_MEMORY_FULL: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: other responses have used up --max-response-memory-bytes on this member: try again later",
 )
-# The RPC server, which drops responses, does not know whether a request changed anything. So this text says only that
-# the request was carried out.
+# The RPC server drops responses without knowing whether the request was a write. So this message says only that the
+# request was executed.
 RESPONSE_DROPPED: Final = KvError(
     Code.RESOURCE_EXHAUSTED,
     "kvstore: the request was carried out, but its response was dropped: unread responses have used up "

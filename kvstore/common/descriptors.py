@@ -18,10 +18,10 @@ from contextlib import suppress
 from enum import Enum
 from typing import Final
 
-RESERVE_MAX: Final = 2048  # the most descriptors that are denied to clients; at most half of the limit
+RESERVE_MAX: Final = 2048  # maximum number of descriptors kept from clients; capped at half the limit
 LIMIT_MAX: Final = 1 << 20  # Linux's usual maximum; it stands in for "unlimited"
 _MACOS_LIMIT_MAX: Final = 10_240  # macOS reports no hard limit, but may refuse more than this
-_STORE_FILES_RESERVED: Final = 512  # the store's open files that fit into the descriptors denied to clients
+_STORE_FILES_RESERVED: Final = 512  # number of open store files that the reserve already covers
 _STORE_FILES_DEFAULT_MAX: Final = 8192  # enough for 30 GB of compressed large values
 
 _uses_grpcio = False
@@ -31,8 +31,7 @@ _store_files = 0  # the configured number of open store files, or 0 for the defa
 class Callers(Enum):
     """The kinds of caller that connect to a listener.
 
-    Some descriptors are reserved, so that clients cannot use them. Each value is the share of that reserve that these
-    callers may use, in sixteenths.
+    Clients cannot use the reserved descriptors. Each value says how many sixteenths of the reserve that kind may use.
     """
 
     CLIENTS = 0
@@ -55,13 +54,13 @@ def raise_limit() -> None:
 
 
 def ceiling(callers: Callers) -> int:
-    """Return the limit for this kind of caller: a connection's descriptor number must be below it."""
+    """Return the exclusive upper bound on descriptor numbers for connections from this kind of caller."""
     share = _clients_share()
     return share - (share // 3 if _uses_grpcio else 0) + _reserve() * callers.value // 16
 
 
 def lend_to_grpcio(callers: Callers) -> int:
-    """Set descriptors aside for a server of grpcio, and return how many connections it may accept."""
+    """Set descriptors aside for a grpcio server, and return its maximum number of connections."""
     global _uses_grpcio  # noqa: PLW0603 -- descriptors belong to the process
     _uses_grpcio = True
     return _reserve() // 4 if callers is Callers.PEERS else _clients_share() // 3

@@ -21,7 +21,7 @@ class Histogram:
     __slots__ = ("bounds", "counts", "on_observed", "total")
 
     def __init__(self, first: float, buckets: int, bounds: Sequence[float] = ()) -> None:
-        """The bounds begin at `first` and double, unless `bounds` lists them. An extra bucket counts larger values."""
+        """Use `bounds` if given. Otherwise, start at `first` and double each time. An overflow bucket is added."""
         self.bounds = list(bounds) or [first * 2**number for number in range(buckets)]
         self.counts = [0] * (len(self.bounds) + 1)
         self.total = 0.0  # the sum of all observed durations, in seconds

@@ -65,7 +65,7 @@ def _cgroup_limits(root: Path) -> Iterator[tuple[int, Path]]:
 
 
 def _numbers(path: Path) -> dict[str, int]:
-    """Read a file of the kernel whose lines have a name and a number."""
+    """Parse a kernel statistics file with a name and a number on each line."""
     rows = [line.replace(":", " ").split() for line in _read(path).splitlines()]
     return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdecimal()}
 
@@ -142,7 +142,7 @@ class ResponseBudget:
             oldest.drop()
 
     def refusal(self, size: int) -> KvError:
-        """Count a refusal, and return the error for a response whose total of `size` bytes does not fit."""
+        """Count a refusal, and return the error for a response of `size` bytes that does not fit."""
         self.refused += 1
         if size <= self.limit:
             return RESPONSE_MEMORY_FULL.fresh()

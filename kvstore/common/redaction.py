@@ -6,7 +6,7 @@ from typing import Final
 
 HIDDEN: Final = "REDACTED"
 
-# A program that embeds a member has flags of its own, so secret flags are recognised by a pattern and not by a list.
+# Match secret flags by pattern rather than by list, because a program that embeds a member has its own flags.
 _SECRET_FLAG: Final = re.compile(r"--?[\w-]*(token|password|passwd|secret|credentials?|key)", re.IGNORECASE)
 _URL_LOGIN: Final = re.compile(r"(?<=://)[^\s/\"']+(?=@)")
 _URL_SECRET: Final = re.compile(

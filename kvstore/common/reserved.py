@@ -2,21 +2,20 @@
 
 from typing import Final
 
-# Key prefixes. In the comments below, "+ x" means that x follows the prefix in a key.
-TOPIC_KEYS: Final = b"kvstore/topics/"  # + topic: its messages (topics.py)
-# + subscription name: the key that holds the subscription's offset. Permissions on this key control access to the
-# subscription.
+# Key prefixes
+TOPIC_KEYS: Final = b"kvstore/topics/"  # followed by a topic name; holds messages (topics.py)
+# Followed by a subscription name. The key holds the offset, and its permissions control access to the subscription.
 SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"
-STREAM_KEYS: Final = b"kvstore/streams/"  # + event stream: the number of the last event that was appended
-QUEUE_KEYS: Final = b"kvstore/tasks/"  # + queue: the key whose permissions apply to the queue
+STREAM_KEYS: Final = b"kvstore/streams/"  # followed by a stream name; holds the last event's number
+QUEUE_KEYS: Final = b"kvstore/tasks/"  # followed by a queue name; this key's permissions apply to the queue
 
 # Queue names
-SUBSCRIPTION_QUEUE: Final = "kvstore/subscription/"  # + consumer group
-MEMBER_QUEUE: Final = "kvstore/member/"  # + member id: jobs that only this member runs
+SUBSCRIPTION_QUEUE: Final = "kvstore/subscription/"  # followed by a consumer group's name
+MEMBER_QUEUE: Final = "kvstore/member/"  # followed by a member ID; for jobs that only that member runs
 BACKUP_QUEUE: Final = "kvstore/backup"
 
 # Task ids
-QUALIFIED_ID: Final = "kvstore/id/"  # for id clashes: + a hash of the queue, "/", the requested id (task_rules.py)
+QUALIFIED_ID: Final = "kvstore/id/"  # used after an ID clash, as kvstore/id/QUEUE_HASH/ID (task_rules.py)
 
 # Request ids
 # Marks a worker's request for a lease, which is granted even if the store is full.

@@ -23,9 +23,9 @@ def free_disk_bytes(path: Path) -> int:
 
 
 def require_disk(what: str, path: Path, needed: int, *, reserve: int = DISK_RESERVE_BYTES) -> None:
-    """Raise KvError (RESOURCE_EXHAUSTED) unless `needed` bytes fit at `path` and leave the reserve free.
+    """Raise KvError (RESOURCE_EXHAUSTED) unless the disk at `path` has `needed` bytes free, plus the reserve.
 
-    `what` completes the sentence "not enough disk space to ...", as "defragment" does.
+    what: the action for the error message "not enough disk space to ...", such as "defragment".
     """
     free = free_disk_bytes(path)
     if free < needed + reserve:
@@ -33,7 +33,7 @@ def require_disk(what: str, path: Path, needed: int, *, reserve: int = DISK_RESE
 
 
 def require_memory(what: str, needed: int) -> None:
-    """Raise KvError (RESOURCE_EXHAUSTED) unless this process can take `needed` more bytes and leave the reserve."""
+    """Raise KvError (RESOURCE_EXHAUSTED) unless `needed` bytes of memory are available, plus the reserve."""
     free = available_bytes()
     if free < needed + MEMORY_RESERVE_BYTES:
         raise _refusal(f"memory to {what}", needed, MEMORY_RESERVE_BYTES, free, "", "raise the memory limit")
@@ -49,5 +49,5 @@ def _refusal(lacking: str, needed: int, reserve: int, free: int, where: str, rem
 
 
 def _mib(size: int) -> int:
-    """Convert bytes to MiB. This rounds up, so that freeing the amount in an error message is enough."""
+    """Convert bytes to MiB, rounding up so that error messages never understate what is needed."""
     return -(-size >> 20)

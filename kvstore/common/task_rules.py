@@ -7,8 +7,8 @@ from typing import Final
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import Task
 
-# Limits on the size and nesting of a task's failure handler. They bound the time to apply a log entry, which may
-# dead-letter thousands of tasks and reads the handler of each.
+# Limits on the size and nesting of a task's failure handler. One log entry may dead-letter thousands of tasks and must
+# read each task's handler, so these limits bound the time to apply that entry.
 HANDLER_BYTES_MAX: Final = 8 << 10
 HANDLER_DEPTH_MAX: Final = 3
 
@@ -50,7 +50,7 @@ def needs_start(task: Task, is_suspect: bool) -> bool:
 
 
 def qualified(queue: str, id_: str) -> str:
-    """Return the id that a task gets when a task of another queue already has the id that it requested."""
+    """Return the fallback ID for a task whose requested ID is already taken in another queue."""
     return f"{QUALIFIED_ID}{blake2b(queue.encode(), digest_size=8).hexdigest()}/{id_}"
 
 

@@ -98,7 +98,7 @@ def _time(parts: re.Match[str], now: datetime) -> datetime:
     here = now.astimezone(zone).replace(tzinfo=None)
     wall = datetime.combine(_date(day, here.date()), _clock(parts))
     if day in _DAYS and wall > here + _AHEAD:
-        wall -= timedelta(weeks=1)  # today is that weekday, but the time is still to come, so last week is meant
+        wall -= timedelta(weeks=1)  # that time has not come yet today, so use the same weekday last week
     # Around a daylight saving change, a local time may occur twice or never. Try both values of `fold`, and keep those
     # that convert back to the same local time.
     folds = sorted({datetime.fromtimestamp(wall.replace(tzinfo=zone, fold=n).timestamp(), UTC) for n in (0, 1)})

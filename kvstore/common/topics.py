@@ -46,9 +46,9 @@ def pattern_prefix(pattern: str) -> bytes:
 
 
 def foreign_syntax(pattern: str) -> str:
-    """Return an error text if the pattern seems to use another system's wildcards, and otherwise "".
+    """Return an error message if the pattern seems to use another system's wildcards, or "" if it does not.
 
-    Topic names may contain those characters, so callers still accept the pattern if a topic has exactly that name.
+    Those characters are legal in topic names, so callers still accept the pattern if a topic has exactly that name.
     """
     found = _FOREIGN.search(pattern)
     if found is None:
@@ -79,10 +79,10 @@ def topic_prefix(key: bytes) -> bytes:
 
 
 def is_reclaim(user: str, request_id: str) -> bool:
-    """Whether this user and request id mark a deletion that the cluster made to free space.
+    """Whether this user and request ID mark a deletion that the cluster made to free space.
 
-    Such a deletion is not a message. Any client can choose a request id, so the user must also be root, as it is in the
-    members' own requests.
+    Such a deletion is not a message. The request ID alone is not proof, because any client can set it. So the user must
+    also be root, which is the user of members' internal requests.
     """
     return request_id == RECLAIM and user == "root"
 

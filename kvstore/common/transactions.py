@@ -11,7 +11,7 @@ from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSubmitRequest
 
-TASKS_MAX: Final = 1000  # the most tasks that one transaction may submit
+TASKS_MAX: Final = 1000  # maximum number of tasks per transaction
 
 AnyPut: TypeAlias = PutRequest | KeysPutRequest
 AnyOp: TypeAlias = RequestOp | KeysOp
@@ -19,7 +19,7 @@ AnyTxn: TypeAlias = TxnRequest | KeysTxnRequest
 
 
 def txn_of(request: object) -> AnyTxn | None:
-    """Return the transaction that a request is or carries, or None if it has none."""
+    """Return the request as a transaction, or the transaction embedded in it, or None if there is none."""
     if isinstance(request, (TxnRequest, KeysTxnRequest)):
         return request
     if isinstance(request, (PutRequest, DeleteRangeRequest)):

@@ -1,4 +1,4 @@
-"""Errors that a program can catch both by a framework's class and by their original class."""
+"""Creates exceptions that can be caught either as a framework's error class or as their original class."""
 
 from functools import cache
 from typing import Any
@@ -12,7 +12,7 @@ def also_as(host: type[Exception], error: Exception) -> Exception:
 def _create(host: type, own: type, args: tuple[Any, ...], state: dict[str, Any]) -> Exception:
     kind = _combined(host, own)
     error = kind.__new__(kind)
-    # Call only the built-in base class's constructor, because those of the two classes take different arguments.
+    # The two classes' constructors take different arguments, so call only that of the built-in base class.
     builtin: Any = next(base for base in own.__mro__ if base.__module__ == "builtins")
     builtin.__init__(error, *args)
     vars(error).update(state)

@@ -12,7 +12,7 @@ from kvstore.client.types import prefix_end
 T = TypeVar("T")
 R = TypeVar("R")
 
-# Keys per page; even with the largest values, a page fits a member's default memory limit for responses
+# Keys per page. Even with maximum-size values, a page fits in a member's default response memory limit.
 PAGE_KEYS: Final = 32
 PAGE_KEYS_WITHOUT_VALUES: Final = 1000
 CONCURRENT_CALLS: Final = 64
@@ -43,7 +43,8 @@ def root(prefix: str) -> bytes:
 async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
     """Return the result of `call` for each item, with up to `CONCURRENT_CALLS` calls at a time.
 
-    Members batch concurrent calls. A transaction would limit their number and total size.
+    Members batch concurrent calls anyway, and unlike a transaction, separate calls have no limit on count or total
+    size.
     """
     results: list[R] = []
     for start in range(0, len(items), CONCURRENT_CALLS):

@@ -35,7 +35,7 @@ _TTL_MIN_SECONDS: Final = 0.001
 _ERRORS: Final[dict[type[Exception], type[Exception]]] = {
     Unavailable: errors.StoreConnectionError,
     RequestTooLarge: errors.ValueTooLargeError,
-    InvalidOption: errors.InvalidTTLError,  # the store passes no option other than the TTL
+    InvalidOption: errors.InvalidTTLError,  # the TTL is the only option that this store passes
     ClientError: errors.KeyValueStoreError,
     UnicodeDecodeError: errors.DeserializationError,
 }

@@ -106,8 +106,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def get_expiry(self, key: str) -> float:
         return (await self._client.ttl(self._key(key, "fixed")) or 0) + time.time()
 
-    # A moving window has one expiring key for each hit, and a running total of all hits. The total may grow only by as
-    # many hits as were still allowed at the last read, so concurrent hits cannot exceed the limit.
+    # A moving window stores one expiring key per hit, plus a running total of all hits. A hit increments the total,
+    # with a maximum computed from the allowance left at the last read. So concurrent hits cannot exceed the limit.
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         total_key = self._key(key, "moving")
@@ -223,7 +223,7 @@ def _connect(uri: str, given: dict[str, Any]) -> tuple[str, Connections]:
     """Return the key prefix and the connections that a URI and options describe. Raises `ValueError`."""
     scheme, _, rest = uri.partition("://")
     location, _, query = rest.partition("?")
-    if "@" in query:  # a "?" in the password has split it, and later errors would reveal parts of it
+    if "@" in query:  # the password contains "?"; fail now, before another error leaks part of it
         raise ValueError("percent-encode the characters ? and @ in the URI's password and options")
     credentials, _, hosts = location.rpartition("@")
     user, _, password = credentials.partition(":")

@@ -80,7 +80,7 @@ class Health:
         return f"RANGE ERROR:{found}" if found else ""
 
     def _handler(self, kind: str, only: str) -> Callable[[Request], Awaitable[Response]]:
-        """Return the handler that runs the check `only`, or all checks that are not excluded if `only` is empty."""
+        """Return a handler that runs the check named `only`. If `only` is empty, it runs all non-excluded checks."""
 
         async def handle(request: Request) -> Response:
             excluded = request.query_params.getlist("exclude")

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-WAITING_MAX: Final = 1_000  # the most connections that may wait for app.py to load; the same limit as in Http1Limits
+WAITING_MAX: Final = 1_000  # maximum number of connections waiting for app.py to load, as in Http1Limits
 
 
 @final
@@ -49,7 +49,7 @@ class HttpPorts:
     async def start_metrics(self) -> list[str]:
         urls, tls = list(self._config.listen_metrics_urls), self._tls
         if tls is not None and tls.client_auth:
-            # As in etcd, a certificate must match the client's address here, but not on the client port.
+            # As in etcd, the metrics port (unlike the client port) checks the certificate against the caller's IP.
             tls = replace(tls, of_its_address=True)
         return await self._listen(urls, (await self.handovers()).metrics, tls, Callers.METRICS) if urls else []
 

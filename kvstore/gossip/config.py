@@ -9,16 +9,16 @@ class Config:
     """The timings and limits of the gossip protocol. Times are in seconds."""
 
     probe_interval: float = 1.0
-    probe_timeout: float = 0.5  # the wait for a direct ping's ack, before indirect pings are requested
+    probe_timeout: float = 0.5  # time to wait for a direct ack before requesting indirect pings
     helpers: int = 3  # members that are asked for an indirect ping; scaled by log10 of the cluster size
     health_max: int = 7  # the highest local health score; timeouts are multiplied by 1 + the score
     suspicion_factor: int = 4  # a confirmed suspicion lasts this many probe intervals, times log10(cluster size)
     suspicion_stretch: int = 6  # an unconfirmed suspicion lasts this many times as long
-    confirmations: int = 2  # confirmations by other members that shorten a suspicion to its minimum
+    confirmations: int = 2  # number of confirmations needed to shorten a suspicion to its minimum
     spread_interval: float = 0.2  # the time between extra messages that carry only pending updates
     spread_members: int = 3  # how many members get a message of updates in each `spread_interval`
-    spread_factor: int = 4  # how often each update is forwarded, multiplied by log10 of the cluster size
-    updates_max: int = 32  # the most updates in one message
+    spread_factor: int = 4  # each update is sent this many times, scaled by log10 of the cluster size
+    updates_max: int = 32  # maximum number of updates per message
 
     def suspicion_seconds(self, members: int, confirmed: int) -> float:
         """Return how long a member stays suspected before it is declared dead.

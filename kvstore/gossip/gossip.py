@@ -18,7 +18,7 @@ from kvstore.gossip.messages import Kind, Message, State, Update
 class Record:
     """What this member knows about another member."""
 
-    since: float  # when the member was last found to be dead, or to be alive again
+    since: float  # time at which the member was last declared dead or came back to life
     state: State = State.ALIVE  # a member counts as alive until it is suspected
     incarnation: int = 0  # 0 until an update about the member has arrived
 
@@ -26,7 +26,7 @@ class Record:
 @dataclass(slots=True)
 class _Suspicion:
     began: float
-    ends: float  # when the suspect is declared dead; each further accuser brings this time forward
+    ends: float  # time at which the suspect is declared dead; each new accuser makes it earlier
     accusers: set[int]
 
 
@@ -46,7 +46,7 @@ class _IndirectPing:
 
     requester: int
     number: int  # the number of the requester's probe
-    until: float  # when the requester gets a NACK if no ack has arrived
+    until: float  # deadline for the ack; after that, the requester gets a NACK
 
 
 @final
@@ -141,7 +141,7 @@ class Gossip:
         if probe.answered:
             self._change_health_score(-1)
         elif record.state is not State.DEAD:
-            # Worsen our health score for each helper that sent no NACK, since the fault may be ours.
+            # A helper that sent no NACK suggests that the fault is local, so add one penalty point for each.
             self._change_health_score(probe.helpers - probe.nacks if probe.helpers else 1)
             self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
 
@@ -227,8 +227,8 @@ class Gossip:
             self._suspicions[member] = _Suspicion(now, now + self._suspicion_seconds(0), {by})
         if (state is State.DEAD) != (before is State.DEAD):
             record.since = now
-        # Do not forward the first update about a member if it changes no state. Other members know it already; it is
-        # new here only because this member has just started.
+        # If the first update about a member changes no state, do not forward it. It is new to us only because we have
+        # just started, and the other members already have it.
         if state is not before or not is_first:
             self._broadcasts.add(update)
         if state is not before and self.on_change is not None:

@@ -46,7 +46,7 @@ def parse_point(text: str, now: datetime) -> int | datetime:
 def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
     """Parse a revision or a time into a client keyword argument, such as `from_time` if `name` is "from_".
 
-    is_state: a "from_" time means the state after all changes at that time, and not the start of a range of changes.
+    is_state: treat a "from_" time as the state after all changes at that time, rather than as the start of a range.
     """
     if not text:
         return {}

@@ -139,7 +139,7 @@ class KvstoreBackend(BaseTaskBackend):
             args, keywords = json.loads(info.payload or b"[[], {}]")
         except (ImportError, SuspiciousOperation, TypeError, ValueError) as error:
             if f'"{records.ENQUEUED}":'.encode() in info.payload:
-                raise  # the task exists but its code is missing, which "does not exist" would hide
+                raise  # the task exists but its code is missing, so "does not exist" would mislead
             raise also_as(exceptions.TaskResultDoesNotExist, error) from error
         enqueued, kwargs = records.split(self.alias, keywords)
         value = None

@@ -57,5 +57,5 @@ class Options:
 
     @property
     def client(self) -> Client:
-        """The client for the running event loop, shared by the backends that Django creates per thread or request."""
+        """The client for the running event loop. Django creates a backend per thread or request, and they share it."""
         return self._app.client

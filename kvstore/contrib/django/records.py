@@ -1,4 +1,4 @@
-"""The data that Django's `TaskResult` needs and a kvstore task lacks, and where that data is stored.
+"""Stores the data that Django's `TaskResult` needs but a kvstore task does not have.
 
 The task's payload contains an `Enqueued`. Each attempt writes a `Run` to a key of its own, so that an attempt on a lost
 worker cannot overwrite a later one. When the task completes, the runs are moved from those keys into its result.
@@ -21,7 +21,7 @@ from kvstore.contrib.django.api import base
 # The name of the keyword argument that carries `Enqueued`. Otherwise the payload has kvstore's usual format, so kvctl
 # and schedules can submit Django's tasks too.
 ENQUEUED: Final = "django.tasks"
-TRACEBACKS_MAX: Final = 20  # the most tracebacks in a task's result, which must fit into one request
+TRACEBACKS_MAX: Final = 20  # maximum number of tracebacks in a result, which must fit in one request
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,13 +47,13 @@ class Run:
 
 
 def split(alias: str, keywords: Mapping[str, Any]) -> tuple[Enqueued, dict[str, Any]]:
-    """Split a payload's keywords into `Enqueued` and the task's own. Without `Enqueued`, the backend is `alias`."""
+    """Split keyword arguments into `Enqueued` and the task's own. `alias` is the backend if `Enqueued` is absent."""
     kwargs = dict(keywords)
     return Enqueued(**kwargs.pop(ENQUEUED, {"backend": alias})), kwargs
 
 
 def find_task(path: str, id_: str) -> "base.Task[..., Any]":
-    """Import a task. Only a `Task` is accepted, so that write access to a queue cannot call arbitrary functions."""
+    """Import a task. Anything but a `Task` is rejected, so that queue writers cannot run arbitrary functions."""
     task = import_string(path)
     if not isinstance(task, base.Task):
         raise SuspiciousOperation(f"Task {id_} does not point to a Task ({path})")

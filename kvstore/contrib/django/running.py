@@ -28,7 +28,7 @@ from kvstore.tasks.attempt.outcome import Failure
 log = Logger(__name__)
 
 RETRIES: Final = 3  # the cluster's default
-# Added to the TTL of the key that records an attempt, since that key must outlast a task that finishes later.
+# Extra TTL for an attempt's record, which must outlive its task even if the task finishes much later.
 RUN_SLACK_SECONDS: Final = 86400
 
 
@@ -95,10 +95,9 @@ class _Function:
 
 
 def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool:
-    """Return whether a failed task gets no further attempt.
+    """Return whether the failure is final, so that the task is not retried.
 
-    Django does not retry a task that raises an exception, so a retry needs the option `retries`, or a `Retry`
-    exception.
+    Django does not retry by default. A task is retried only if the `retries` option is set or it raises `Retry`.
     """
     if failure.is_released:
         return False

@@ -46,7 +46,7 @@ class Records:
         values = {}
         async for record in Scan(self._client, self._records + prefix):
             value, _ = await self._resolve(record)
-            if value is None:  # a concurrent deletion removed this value, so the values read so far are incomplete
+            if value is None:  # a concurrent delete is under way, so discard the partial result
                 return {}
             values[record.key.removeprefix(self._records)] = value
         return values
@@ -98,7 +98,7 @@ class Records:
         discard = [txn.delete(parts + upload, prefix=True)]
         try:
             keys = await self._upload(parts + upload, value, size)
-            # Check only that the first part exists: it is the first to expire, and a deletion removes all parts.
+            # It is enough to check the first part: it expires before the others, and a deletion removes all parts.
             when.append(txn.version(keys[0]).greater(0))
             then = [
                 txn.put(key, record),
@@ -134,7 +134,7 @@ class Records:
 def _nested(operations: Sequence[txn.AnyRequest]) -> txn.AnyRequest:
     """Split n operations into about sqrt(n) nested transactions.
 
-    That avoids --max-txn-ops, which counts only the operations along one chain of nested transactions.
+    --max-txn-ops counts only the operations along one path of nesting, so this keeps the transaction under that limit.
     """
     width = isqrt(len(operations))
     return txn.txn(then=[txn.txn(then=operations[at : at + width]) for at in range(0, len(operations), width)])

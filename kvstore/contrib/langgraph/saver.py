@@ -215,6 +215,6 @@ def _text(identifier: object) -> str | None:
 
 
 def _texts(identifiers: Sequence[str]) -> list[str]:
-    if isinstance(identifiers, str):  # each of its characters would be taken for an id
+    if isinstance(identifiers, str):  # iterating over a string would treat each character as an ID
         raise TypeError(f"expected a list of ids, not the text {identifiers!r}")
     return [str(identifier) for identifier in identifiers]

@@ -155,7 +155,7 @@ def _check_ttl_config(config: object) -> None:
 
 
 def _fields(op: PutOp) -> dict[str, Any] | None:
-    """Return what to store, or None for a deletion. Raises for a bad item before any item of the batch is written."""
+    """Validate an item and return its fields, or None for a deletion. This runs before the batch writes anything."""
     if op.value is None:
         return None
     if op.ttl is not None and not op.ttl > 0:

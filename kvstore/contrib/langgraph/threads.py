@@ -68,7 +68,7 @@ class Saved(NamedTuple):
 
 @dataclass(frozen=True)
 class Query:
-    """Which checkpoints to find. None stands for any."""
+    """Filters for finding checkpoints. A field that is None matches everything."""
 
     thread: str | None = None
     namespace: str | None = None
@@ -108,8 +108,8 @@ class Threads:
             stored, revision = await self._records.read(path)
 
     async def get(self, address: Address) -> Saved | None:
-        # The checkpoint's state is read last, because its key sorts after those of the writes. If the state still
-        # exists, no concurrent deletion has removed writes during the read.
+        # The state's key sorts after the writes' keys, so it is read last. If the state still exists at that point, no
+        # concurrent deletion can have removed any of the writes.
         values = await self._records.read_all(address.path)
         state = values.pop(address.path + _STATE, None)
         if state is None:
@@ -143,7 +143,7 @@ class Threads:
             await map_concurrently(self._delete, found)
 
     async def copy(self, source: str, target: str) -> None:
-        """Copy the oldest checkpoint first, so that an interrupted copy is a complete earlier state of the thread."""
+        """Copy a thread, oldest checkpoint first, so that an interrupted copy is still a valid earlier state."""
         for address in reversed([address async for address, _ in self._summaries(Query(source))]):
             if saved := await self.get(address):
                 copy = address._replace(thread=target)

@@ -108,7 +108,7 @@ def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
 
 @cache
 def _fields(kind: Any) -> dict[str, Any]:
-    """Return the fields by their .proto and JSON names. protobuf's own lookup fails on a name with a lone surrogate."""
+    """Map .proto and JSON field names to fields. protobuf's own lookup fails on a name with a lone surrogate."""
     return {name: found for found in kind.fields for name in (found.name, found.json_name)}
 
 
@@ -148,8 +148,8 @@ def json_of(message: Any, envelope: str = "") -> bytes:
     """Return the JSON of a message, inside {envelope: ...} if one is named. Modifies the message."""
     kvs = []
     if "kvs" in message.DESCRIPTOR.fields_by_name:
-        # protobuf's converter is too slow for thousands of keys, so they are converted here. The first key stays in the
-        # message, so that `kvs` keeps its place among the fields.
+        # protobuf's converter is too slow for thousands of keys, so convert them here. Leave the first key in the
+        # message, to preserve the position of `kvs` in the JSON field order.
         kvs = [_key_value(kv) for kv in message.kvs]
         del message.kvs[1:]
     value = MessageToDict(message, preserving_proto_field_name=True)

@@ -13,10 +13,10 @@ from kvstore.errors import RESPONSE_DROPPED, UPLOAD_DROPPED, KvError
 from kvstore.gateway.json.mapping import IN_PLACE_BYTES, json_of
 from kvstore.mvcc.slices import in_thread
 
-PIECE_BYTES: Final = 128 << 10  # a body is sent in pieces, because what the HTTP server buffers cannot be freed
-_COPIES: Final = 6  # memory per byte of a response, for the parsed message, base64 strings, JSON text and its bytes
+PIECE_BYTES: Final = 128 << 10  # send bodies in pieces, since the HTTP server's buffer cannot be freed
+_COPIES: Final = 6  # peak memory as a multiple of response size: parsed message, base64, JSON text and bytes
 _ITEM_BYTES: Final = 1024  # memory for the dictionary and the strings of one key or event
-# A conversion that needs at most 1/8 of the budget reserves no memory, since conversions run one at a time.
+# Conversions run one at a time, so one that needs at most 1/8 of the budget can skip reserving memory.
 _UNRESERVED_FRACTION: Final = 8
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
@@ -38,7 +38,7 @@ class Converter:
             return json_of(kind.FromString(encoded), envelope)
         memory = Reservation(self._budget)
         try:
-            if not envelope:  # a stream's message (it has an envelope) stays reserved until the next is requested
+            if not envelope:  # unary response; a stream has already reserved memory for its message
                 memory.add(len(encoded))
             async with self._turn:
                 message, items = await in_thread(partial(_parsed, kind, encoded))
@@ -95,9 +95,9 @@ async def send_counted(budget: ResponseBudget, send: Send, message: dict[str, An
 async def next_chunk(
     chunks: AsyncIterator[bytes], budget: ResponseBudget, held_bytes: int, discard: Callable[[], None]
 ) -> bytes | None:
-    """Return the next chunk, or None after the last. `held_bytes` count against the budget during the wait.
+    """Return the next chunk, or None at the end. While waiting, count `held_bytes` against the budget.
 
-    If other uploads need that memory, this calls `discard` and raises KvError.
+    If other uploads need that memory, call `discard` and raise KvError.
     """
     if not held_bytes:
         return await anext(chunks, None)
@@ -112,7 +112,7 @@ async def next_chunk(
             try:
                 upload.hold(held_bytes)
                 chunk = await anext(chunks, None)
-                if upload.size:  # 0 if the budget has dropped the upload and a chunk arrived before the timeout fired
+                if upload.size:  # 0 means that the budget dropped the upload just as this chunk arrived
                     return chunk
             finally:
                 upload.close()

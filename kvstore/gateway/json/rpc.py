@@ -187,7 +187,7 @@ class Gateway:
 
 
 def _free_frames(error: BaseException | None) -> None:
-    """Drop the tracebacks, whose reference cycles would keep a large response until the next garbage collection."""
+    """Drop the tracebacks. Their reference cycles would keep a large response alive until the next GC run."""
     while error is not None:
         error.__traceback__ = None
         error = error.__context__
@@ -239,7 +239,7 @@ class _Body:
         return b"".join(parts)
 
     async def disconnect(self) -> None:
-        """Wait until the client disconnects. To leave the body alone, this receives nothing until it has been read."""
+        """Wait until the client disconnects. Wait for the body to be read first, so as not to consume any of it."""
         await self._at_end.wait()
         while not self._is_gone and (await self._receive())["type"] != "http.disconnect":
             pass
@@ -339,7 +339,7 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
         metadata["authorization"] = metadata["token"] = token
     metadata[ACCEPT] = headers.get("accept", "")
     metadata |= {name: headers[name] for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY) if name in headers}
-    if metadata.get(IDEMPOTENCY_KEY) == "":  # refused, because ignoring an empty key would apply each retry again
+    if metadata.get(IDEMPOTENCY_KEY) == "":  # ignoring an empty key would let retries apply twice
         raise BAD_KEY.fresh()
     client = scope.get("client")
     timeout = headers.get("grpc-timeout")

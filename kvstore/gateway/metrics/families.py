@@ -36,9 +36,10 @@ def _filled(family: GaugeMetricFamily | CounterMetricFamily, samples: Mapping[La
 
 
 def short_counter(name: str, text: str, value: float) -> Metric:
-    """Build a counter whose name lacks the suffix _total.
+    """Build a counter whose name does not end in _total.
 
-    prometheus_client would add the suffix to a counter. So the metric is untyped until `with_short_counters` fixes it.
+    prometheus_client appends _total to counters, so the metric is built as untyped. `with_short_counters` fixes the
+    type.
     """
     return short_counters(name, text, (), {(): value})
 

@@ -152,7 +152,7 @@ def _is_folder(location: str) -> bool:
         is_backup(location)
     except Transient:
         raise
-    except BucketError:  # assume a folder; if the object store itself is failing, listing it reports the error
+    except BucketError:  # try it as a folder; if the object store is down, the listing will report that
         return True
     return False
 

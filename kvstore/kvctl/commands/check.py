@@ -73,7 +73,7 @@ async def check(
     for alarm in (await session.client.alarms()).alarms:
         if alarm.type == "CORRUPT" and alarm.member_id in rows:
             rows[alarm.member_id]["alarm"] = alarm.type
-    # A member keeps its alarm while it is down for a repair, and must not be repaired a second time.
+    # Ignore the alarm of a member that did not respond. It may be down for a repair, which must not be started twice.
     corrupt = [member for member, row in rows.items() if "wrong" in row or ("alarm" in row and "error" not in row)]
     if repair:
         await _repair(session.client, corrupt)

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from kvstore.client.history import Difference, Differences, HistoryRetention
 
 
-KEYS_MAX: Final = 10_000  # the key limit of `history restore`, set above any sensible --max-txn-ops
+KEYS_MAX: Final = 10_000  # maximum keys per `history restore`; higher than any sensible --max-txn-ops
 
 
 async def history(
@@ -311,7 +311,7 @@ async def _differences(
 
 
 async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, Any], revision: int) -> None:
-    """Print the keys whose TTL differs from that at `past` although their value does not. A diff omits them."""
+    """Print the keys whose value is the same as at `past` but whose TTL differs. A diff omits such keys."""
 
     async def read_ttls(**to: Any) -> dict[tuple[bytes, int], float]:
         # Revision 1 is the empty store, so this diff lists every key with its TTL.

@@ -91,9 +91,8 @@ class Replica:
         if first == 1:
             await self.replay(client.history(to_revision=revision))
             return
-        # A topic's limits may have pruned more of its history than other keys have lost. So topics are replayed from
-        # `whole`, the revision from which every key's history is complete, and other keys from the oldest retained
-        # change.
+        # Topic limits can prune a topic's history further than that of other keys. So replay topics from `whole`, the
+        # first revision that is complete for all keys. Replay other keys from the oldest retained change.
         async for oldest in client.history(limit=1):
             first = min(max(oldest.revision, retention.first_revision), whole)
 

@@ -64,7 +64,7 @@ async def peers(
 
 
 def _stable_fields(peer: Peer) -> tuple[Any, ...]:
-    """Return the fields that make `--watch` print again when they change. Durations and lag are not among them."""
+    """Return the fields that `--watch` compares to decide whether to print again. Durations and lag are excluded."""
     links = {link.member_id: link.is_reachable for link in peer.links}
     return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links
 

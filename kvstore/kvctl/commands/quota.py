@@ -122,7 +122,7 @@ def byte_limit(subcommand: str, text: str) -> int:
         count = parse_bytes(text)
     except (ValueError, OverflowError):
         count = -1
-    # Also reject a fraction of a byte: it would be rounded to 0, which means no limit.
+    # Also reject a size below one byte, because it would be rounded to 0, which means no limit.
     if not 0 <= count <= BYTES_MAX or (count == 0 and any(digit in text for digit in "123456789")):
         raise usage(f"{subcommand}: --max-bytes must be a size such as 10GB or 500MiB, not {text!r}")
     return count

@@ -38,7 +38,7 @@ PAGE_TASKS: Final = 1000
 WAIT_SECONDS: Final = 30.0  # timeout of each request that waits for a task to complete
 
 POLL_SECONDS: Final = 1.0  # workers report progress at most this often
-WATCHED_MAX: Final = 100  # the most tasks that `task watch` shows when no task ID is given
+WATCHED_MAX: Final = 100  # maximum number of tasks that `task watch` shows if no ID is given
 _SHARE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:%|(?:/|of) ?(\d+(?:\.\d+)?))")  # 40%, 4/10, 4 of 10
 
 RETRY_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
@@ -207,8 +207,7 @@ async def task_submit(
     task.id = id_ or task.id
     submitted = await session.client.tasks.submit([task])
     made = submitted.ids[0]
-    # If the client retried a request with a generated ID, the "duplicate" is the task that its first try created. Do
-    # not report that.
+    # After a client retry, a task with a generated ID looks like a duplicate of itself. Do not report that.
     duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
     if duplicate:
         print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
