@@ -36,7 +36,7 @@ class Warnings:
 
 
 def is_protected(key: bytes, *prefixes: bytes) -> bool:
-    """Return whether to skip the key: it holds a message or an offset, and no prefix selects such keys explicitly."""
+    """Return whether to skip the key. Messages and offsets are skipped unless a prefix explicitly selects them."""
     return is_internal(key) and not any(is_internal(prefix + b"/") for prefix in prefixes)
 
 

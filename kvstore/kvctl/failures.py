@@ -29,7 +29,7 @@ EXIT_CODES_HELP: Final = (
 
 
 class Failure(Exception):
-    """Makes the command print this message on stderr and exit with this code."""
+    """An error that ends the command. Its message is printed on stderr, and its code is the exit code."""
 
     def __init__(self, message: str, code: ExitCode = ExitCode.ERROR) -> None:
         super().__init__(message)

@@ -170,8 +170,8 @@ class SubcommandWithGroup(Command):
 
 
 def build() -> Group:
-    # Enable Typer's completion options only for a shell's completion request, which needs them. Users get `kvctl
-    # completion` instead.
+    # Typer's completion options are needed only when a shell requests completions. Otherwise, leave them out, because
+    # users run `kvctl completion` instead.
     completing = "_KVCTL_COMPLETE" in os.environ
     app = typer.Typer(cls=Group, add_completion=completing, no_args_is_help=True, context_settings=_SETTINGS)
     app.callback(help=f"The command-line client for kvstore and etcd clusters.\n\n{EXIT_CODES_HELP}")(root_options)

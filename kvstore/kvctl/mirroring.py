@@ -21,9 +21,9 @@ from kvstore.kvctl.formats import quote
 TXN_BYTES_MAX: Final = 512 * 1024
 RETRY_SECONDS: Final = 1.0
 REFRESH_SECONDS: Final = 5.0
-REFRESH_KEYS: Final = 5000  # each poll reads this many TTLs round-robin, plus all that are about to expire
+REFRESH_KEYS: Final = 5000  # TTLs read per poll, round-robin, in addition to those that are about to expire
 TTL_SECONDS_MIN: Final = 30.0
-DRIFT_SECONDS: Final = 1.0  # an expiry time that moves by less is blamed on latency, and is not a renewal
+DRIFT_SECONDS: Final = 1.0  # a smaller change in the expiry time is treated as latency, not as a renewal
 
 R = TypeVar("R")
 Change = tuple[int, KeyValue, bool]  # the revision, the source's key-value, and True for a put or False for a delete
@@ -106,15 +106,15 @@ class Mirror:
         def operation(key: bytes, value: bytes | None) -> txn.AnyRequest:
             if value is None:
                 return txn.delete(self._renamed(key))
-            # A key that is missing from `deadlines` is already gone at the source, and may have had a TTL. Its copy
-            # gets a short TTL, in case the mirror stops before it copies the delete.
+            # A key that is missing from `deadlines` was already deleted at the source, so its TTL is unknown. Give the
+            # copy a short TTL, in case the mirror stops before it replicates the delete.
             ttl = _ttl(deadlines[key]) if key in deadlines else TTL_SECONDS_MIN
             return txn.put(self._renamed(key), value, ttl=ttl if self._ttls else None)
 
         async def send() -> TxnResult:
             try:
                 return await self._target.txn(then=[operation(*pair) for pair in values.items()])
-            except (errors.Unimplemented, errors.UpgradeRequired):  # etcd, or some members are too old
+            except (errors.Unimplemented, errors.UpgradeRequired):  # the target is etcd, or some members are too old
                 if not self._ttls:
                     raise
                 self._warn(f"{TTLS_UNSUPPORTED} once the mirror stops")

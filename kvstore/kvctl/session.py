@@ -164,7 +164,7 @@ class Session:
             self.show(document, *(separator.join(map(cell, row)) for row in rows))
 
 
-# The types of `session` for subcommands that support only some output formats. Any other format is a usage error.
+# Annotations for a subcommand's `session` parameter that restrict its output formats. Other formats are usage errors.
 SimpleOrJson: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON]
 NoFields: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.TABLE]
 NoTable: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.FIELDS]

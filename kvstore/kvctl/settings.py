@@ -86,7 +86,7 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
     user, password = values.text("user"), values.text("password")
     if password and not user:
         raise values.error("password", "also requires --user")
-    if not password:  # --user may be NAME:PASSWORD, but only without --password, as in etcdctl
+    if not password:  # as in etcdctl, --user may be NAME:PASSWORD unless --password is given
         user, _, password = user.partition(":")
     return Settings(
         endpoints=endpoints,

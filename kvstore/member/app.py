@@ -67,8 +67,8 @@ if TYPE_CHECKING:
 log = structlog.get_logger("kvstore")
 
 STOP_GRACE_SECONDS: Final = 2.0  # how long a stop waits for calls in flight; watches are closed at once
-NEW_MEMBER_SECONDS: Final = 3.0  # the longest wait for a new member to catch up before its client port opens
-STREAMS_MAX: Final = 2**31 - 1  # the most that HTTP/2 can express; etcd's default is higher and means "no limit"
+NEW_MEMBER_SECONDS: Final = 3.0  # maximum wait for a new member to catch up before its client port opens
+STREAMS_MAX: Final = 2**31 - 1  # HTTP/2's maximum; etcd's default is higher and means "no limit"
 
 Die: TypeAlias = Callable[[BaseException], NoReturn]  # stops the member at once after a fatal error
 
@@ -128,7 +128,7 @@ async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[
 
 
 def _ready_again() -> None:
-    """Do nothing. This is the `ready` callback after a restart for a repair, since only the first start is reported."""
+    """The `ready` callback after a restart for repair. It does nothing, because readiness is reported only once."""
 
 
 async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[], None], die: Die) -> bool:
@@ -183,7 +183,7 @@ async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[]
 
 
 def _track_members(server: KvServer, members: list[Member]) -> None:
-    """Keep `members` up to date. The store's threads read this list, so that they need not access the server."""
+    """Keep `members` up to date, so that the store's threads can read the membership without accessing the server."""
 
     def update(_: object) -> None:
         members[:] = server.peers.rows()
@@ -198,7 +198,7 @@ def _store_options(config: ServerConfig, members: list[Member], die: Die) -> Sto
         if not members and config.repair_from_peers:
             return  # the store is being opened, and open_member repairs it
         if len(members) > 1:
-            # Even if the directory cannot be marked for repair, report the corruption
+            # Ignore a failure to mark the directory for repair, so that the corruption is still reported.
             with contextlib.suppress(OSError):
                 mark(config.data_dir, str(error), members, is_decided=config.repair_from_peers)
                 if config.repair_from_peers:

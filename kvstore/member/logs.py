@@ -58,8 +58,8 @@ def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=render))
     root = logging.getLogger()
     root.handlers = [handler]
-    # Libraries never log at debug level, where they would print the data that passes through them. For example, hpack
-    # prints every header, including tokens.
+    # Never enable debug logging for libraries, because they would log the data that they handle. For example, hpack
+    # logs every header, including tokens.
     root.setLevel(max(LEVELS[level], logging.INFO))
     for ours in ("kvstore", "raft"):
         logging.getLogger(ours).setLevel(LEVELS[level])

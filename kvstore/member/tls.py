@@ -41,13 +41,13 @@ def server_tls(files: TlsFiles | None) -> ServerTls | None:
 def peer_port_tls(config: ServerConfig) -> ServerTls | None:
     """Return the TLS configuration of the peer port.
 
-    A TCP port with a certificate uses TLS even for an http:// URL, because its peers may know it by an https:// URL.
+    With a certificate, a TCP port uses TLS even if its listen URL is http://, because peers may dial it with https://.
     """
     return None if all(map(unix_path, config.listen_peer_urls)) else server_tls(config.peer_tls)
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
-    """Return the TLS configuration for dialing peers. It checks their certificates' names, as the peer port does."""
+    """Return the TLS configuration for dialing peers. Like the peer port, it checks the names in peer certificates."""
     if files is None:
         return None
     return ChannelTls(

@@ -36,7 +36,7 @@ from kvstore.state.txn import is_read_only
 HEADERS: Final = ("traceparent", "tracestate")
 MILLION: Final = 1_000_000
 FSYNCS_KEPT: Final = 1_000
-CLOSE_SECONDS: Final = 2.0  # the time to export the last spans; an unreachable collector must not delay the exit
+CLOSE_SECONDS: Final = 2.0  # timeout for the final export, so that an unreachable collector cannot block the exit
 TXN: Final = "/etcdserverpb.KV/Txn"
 CHANGES: Final = frozenset(("/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", TXN))
 
@@ -131,7 +131,7 @@ class Tracing:
         for span, began, ended in answered:
             span.set_attribute("raft.index", index)
             own = [fsync for fsync in self._fsyncs if fsync[1] > began and fsync[2] >= index]
-            # Cap `apply_began` at `ended`, because a late histogram update can place it after the response.
+            # The histogram may be updated late, which can put `apply_began` after the response. Cap it at `ended`.
             moments = [began, *(own[0][:2] if own else ()), min(apply_began, ended), ended]
             names = ["propose", "fsync", "commit", "apply"] if own else ["propose", "apply"]
             context = trace.set_span_in_context(span)

@@ -1,4 +1,4 @@
-"""Manages a member's umask. Its files are private, but as in etcd, the operator's umask applies to client sockets."""
+"""Manages the umask. A member's files are private, but its client sockets use the operator's umask, as in etcd."""
 
 import os
 from collections.abc import Iterable

@@ -23,16 +23,16 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.transaction import WriteGroup
 from raft.varint import varint
 
-# A delete or revoke is big if its write group would then exceed this many keys or bytes.
+# A delete or revoke counts as big if it would bring its write group above this many keys or bytes.
 BIG_DELETE: Final = 10_000
 BIG_DELETE_BYTES: Final = 16 << 20
-# With fewer deletions than this, a separate table file is not used: its flush and fsyncs would cost more than it saves.
+# Minimum number of deletions for a separate table file. For fewer, its flush and fsyncs cost more than it saves.
 FILE_KEYS_MIN: Final = 30_000
 FILE_BYTES: Final = 16 << 20  # the size of one table file; its keys take about as much memory until it is written
 _DELETION_BYTES: Final = 45  # the approximate size of a deletion's two rows, not counting the deleted key
 _CHUNK: Final = 256
 
-_Found = tuple[list[bytes], list[bytes]]  # some keys, and their KeyValues
+_Found = tuple[list[bytes], list[bytes]]  # a chunk of keys, and their KeyValues
 
 
 async def delete_keys(
@@ -41,7 +41,7 @@ async def delete_keys(
     """Delete the live keys of [low, high), and return their number. Their KeyValues are passed to `found` in chunks."""
     budget = group.budget()
     scan = _KeyScan(group, low, high)
-    waiting: list[_Found] = []  # the keys found so far, while the delete may still turn out to be small
+    waiting: list[_Found] = []  # keys buffered until it is known whether the delete is big
     count, size, before = 0, group.deleted_bytes, max(group.request_changes, len(group.died))
     unseen, is_big = _UnseenRows(group, budget), False
     while not scan.done:
@@ -72,10 +72,10 @@ async def delete_keys(
 async def revoke(group: WriteGroup, lease: int) -> None:
     """Revoke a lease and delete its keys, in key order."""
     budget = group.budget()
-    keys: list[bytes] = []  # the keys found so far, while the revoke may still turn out to be small
+    keys: list[bytes] = []  # keys buffered until it is known whether the revoke is big
     kvs: list[bytes] = []
-    # An earlier revoke of this lease ID may have left stale rows that readers must skip. Only a big revoke keeps them
-    # hidden, so this revoke then counts as big.
+    # An earlier revoke of the same lease ID may have left stale rows. Only a big revoke keeps those hidden from
+    # readers, so treat this revoke as big in that case.
     unseen, is_big = _UnseenRows(group, budget), bool(group.ended.get(lease))
     size = 0
     for key in _read_ahead(group, group.leases.keys(lease)):
@@ -176,8 +176,8 @@ class _UnseenRows:
         self._budget = budget
         # Chunks of keys whose rows are not written yet, each with the sub-revision of its first key.
         self._chunks: list[tuple[list[bytes], int]] = []
-        self._count = 0  # the number of these keys
-        self._size = 0  # the size of their rows
+        self._count = 0  # total number of keys in `_chunks`
+        self._size = 0  # total size of their rows
 
     async def add(self, keys: list[bytes], kvs: list[bytes]) -> None:
         for at in range(0, len(keys), _CHUNK):

@@ -79,7 +79,7 @@ def key_of(kv: bytes, at: int = 0) -> bytes:
 
 
 def leases_of(kvs: list[bytes]) -> set[int]:
-    """Return the leases of encoded KeyValues. For speed, only those with a lease tag near the end are parsed."""
+    """Return the lease IDs in encoded KeyValues. For speed, parse a KeyValue only if a lease tag is near its end."""
     return {KeyValue.FromString(kv).lease for kv in kvs if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]} - {0}
 
 
@@ -104,7 +104,7 @@ def erased_event(event: bytes) -> bytes | None:
 
 
 def split_by_size(items: list[bytes], bytes_max: int) -> list[list[bytes]]:
-    """Split items into lists of at most `bytes_max` bytes. A larger item gets its own list; no items give `[[]]`."""
+    """Split items into lists of at most `bytes_max` bytes. Oversized items get their own list. Never returns `[]`."""
     lists: list[list[bytes]] = [[]]
     size = 0
     for item in items:

@@ -15,7 +15,7 @@ ENTRY_KEYS: Final = 1_000_000  # examining this many keys takes one to two secon
 ENTRY_BYTES: Final = 256 << 20
 SHARE_KEYS: Final = 1_000
 SHARE_BYTES: Final = 2 << 20  # more than the largest value
-# Values that ignore_value copies stay in memory until the entry is committed.
+# Limits the bytes that puts with ignore_value copy, since the copies stay in memory until the entry is committed.
 ENTRY_COPIED_BYTES: Final = 64 << 20
 SHARE_COPIED_BYTES: Final = 16 << 10
 
@@ -29,7 +29,7 @@ COPIES_TOO_COSTLY: Final = not_applied(
 
 @final
 class EntryCost:
-    """What is left of the limits of one entry."""
+    """The remaining cost budget of one log entry."""
 
     def __init__(self) -> None:
         self.compares = Allowance((ENTRY_KEYS, ENTRY_BYTES), (SHARE_KEYS, SHARE_BYTES), COMPARES_TOO_COSTLY)

@@ -48,8 +48,8 @@ class RevisionEvents:
     def __init__(self, revision: int, events: list[AppliedEvent], stored: bool = False) -> None:
         self.revision = revision
         self.events = events
-        # True if the events must be read from the store with `read_events`. That is so after a big delete: `events`
-        # stays empty, since it would hold hundreds of thousands of objects.
+        # True after a big delete, whose events must be read from the store with `read_events`. `events` is then empty,
+        # because it would otherwise hold hundreds of thousands of objects.
         self.stored = stored
 
     def __eq__(self, other: object) -> bool:

@@ -21,7 +21,7 @@ _CHUNK: Final = 128
 
 
 async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
-    """Returns (hash, compact revision, revision). revision: 0 is the newest. Raises FUTURE_REVISION or COMPACTED."""
+    """Return (hash, compact revision, revision). Revision 0 means the latest. Raises FUTURE_REVISION or COMPACTED."""
     check_revision(reader, revision)
     high = revision if revision > 0 else reader.current_revision
     compact = reader.compact_revision

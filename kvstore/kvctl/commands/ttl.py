@@ -96,6 +96,6 @@ async def increment(
 
     ttl_seconds = parse_ttl(ttl, "increment: --ttl")
     operation = txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds)
-    # Send a plain increment, not a txn, so that it matches another client's increment with the same idempotency key.
+    # A txn would not match another client's plain increment with the same idempotency key, so do not use one.
     response = await session.client._increment(operation, idempotency_key)
     write_result(IncrementResult.of(response), session.write_out)

@@ -1,4 +1,4 @@
-"""Reads NAME=VALUE files as python-dotenv, Node's dotenv or Java do. They disagree on comments, quotes and escapes."""
+"""Reads NAME=VALUE files like python-dotenv, Node's dotenv or Java, which differ in comments, quotes and escapes."""
 
 import io
 import re
@@ -56,7 +56,7 @@ def _read_properties(text: str) -> Records:
     line = 1
     try:
         for element in javaproperties.parse(text):
-            # Reject such a line, because the javaproperties library and Java disagree about the line after it.
+            # Reject a lone backslash, because the javaproperties library and Java parse the next line differently.
             if element.source.lstrip(" \t\f").startswith("\\\n"):
                 yield Problem(f"line {line}", "the line has only a backslash; remove it")
             elif isinstance(element, javaproperties.KeyValue):

@@ -173,14 +173,14 @@ def _checked_fields(entry: Node) -> Fields:
         raise ValueError("the value was erased")
     if "type" in fields and fields["type"].value == "DELETE":
         raise ValueError("this is a deletion from a history, not a key")
-    # A missing value is fine, since exports omit empty values, unless the entry has an unknown field that may hold it.
+    # Exports omit empty values, so a missing value is an error only if an unknown field might hold it instead.
     if "value" not in fields and "value_utf8" not in fields and (others := fields.keys() - _KNOWN_FIELDS):
         raise ValueError(f'neither "value" (base64) nor "value_utf8", but {min(others)!r}')
     return fields
 
 
 def _check_plain(fields: Fields, is_consul: bool, reading: Reading) -> None:
-    """With --no-base64, refuse or warn about an entry that looks like base64, since it would be stored undecoded."""
+    """With --no-base64, an entry is stored undecoded. Reject it or print a warning if it looks like base64."""
     name = "value" if is_consul or "key" not in fields else "key"
     try:
         text = _decoded(fields, name).decode()

@@ -1,4 +1,4 @@
-"""The items that an import puts: the files of a directory, or the records of a file once all of them are checked."""
+"""The items to import: the files of a directory, or the validated records of a single file."""
 
 import os
 import sqlite3
@@ -23,7 +23,7 @@ class Item:
     name: str  # for messages and the journal: a relative path, or a position such as "line 7"
     key: bytes
     size: int  # the size of the value in bytes
-    stamp: int  # detects a changed value: a file's modification time, or a record's hash
+    stamp: int  # changes with the value: a file's modification time, or a record's hash
     load: Callable[[], bytes]  # returns the value; raises OSError
     deadline: float | None = None  # when the key expires, in seconds since 1970
 

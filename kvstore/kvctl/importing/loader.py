@@ -34,7 +34,7 @@ class Import:
     retry_seconds: float  # how long each put is retried
     acknowledged: int = 0
     acknowledged_bytes: int = 0
-    resumed: int = 0  # how many of the acknowledged items an earlier run had put
+    resumed: int = 0  # number of acknowledged items that an earlier run had already put
     done: dict[str, Entry] = field(default_factory=dict)  # journal entries of earlier runs
     revisions: dict[bytes, int] = field(default_factory=dict)  # each key's current mod revision in the cluster
     warn: Warnings = field(default_factory=Warnings)
@@ -100,7 +100,7 @@ class Import:
         if item.deadline is not None:
             try:
                 return await self.client.put(item.key, value, ttl=max(item.deadline - time.time(), 0.001))
-            except (errors.Unimplemented, errors.UpgradeRequired):  # etcd, or some members are too old
+            except (errors.Unimplemented, errors.UpgradeRequired):  # the server is etcd, or some members are too old
                 self.warn(TTLS_UNSUPPORTED, item.name)
         return await self.client.put(item.key, value)
 

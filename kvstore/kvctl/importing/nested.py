@@ -21,7 +21,7 @@ def read_nested(documents: list[Node], reading: Reading) -> Records:
             yield from _children(document, "", reading)
         elif reading.format is Format.JSON:
             yield from _flattened(document, "", f"line {document.line}", reading)
-        else:  # refuse this, because any plain text file parses as a single YAML value
+        else:  # reject a lone value, because any plain text file parses as one in YAML
             yield Problem(f"line {document.line}", "the document is a single value, which has no key")
 
 

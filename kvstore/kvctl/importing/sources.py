@@ -46,8 +46,8 @@ class Source:
                 raise self._refusal(str(error)) from None
             except sqlite3.Error as error:
                 raise self._refusal(f"cannot keep a temporary copy: {error}; set TMPDIR to a larger disk") from None
-            # Empty JSON Lines input is valid: it is an export of no keys. Other empty input usually means that the
-            # program that wrote the pipe failed.
+            # Empty JSON Lines input is a valid export of zero keys. In other formats, empty input usually means that
+            # the previous command in the pipeline failed.
             if not len(staged) and self.reading.format is not Format.JSONL and not self.reading.allow_empty:
                 raise self._refusal("there are no records; if that is expected, pass --allow-empty")
             yield self._wanted(iter(staged)), len(staged)

@@ -52,7 +52,7 @@ def _cells(line: str, delimiter: str) -> list[str]:
 def _numbered(head: list[str], delimiters: str, start: int, key: int, value: int) -> Layout | None:
     """Return the layout of a file without a header.
 
-    The delimiter is the one that splits the first rows into equally many cells.
+    Chooses the delimiter that gives each of the first rows the same number of columns.
     """
     layouts = []
     for delimiter in delimiters:

@@ -14,7 +14,7 @@ from typing import IO, Final
 from kvstore.kvctl.importing.records import Reading, Unreadable
 
 CHUNK_BYTES: Final = 1 << 20
-CHARACTERS_MAX: Final = 256 << 20  # the longest line or document; each is read into memory whole
+CHARACTERS_MAX: Final = 256 << 20  # maximum length of a line or document, which must fit in memory
 
 _MARKS: Final = {
     codecs.BOM_UTF32_LE: "utf-32",  # tested first, because this BOM begins with the BOM of UTF-16

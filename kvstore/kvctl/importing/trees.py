@@ -17,7 +17,7 @@ from kvstore.kvctl.importing.records import Unreadable
 if TYPE_CHECKING:
     import yaml  # imported lazily, because it is slow to load and kvctl's help imports this module
 
-EXPANSION_MAX: Final = 16 << 20  # how much aliases may add to a YAML file, in bytes
+EXPANSION_MAX: Final = 16 << 20  # maximum number of bytes that expanding aliases may add to a YAML file
 _NODE_BYTES: Final = 64  # each node counts this many bytes, plus its text, against EXPANSION_MAX
 
 _JSON_TOKEN: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]|[^][{}\s,:"]+')

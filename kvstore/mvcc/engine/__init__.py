@@ -59,20 +59,20 @@ from kvstore.mvcc.slices import Budget, in_thread
 _now = Histogram.now  # used only for measuring
 BUFFER_BYTES: Final = 32 << 20  # the size of a memtable
 _BUFFERS_MAX: Final = 3  # one being written, two being flushed
-_FILES_MERGED: Final = 8  # files of level 0 that start a compaction
+_FILES_MERGED: Final = 8  # number of level-0 files that triggers a compaction
 _HOLD_SECONDS: Final = 5.0
 # Compactions are postponed only while level 0 has fewer files than this. RocksDB slows writes at twice as many.
 _LEVEL0_HELD_MAX: Final = 20
-_CACHED_READS: Final = 8  # one read in this many fills the block cache, so it holds mostly hot blocks
+_CACHED_READS: Final = 8  # only one in this many reads fills the block cache, so it holds mostly hot blocks
 _READ_AHEAD_BYTES: Final = 64 << 10
 _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
-# The upper limit in bytes per second. RocksDB's limiter starts at a twentieth of it, and can double its rate in 7 s.
+# Maximum write rate in bytes per second. RocksDB's limiter starts at 1/20 of this, and can double its rate in 7 s.
 _WRITE_RATE_MAX: Final = 3200 << 20
-# The fraction of the blob files, oldest first, from which compactions move the live values out.
+# Compactions relocate the live values from this fraction of the blob files, starting with the oldest.
 _BLOBS_CHECKED: Final = 0.25
 _GARBAGE_MAX: Final = 0.5  # a compaction begins if more than this fraction of the oldest blob files is garbage
-# Compactions move no values until more than this fraction of all blob files is garbage. While much of the history is
-# being pruned, many files are partly garbage, and moving their remaining values would be wasted work.
+# Blob garbage collection stays off until this fraction of all blob data is garbage. During a large pruning, many files
+# are only partly garbage for a while, and relocating their remaining values would be wasted work.
 _GARBAGE_KEPT: Final = 1 / 3
 _MERGE_EAGERLY: Final = {"level0_file_num_compaction_trigger": "1", "blob_garbage_collection_age_cutoff": "1.0"}
 _MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
@@ -129,8 +129,8 @@ def _unreadable(path: Path, what: object) -> StoreError:
 
 def _table_options() -> BlockBasedOptions:
     table = BlockBasedOptions()
-    # The Bloom filter covers whole keys, so most gets of missing keys read no block. A false positive reads one,
-    # perhaps from the disk, and blocks the event loop. 10 bits per key would give 1 % false positives per file.
+    # The Bloom filter covers whole keys, so most gets of missing keys read no block. A false positive does read a
+    # block, and may stall the event loop on the disk. With 10 bits per key, each file would have 1 % false positives.
     table.set_bloom_filter(20, False)
     return table
 
@@ -144,21 +144,20 @@ def _options(cache_bytes: int) -> Options:
     options.set_write_buffer_size(BUFFER_BYTES)
     options.set_max_write_buffer_number(_BUFFERS_MAX)
     options.set_max_background_jobs(2)
-    # The memtable's Bloom filter gets 20 bits per row of 256 B, so that it fits into a CPU's cache.
+    # Size the memtable's Bloom filter to fit in a CPU cache. This gives 20 bits per 256-byte row.
     options.set_memtable_prefix_bloom_ratio(0.01)
     options.set_memtable_whole_key_filtering(True)  # a get of a key that does not exist does not search the memtables
     # Compactions compete with the event loop for CPU. With zstd and RocksDB's default file settings, they take a third
-    # of a put's CPU time; with lz4 and twice as many files of twice the size, a tenth. The first two levels are not
-    # compressed, because they are soon rewritten: a put costs each member 2.1 us with compression there, and 1.3 us
-    # without.
+    # of a put's CPU time. With lz4 and twice as many files of twice the size, they take a tenth. The first two levels
+    # are soon rewritten, so they are not compressed. That cuts a put's cost on each member from 2.1 us to 1.3 us.
     options.set_compression_per_level([DBCompressionType.none()] * 2 + [DBCompressionType.lz4()] * 5)
     options.set_level_zero_file_num_compaction_trigger(_FILES_MERGED)
     # Large values are in blob files, which compactions do not rewrite. They belong to events, which are pruned oldest
     # first. So garbage is in the oldest files, and only these are cleaned (`Engine._clean_blobs`).
     options.set_enable_blob_files(True)
     options.set_min_blob_size(schema.LARGE_BYTES)
-    # With lz4, JSON objects of 15 kB shrink to a quarter and are written and read faster than without it. zstd would
-    # save another 40 %, but more than doubles the time of a flush, also for values that it cannot compress.
+    # With lz4, 15 kB JSON objects shrink to a quarter, and are written and read faster than uncompressed ones. zstd
+    # would save another 40 %, but more than doubles the flush time, even for incompressible values.
     options.set_blob_compression_type(DBCompressionType.lz4())
     options.set_blob_gc_age_cutoff(_BLOBS_CHECKED)
     options.set_blob_gc_force_threshold(_GARBAGE_MAX)
@@ -256,7 +255,7 @@ class Engine:
         return large_kv(self, kv) if kv is not None and kv[0] == LARGE else kv
 
     def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
-        """Read the raw rows of `latest` together, which takes a third to two thirds of the time of single reads."""
+        """Read raw rows of `latest` in one batch. This takes 1/3 to 2/3 of the time of reading them one by one."""
         self._reads += 1
         get = cast("Callable[[list[bytes]], Rows]", (self._past_cache if self._reads % _CACHED_READS else self._db).get)
         began = _now()
@@ -352,7 +351,7 @@ class Engine:
         file.move_into(self._db)
 
     def has_few_files(self) -> bool:
-        """Whether level 0 can take more files without coming close to the number at which RocksDB delays writes."""
+        """Whether level 0 has room for more files, staying well below the count at which RocksDB delays writes."""
         return (self._property("rocksdb.num-files-at-level0") or 0) < _LEVEL0_HELD_MAX
 
     def crowded(self) -> bool:
@@ -369,8 +368,8 @@ class Engine:
     async def hold_compactions(self) -> None:
         """Postpone new compactions for the next few seconds. Long writes call this repeatedly.
 
-        A compaction takes a whole core for seconds. All members would start one at the same moment, while their event
-        loops are busy with the write. The rest of the write would then make them repeat half of that compaction.
+        A compaction takes a whole core for seconds. During a long write, all members would start one at once, while
+        their event loops are busy. They would then have to redo half of it to merge in the rest of the write.
         """
         if not self.has_few_files():
             return
@@ -411,7 +410,7 @@ class Engine:
         try:
             await self._clean_blobs()
             await in_thread(lambda: self._set(_MERGE_EAGERLY))
-            # Write and flush one row, since RocksDB looks for something to merge only when there is a new file.
+            # RocksDB looks for compaction work only when a new file appears, so write and flush one row.
             batch = self.batch()
             batch.put(schema.META_FORMAT, self.get(schema.META_FORMAT) or schema.pack_u64(schema.FORMAT_INITIAL))
             self.write(batch)

@@ -1,8 +1,8 @@
 """Finds the corrupt blob file, since RocksDB's error does not name it.
 
-A blob file has a head, and then for each value a record: its head, the row's key, the value. The head has a checksum,
-and so have key and value. Of all records only these heads and keys are read, and then the value in question: it is that
-of a known row, or of the next one after it.
+A blob file has a header, followed by one record per value. A record has a header, the row's key and the value, with one
+checksum for the header and one for the key and value. The search reads all record headers and keys, but only the
+suspect value, which belongs to the given row or to the next row.
 
     file     30 bytes, the records, and 32 bytes that begin with the magic number if the file is complete
     record   sizes of key and value, expiration, CRC of these, CRC of key and value; key; value
@@ -26,7 +26,7 @@ def _masked(crc: int) -> int:
 
 def corrupt_blob(folder: Path, row: bytes) -> str:
     """Return the file and offset of the corrupt value of `row`, or of the next row; "" if the values are intact."""
-    nearest, locations = b"", list[tuple[Path, int]]()  # compactions can have copied a value into another file
+    nearest, locations = b"", list[tuple[Path, int]]()  # after a compaction, several files may hold the same value
     for path in sorted(folder.glob("*.blob")):
         size, at = path.stat().st_size, _HEAD_BYTES
         with path.open("rb") as file:

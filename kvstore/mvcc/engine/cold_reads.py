@@ -20,19 +20,19 @@ from rocksdict import Rdict
 from kvstore.mvcc import schema
 from kvstore.mvcc.scans import LARGE
 
-# Rows queued for the threads; beyond this the event loop reads rows itself, which slows clients down
+# Maximum number of rows queued for the threads. Beyond this, the event loop does the reads, which throttles clients.
 WAITING_MAX: Final = 4096
-# The most bytes of large values that apply prefetches at once, since a txn may name gigabytes that it never reads.
+# Maximum bytes of large values prefetched at once for apply. A txn may refer to gigabytes that it never reads.
 APPLY_BYTES_MAX: Final = 64 << 20
 SLOW_READ_SECONDS: Final = 0.0001
-# Prefetch threads slow all reads down, so they start only when the event loop waits this long per second for the disk.
+# Prefetching slows all reads down, so it starts only once the event loop's disk waits add up to this much per second.
 _WAITED_SECONDS_MIN: Final = 0.02
-# A disk wait shorter than _FAST_DISK_SECONDS is multiplied by _FAST_DISK_WEIGHT when it is counted. Such waits do not
-# delay other calls, and cost less than prefetching in threads unless they are very frequent.
+# Disk waits shorter than _FAST_DISK_SECONDS count with a weight of _FAST_DISK_WEIGHT. They do not delay other calls,
+# and they cost less than prefetching unless they are very frequent.
 _FAST_DISK_SECONDS: Final = 0.001
 _FAST_DISK_WEIGHT: Final = 0.1
-_BLOCKS_MIN: Final = 128  # the threads stay in use while they fetch this many blocks of 512 bytes per second (ten rows)
-# This many disk blocks per row read (one page per four rows) do not count towards _BLOCKS_MIN.
+_BLOCKS_MIN: Final = 128  # prefetching stays on while it reads this many 512-byte blocks (ten rows) per second
+# Disk blocks per row that are subtracted before the comparison with _BLOCKS_MIN. This is one page per four rows.
 _BLOCKS_A_ROW: Final = 2
 _ACTIVE_SECONDS: Final = 2.0
 _THREADS: Final = 8
@@ -41,19 +41,19 @@ _THIS_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  
 
 
 def _usage() -> tuple[int, int]:
-    """Return how many blocks this thread has fetched from a disk, and how many of its page faults needed one."""
+    """Return the current thread's number of disk blocks read and of major page faults."""
     usage = resource.getrusage(_THIS_THREAD)
     return usage.ru_inblock, usage.ru_majflt
 
 
 def _fetched(before: tuple[int, int], after: tuple[int, int]) -> int:
-    """Return the disk blocks read between two `_usage` results, or 0 if a page fault may have loaded code instead."""
+    """Return the disk blocks read between two `_usage` results. Return 0 after a page fault, which may load code."""
     return max(after[0] - before[0], 0) if after[1] == before[1] else 0
 
 
 @final
 class _Allowance:
-    """How many bytes of large values one prefetch may still read. Threads share it unlocked; races are harmless."""
+    """The remaining byte budget of one prefetch for large values. Threads share it unlocked; races are harmless."""
 
     def __init__(self, bytes_max: float) -> None:
         self.bytes_left = bytes_max
@@ -81,7 +81,7 @@ class ColdReads:
         return monotonic() < self._active_until and not self._is_closed
 
     def note_slow_read(self, seconds: float) -> None:
-        """Count a read on the event loop that took longer than SLOW_READ_SECONDS, if it went to the disk."""
+        """Record a read that blocked the event loop for over SLOW_READ_SECONDS. Only disk reads count."""
         before, self._usage = self._usage, _usage()
         if _fetched(before, self._usage):
             self._count(seconds * (_FAST_DISK_WEIGHT if seconds < _FAST_DISK_SECONDS else 1), 0)

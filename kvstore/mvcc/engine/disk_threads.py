@@ -13,8 +13,8 @@ Rows = list[bytes | None]
 
 _THREADS: Final = 8
 _ROWS_A_THREAD: Final = 16
-_FROM_DISK_SECONDS: Final = 40e-6  # a row that takes longer probably came from the disk; memory takes 3 to 10 us
-_GROWING: Final = 4  # how many files can grow at once: a flush and a compaction each write a table and a blob file
+_FROM_DISK_SECONDS: Final = 40e-6  # a slower row read probably hit the disk; reads from memory take 3 to 10 us
+_GROWING: Final = 4  # maximum number of growing files: a table and a blob file each for flush and compaction
 _BEGIN_WRITING: Final = 2  # SYNC_FILE_RANGE_WRITE
 _ALL: Final = ctypes.c_int64(0)
 _sync_file_range: Final = getattr(ctypes.CDLL(None), "sync_file_range", None)  # only Linux has it

@@ -1,4 +1,4 @@
-"""TableFile: sorted rows that are written to a file of RocksDB's format, which the database then takes over."""
+"""TableFile: writes sorted rows to an SST file that RocksDB then ingests."""
 
 import os
 from collections.abc import Callable
@@ -19,7 +19,9 @@ def remove_table_file(directory: Path) -> None:
 
 @final
 class TableFile:
-    """Only one TableFile may exist at a time. All methods raise the error that `failed` returns."""
+    """Only one TableFile may exist at a time. Methods convert errors with the `failed` callback and raise the
+    result.
+    """
 
     def __init__(self, directory: Path, table: BlockBasedOptions, failed: Callable[[object], Exception]) -> None:
         self._path = directory / NAME

@@ -14,8 +14,8 @@ from kvstore.mvcc.reads.meter import metered
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
 
-_FEW: Final = 5_000  # a read of fewer revisions is not throttled
-_STEP: Final = 64  # changes that are built between two checks of the time slice
+_FEW: Final = 5_000  # reads that span fewer revisions than this are not throttled
+_STEP: Final = 64  # number of changes built between checks of the time slice
 
 
 async def read_history(reader: EngineReader, request: ReadHistoryRequest) -> AsyncGenerator[list[Change], None]:

@@ -23,9 +23,9 @@ async def digest(store: MvccStore, first: int, last: int) -> bytes:
     with await comparable_view(store) as view:
         check_known(store, first)
         budget = view.background_budget()
-        whole = schema.event_from(view.pruned.highest())  # no event from this row on is pruned, whatever its key
-        # An entry's record (author and time) is deleted once all of the entry's changes are pruned, which varies by
-        # prefix. So hash records only from the first revision at which all keys have their history.
+        whole = schema.event_from(view.pruned.highest())  # from this row on, no key has pruned events
+        # An entry's record (author and time) is deleted once all its changes are pruned, and prefixes are pruned to
+        # different revisions. So hash records only from the first revision at which no key is pruned.
         recorded = max(first, view.pruned.highest()) if store.feature_level >= schema.LEVEL_TRANSACTIONS else first
         for row_from, begin in ((schema.event_from, first), (schema.record_row, min(recorded, last + 1))):
             scan = view.scan(row_from(begin), row_from(last + 1))

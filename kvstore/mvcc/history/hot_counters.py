@@ -1,4 +1,4 @@
-"""Finds the counters that fill the history, so that its size limit can prune them and spare the other keys."""
+"""Finds the counters that fill the history, so that they are pruned before other keys when it exceeds its limit."""
 
 import re
 from collections import Counter
@@ -19,7 +19,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 SPARED_PARTS: Final = 16
 SAMPLES: Final = 256
 HOT_SAMPLES: Final = 6  # a key or prefix that occurs in this many samples is hot
-# The most key ranges with a pruning point of their own (horizon.py). Every pruning rewrites the whole list.
+# Maximum number of steps in the horizon (horizon.py). It is limited because every pruning rewrites all steps.
 STEPS_MAX: Final = 1024
 PREFIX_BYTES_MAX: Final = 256
 _PART: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # a segment of a key, with the separators that follow it
@@ -50,7 +50,7 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
 
 
 def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
-    """Return the longest prefixes with enough samples. Trailing digits are cut, so that ids share one prefix."""
+    """Return the longest prefixes with enough samples. Trailing digits are stripped, so that IDs share a prefix."""
     hot: list[bytes] = []
     while prefix := max(samples, key=len, default=b""):
         count, stem = samples.pop(prefix), prefix.rstrip(b"0123456789")

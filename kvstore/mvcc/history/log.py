@@ -20,10 +20,10 @@ from kvstore.mvcc.store import EngineReader
 
 StoredEvent = tuple[bytes, bytes]  # the event's row key (its revision and sub-revision), and the encoded event
 
-INDEXED_MAX: Final = 10_000  # the most rows of `versions` that a lookup examines, which takes 5 ms
+INDEXED_MAX: Final = 10_000  # maximum number of `versions` rows per lookup; reading that many takes 5 ms
 LIST_EVENTS: Final = 1024
 LIST_BYTES: Final = 512 << 10
-# Up to this many revisions are always read from the log, since a lookup in `versions` would cost more
+# Reads of up to this many revisions always scan the log, which is cheaper than a lookup in `versions`.
 _FEW: Final = 100
 _CHUNK: Final = 256
 _SHORT: Final = 40  # a scan of the event log is throttled after this many chunks, which take 15 ms
@@ -60,7 +60,7 @@ async def events_of(
 
 
 def _unpruned(reader: EngineReader, events: list[StoredEvent]) -> list[StoredEvent]:
-    """Drop pruned events, so that members respond alike whether or not they have deleted those events yet."""
+    """Drop pruned events, so that the response is the same whether or not this member has deleted them yet."""
     pruned = reader.pruned
     if min(events[0][0], events[-1][0]) >= schema.event_from(max(pruned.revisions)):
         return events
@@ -90,7 +90,7 @@ async def indexed_rows(
         chunks.append(rows)
         await budget.pause_if_spent()
     found: list[bytes] = []
-    for rows in chunks:  # Decode the rows only now, because for a busy range the loop above usually returns early.
+    for rows in chunks:  # decode rows last, because the loop above usually returns early for a busy range
         found += [schema.event_row(*schema.split_version(row)[1:]) for row in rows]
         await budget.pause_if_spent()
     return sorted(row for row in found if first <= row < end)
@@ -169,6 +169,6 @@ def _revisions(first: bytes, end: bytes) -> int:
 
 
 def _part(low: bytes, high: bytes | None) -> bytes:
-    """Return a byte string that all keys of [low, high) contain, to rule out other events without parsing them."""
+    """Return a substring common to all keys of [low, high). Events without it can be skipped without parsing."""
     is_prefix = low.strip(b"\xff") and high == schema.after(low)
     return low if is_prefix or high == low + b"\0" else b""

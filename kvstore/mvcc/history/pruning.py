@@ -42,9 +42,9 @@ from kvstore.pb.kv_pb2 import KeyValue
 _EVENTS: Final = 128  # events that are read in one step
 _VERSIONS: Final = 256
 _BATCH_BYTES: Final = 32 << 10
-_HANDLED_MAX: Final = 50_000  # the most keys that are remembered as already pruned; they take a few MB
-# Pruning scans all of `versions` only if the store has fewer rows than this per revision to prune. Otherwise it finds
-# the keys from the events.
+_HANDLED_MAX: Final = 50_000  # maximum number of keys remembered as already pruned (a few MB)
+# Pruning sweeps all of `versions` if the store's row count divided by the number of revisions to prune is below this.
+# Otherwise, it finds the keys from the events.
 _SWEPT_ROWS_MAX: Final = 32
 
 
@@ -158,8 +158,8 @@ class Compactor:
             lasts = [schema.unpack_u64(row[1:]) for row, _ in rows]
             origins = EntryRecord.FromString(rows[0][1]).origins
             first = origins[0].revision if origins else lasts[0]
-            # Keep the record of each revision at which some keys' history begins, because it holds the time of that
-            # beginning.
+            # Keep the record at each revision where a key range's history begins, because the record holds that start
+            # time.
             kept = {bisect_left(lasts, revision) for revision in horizon.revisions if revision >= first}
             async for revision, _ in retained(store, horizon, first, lasts[-1] + 1, budget):
                 kept.add(bisect_left(lasts, revision))
@@ -180,7 +180,7 @@ class Compactor:
 
     async def _follow_events(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
         store = self._store
-        handled: set[bytes] = set()  # keys that are done, so that later events of them can be skipped
+        handled: set[bytes] = set()  # keys already pruned, whose later events can be skipped
         scan = store.scan(schema.event_from(begin), schema.event_from(target + 1))
         while rows := scan.rows(_EVENTS):
             batch = engine.batch()
@@ -202,8 +202,8 @@ class Compactor:
     ) -> WriteBatch:
         """Add the removals for the keys of a scan of `versions` to the batch. Returns the batch to use next."""
         at_target = schema.pack_u64(schema.REVISION_MAX - target)
-        # Remove a key's newest tombstone after its older versions. Otherwise an older version would become the key's
-        # newest, and after a crash no event would lead pruning back to that version (see `_creates`).
+        # Delete a key's newest tombstone last. Otherwise, a crash could leave an older version as the key's newest, and
+        # no remaining event would make pruning revisit that key (see `_creates`).
         prefix = deletion = b""
         while rows := versions.rows(_VERSIONS):
             for row, mark in rows:
@@ -227,7 +227,7 @@ class Compactor:
         return batch
 
     def _delete_change(self, batch: WriteBatch, version: bytes, target: int) -> None:
-        """Remove one change, unless it was made by `target` itself."""
+        """Delete one change, unless it happened at revision `target`."""
         prefix, revision, sub = schema.split_version(version)
         if revision < target:
             batch.delete(version)
@@ -259,5 +259,5 @@ class Compactor:
 
 
 def _creates(event: bytes) -> bool:
-    """Whether the event created its key. Pruning skips such events: the preceding deletion has its own event."""
+    """Whether the event created its key. Pruning skips these, since any earlier delete's event also names the key."""
     return not is_delete(event) and KeyValue.FromString(event_kv(event)).version == 1

@@ -71,9 +71,10 @@ def first_known(reader: EngineReader) -> int:
 
 
 def is_complete_after(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
-    """Whether the history has every change of the keys [low, high) that a client at `revision` has not seen.
+    """Whether the history has every change to the keys [low, high) after `revision`.
 
-    The result is False if a restore has skipped the revision, since the client may then have seen lost changes.
+    Returns False if a restore skipped `revision`, because a client at that revision may have seen changes that were
+    lost.
     """
     if revision + 1 < reader.pruned.highest(*keys):
         return False
@@ -127,7 +128,7 @@ def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | 
 
 
 def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:
-    """Return the error for pruned history. `first` is where the requested keys' history begins, if that is later."""
+    """Return the error for pruned history. Pass `first` if these keys' history begins later than the store's."""
     first = max(first, reader.first_revision)
     whose = "the history" if first == reader.first_revision else "the history of some of these keys"
     made = _moment(time_of(reader, first) + 999_999_999)  # round up, so that a query for the time shown succeeds

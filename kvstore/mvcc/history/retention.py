@@ -17,7 +17,7 @@ from kvstore.mvcc.live import NO_MARK, mark_at
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 
-# Nothing is pruned until a limit is exceeded by 1/SLACK of it, so that pruning happens in few steps.
+# Pruning starts only when a limit is exceeded by the fraction 1/SLACK, so that it runs less often.
 SLACK: Final = 64
 SECOND_NS: Final = 1_000_000_000
 _FOR_EVER: Final = 2**64  # seconds
@@ -49,13 +49,13 @@ def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
 
 
 def first_with(store: MvccStore, written: int, last: int) -> int:
-    """Return the first retained revision by which `written` bytes had been written, but at most `last`."""
+    """Return the first retained revision at which the total bytes written reach `written`, capped at `last`."""
     first = store.first_revision
     return first + bisect_left(range(first, last), written, key=partial(written_at, store))
 
 
 def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
-    """Return how far slow subscriptions may hold back pruning: to `extra_bytes` of history before `due`."""
+    """Return the oldest horizon at which slow subscriptions may hold pruning: `extra_bytes` of history before `due`."""
     if not extra_bytes:
         return due
     floor = cache(lambda revision: first_with(store, written_at(store, revision) - extra_bytes, revision))
@@ -63,7 +63,7 @@ def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
 
 
 def held_bytes(store: MvccStore, due: Horizon) -> int:
-    """Return how many bytes of history are overdue for pruning, in the key range that lags most behind `due`."""
+    """Return the bytes of history that are overdue for pruning, for the key range that is furthest behind `due`."""
     steps = due.beside(store.horizon)
     return max([0, *[written_at(store, wanted) - written_at(store, first) for _, wanted, first in steps]])
 

@@ -134,7 +134,7 @@ async def _changed(
 
 
 def _value(kv: bytes | None) -> bytes | int | None:
-    """Return what a diff compares. An erased value is unknown, so it equals only itself."""
+    """Return the value to compare in a diff. An erased value is unknown, so it differs from every other version."""
     if kv is None:
         return None
     message = KeyValue.FromString(kv)

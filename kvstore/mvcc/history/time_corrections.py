@@ -38,7 +38,7 @@ def read_offset(store: EngineReader) -> int:
 def date_of(corrections: Sequence[TimeCorrection], revision: int, log_time: int) -> int:
     """Return the cluster time of a revision.
 
-    No revision is dated after a correction that followed it. So dates still grow with revisions, which lookups need.
+    The result is capped at the time of any later correction. This keeps times in revision order, which lookups need.
     """
     offset = offset_of([one for one in corrections if one.revision < revision])
     return min([log_time - offset, *[one.time for one in corrections if one.revision >= revision]])
