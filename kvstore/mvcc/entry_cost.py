@@ -1,4 +1,4 @@
-"""Limits on what the transactions of one log entry may cost to apply, whatever the store holds.
+"""Limits the cost of applying one log entry's transactions, regardless of the size of the store.
 
 The limits on compares and on ignore_value decide whether a request is applied, so all members must agree on them. They
 are therefore constants, count only live keys, and take effect at LEVEL_GUARDED. The limit on responses only decides

@@ -8,13 +8,13 @@ from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.scans import Scan
 from kvstore.pb.kv_pb2 import KeyValue
 
-# The leases with stale rows (leases.py). The value is the revision of the lease's revoke, or 0 if only its index rows
-# are stale. The dict is replaced, never modified.
+# Maps each lease with stale rows (leases.py) to the revision of its revoke, or to 0 if only its index rows are stale.
+# The dict is replaced, never modified.
 Ended = dict[int, int]
 
 
 class Hidden(NamedTuple):
-    """The interval of rows of `latest` in which large revokes may have left stale rows behind.
+    """The range of `latest` that may contain stale rows from large revokes.
 
     It may be wider than necessary, and differs between members. It only decides which reads must check for such rows.
     """
@@ -66,7 +66,7 @@ class LatestScan(ABC):
 
 @final
 class StoredScan(LatestScan):
-    """The live keys among stored rows of `latest`. It leaves out the rows that large revokes have left behind."""
+    """Scans the live keys stored in `latest`, skipping the stale rows of large revokes."""
 
     def __init__(self, scan: Scan, ended: Ended) -> None:
         self._scan = scan

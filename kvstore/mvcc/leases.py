@@ -4,10 +4,10 @@
     k id key     -> empty. The key is bound to the lease if its KeyValue names the lease
     m ended/ id  -> the revision R of a large revoke, or 0
 
-When a lease expires is not part of the state: the leader decides it (server/lessor.py).
+Expiry times are not part of the replicated state: the leader tracks them (server/lessor.py).
 
-Since the KeyValue decides whether a key is bound, a superfluous row `k` does no harm. So a delete of a million keys
-need not remove their rows `k` at once: LeaseSweeper does that later.
+A key is bound only if its KeyValue names the lease, so a stale `k` row is harmless. A delete of a million keys can
+therefore leave their `k` rows for LeaseSweeper to remove later.
 
 A revoke deletes all keys of a lease in one revision. Up to some thousands of keys are deleted one by one. A larger
 revoke cannot remove its rows from `latest` in one batch: that would hold the event loop for seconds, and no range
@@ -97,7 +97,7 @@ class LeaseOverlay:
         self._rows: dict[int, LeaseRow | None] = {}
         self._bound: dict[int, dict[bytes, bool]] = {}  # lease -> key -> True to bind the key, False to unbind it
         self._dropped: set[int] = set()  # leases whose bindings are all to be deleted
-        self._untidy: set[int] = set()  # leases whose bindings to deleted keys are left for LeaseSweeper
+        self._untidy: set[int] = set()  # leases with stale index rows for LeaseSweeper to remove
         self._ended: Ended = {}
         self.changes: list[LeaseChange] = []
 
@@ -177,7 +177,7 @@ class LeaseOverlay:
 
 
 def _stored_keys(scan: Scan) -> Iterator[bytes]:
-    count = 1  # read one row first, since some callers want no more
+    count = 1  # start with a single row, since some callers need only one
     while rows := scan.keys(count):
         count = _CHUNK
         for row in rows:
@@ -207,7 +207,7 @@ class LeaseSweeper:
             self._running = False
 
     async def _sweep_all(self) -> None:
-        """Sweep all leases that have stale rows. They share time slices, since thousands may have one key each."""
+        """Sweep all leases with stale rows. One time budget covers all, since there may be thousands of tiny ones."""
         store = self._store
         engine, budget = store.engine, store.background_budget()
         store.newly_marked.clear()
@@ -215,7 +215,7 @@ class LeaseSweeper:
             await self._sweep(lease, revision, budget)
             await budget.pause_if_spent()
             if store.engine is not engine:
-                return  # a snapshot has replaced the state, which has its own leases to sweep
+                return  # a snapshot has replaced the state, so these leases are out of date
         newer = {lease: store.ended[lease] for lease in sorted(store.newly_marked)}
         batch = engine.batch()
         batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))
@@ -233,7 +233,7 @@ class LeaseSweeper:
             await engine.settle(budget)
             if store.engine is not engine:
                 return
-            # There is no pause between here and the write, so nothing changes between the check and the deletion.
+            # Nothing awaits from here to the write, so no key can change between its check and its deletion.
             batch = engine.batch()
             for row in rows:
                 key = row[_HEAD_BYTES:]

@@ -5,18 +5,18 @@ does not count, and a value counts once although `latest` may hold it too.
 
     total  =  keys and leases as of the compact revision  +  rows of `versions` and `events`, and leases, written since
 
-Every write adds to two sums: the size of the keys as they are now (`keys`), and of all rows written so far (`written`,
-as the batches report it). To compact revision C, both are needed as they were at C. If C is not the newest revision,
-they come from a mark: the store keeps one for every 64 KiB written, as far back as history goes. What was written
-between the newest mark at or before C and C itself counts until the next compaction.
+Every write updates two sums: the size of the live keys (`keys`), and the size of all rows ever written (`written`).
+Compacting to revision C needs both sums as of C. For that, the store saves a copy of them, called a *size mark*, for
+every 64 KiB written, as far back as the history goes. Unless C is the newest revision, the last mark at or before C is
+used. Bytes written between that mark and C keep counting until the next compaction.
 
 The marks also give the size of the retained history: what was written between F, its first revision, and C.
 
     m live            -> keys, written, and both as of the compact revision
     m live/ ~REVISION -> keys, written              a mark
 
-These rows depend a little on how entries were grouped, so they may differ between members. Apply decides nothing by
-them.
+These rows depend slightly on how entries were grouped, so they may differ between members. Apply therefore never bases
+a decision on them.
 """
 
 from struct import Struct
@@ -53,14 +53,14 @@ class LiveBytes(NamedTuple):
         return self if mark[1] < self.base_written else self._replace(base_keys=mark[0], base_written=mark[1])
 
     def put(self, batch: WriteBatch, before: "LiveBytes", revision: int) -> None:
-        """Add these sizes to the batch that commits `revision`. Every MARK_BYTES, also keep a copy by revision."""
+        """Add these sizes to the batch that commits `revision`. Also store a size mark for every MARK_BYTES written."""
         batch.put(schema.META_LIVE, _LIVE.pack(*self))
         if self.written // MARK_BYTES > before.written // MARK_BYTES:
             put_mark(batch, revision, self.keys, self.written)
 
 
 def rows_bytes(batch: WriteBatch) -> int:
-    """The size of a batch; 0 if it is empty, although an empty batch has a header."""
+    """Return the size of a batch. An empty batch counts as 0, even though it has a header."""
     size: int = batch.size_in_bytes()
     return 0 if batch.is_empty() else size
 
@@ -81,7 +81,7 @@ def put_mark(batch: WriteBatch, revision: int, keys: int, written: int) -> None:
 
 
 def delete_marks(batch: WriteBatch, engine: Engine, revision: int) -> None:
-    """Delete the size records before `revision`, except the newest one at or before it."""
+    """Delete old size marks, keeping the newest one at or before `revision` and all later ones."""
     for row in engine.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END).keys(1):
         batch.delete_range(row + b"\0", schema.LIVE_MARKS_END)
 

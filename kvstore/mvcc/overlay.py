@@ -32,10 +32,10 @@ def covers(intervals: list[bytes], row: bytes) -> bool:
 
 @final
 class OverlayScan(LatestScan):
-    """Scans the stored keys merged with a write group's changes. The group must not change meanwhile.
+    """Scans the stored keys merged with a write group's changes. The group must not change during the scan.
 
-    `overlay` maps each changed key to its KeyValue, or to None if it was deleted. `written` lists the changed keys that
-    are not deleted, in order. `obsolete` has the intervals without any live stored row, and the scan adds to it.
+    `overlay` maps each changed key to its KeyValue, or to None if deleted. `written` is the sorted list of its live
+    keys. `obsolete` lists the intervals known to have no live stored rows, and the scan adds those that it finds.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class OverlayScan(LatestScan):
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         if not self._ahead and self._at < self._high:
             self._refill(count)
-        # Merge in the group's keys only up to the last stored row that was read, so that the result stays in order.
+        # To keep the result sorted, merge in the group's keys only up to the last stored row read so far.
         found = self._ahead[:count]
         limit = self._ahead[count][0] if len(self._ahead) > count else self._at
         for key in self._written[self._next_written : min(self._next_written + count, self._written_end)]:

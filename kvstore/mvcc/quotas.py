@@ -47,13 +47,13 @@ def _lengths(prefixes: Iterable[bytes]) -> list[int]:
 
 @final
 class QuotaTable:
-    """The quotas of the visible state. Do not modify the messages."""
+    """The committed quotas. Callers must not modify these protobuf messages."""
 
     def __init__(self) -> None:
         self.prefixes: dict[bytes, PrefixQuota] = {}
         self.users: dict[str, UserQuota] = {}
         self.lengths: list[int] = []  # the distinct lengths of the prefixes, ascending
-        self.refusals: dict[bytes, int] = {}  # by prefix: the writes refused since this process started, for /metrics
+        self.refusals: dict[bytes, int] = {}  # writes rejected per prefix since startup, for /metrics
         self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
         # Returns the subscriptions by queue, as apply sees them. `Tasks` sets this callback.
         self.subscriptions: Callable[[], dict[str, Subscription]] = dict
@@ -82,7 +82,7 @@ class QuotaChanges:
 
     def __init__(self, table: QuotaTable) -> None:
         self._table = table
-        # These three are shared with the table until a quota is set or removed, so that ordinary writes copy nothing.
+        # Copy on write: these three fields alias the table's until a quota is set or removed.
         self.prefixes = table.prefixes
         self.users = table.users
         self._lengths = table.lengths
@@ -101,7 +101,7 @@ class QuotaChanges:
         return quota
 
     def covering(self, key: bytes) -> list[bytes]:
-        """Return the prefixes of a key that have a quota, the shortest first."""
+        """Return the prefixes of `key` for which a quota is set, shortest first."""
         return [key[:length] for length in self._lengths if length <= len(key) and key[:length] in self.prefixes]
 
     # Usage
@@ -134,7 +134,7 @@ class QuotaChanges:
     # Setting and removing
 
     def add_prefix(self, prefix: bytes) -> None:
-        """Add a quota without limits, whose existing keys are not counted yet."""
+        """Add a quota without limits. The existing keys under the prefix still have to be counted."""
         self.prefixes = self.prefixes | {prefix: PrefixQuota(prefix=prefix, uncounted=prefix)}
         self._lengths = _lengths(self.prefixes)
         self.edit(prefix)

@@ -22,7 +22,7 @@ from kvstore.mvcc.reads.range import check_revision
 from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.store import ReadView
 
-RANGE_VERSIONS: Final = 1000  # a hashed range ends at the next key once it has this many versions
+RANGE_VERSIONS: Final = 1000  # once a range has this many versions, it ends at the next key boundary
 RANGE_BYTES: Final = 1 << 20  # a hashed range also ends at this size
 _CHUNK: Final = 128
 _HASH: Final = Struct(">I?")
@@ -81,7 +81,7 @@ async def hash_keys(
 async def hash_ranges(
     view: ReadView, low: bytes, ends: list[bytes], compact: int, revision: int
 ) -> AsyncGenerator[RangeHash, None]:
-    """Hash consecutive ranges from `low` on. `ends` has their exclusive ends; if it is empty, cut ranges by size."""
+    """Hash consecutive ranges, starting at `low`. `ends` lists their exclusive ends; if empty, split by size."""
     given = iter(ends)
     end = next(given, None)
     value, damaged, versions, size = 0, False, 0, 0
@@ -89,7 +89,7 @@ async def hash_ranges(
         while end and one.key >= end:
             yield RangeHash(end, value, damaged)
             end, value, damaged = next(given), 0, False
-        # Skip a key with no readable version, since other members may have deleted its rows
+        # Skip keys without a readable version, because other members may already have deleted their rows.
         if one.versions or one.damaged:
             value = crc32(_HASH.pack(one.hash, one.damaged), value)
         damaged, versions, size = damaged or one.damaged, versions + one.versions, size + one.bytes
@@ -120,7 +120,7 @@ class _Live:
         return self._rows[-1][0][1:] if self._rows else None
 
     def before(self, key: bytes | None) -> Iterator[bytes]:
-        """Yield the live keys before `key` that have no row of `versions`."""
+        """Yield the live keys that sort before `key` and are missing from `versions`."""
         while (found := self._next()) is not None and (key is None or found < key):
             self._rows.pop()
             yield found

@@ -25,11 +25,10 @@ SHARED: Final = schema.RECEIPT + b"s"
 RECEIPTS: Final = schema.RECEIPT + b"k"
 RESPONSES: Final = schema.RECEIPT + b"r"
 GENERATION_BYTES: Final = 4
-# A row that receipts share counts as full at this size, so that RocksDB rarely moves it into a blob file.
+# Size at which a shared row counts as full. It is low enough that RocksDB rarely moves such a row into a blob file.
 FULL_BYTES: Final = 3000
 
-# A receipt's name is split here: the first part selects a shared row, and the rest identifies the receipt within that
-# row.
+# Where a receipt's name is split. The first part selects a shared row, and the rest selects the receipt in it.
 _END_AT: Final = GENERATION_BYTES + 14
 _LENGTHS: Final = Struct(">II")  # the lengths of END and of RECEIPT
 _SIZES: Final = Struct(">4sQQ")
@@ -41,7 +40,7 @@ class ReceiptRows:
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
-        # The shared rows read so far, by the first part of a name; b"" if missing
+        # Shared rows read so far, keyed by the first part of the name. A row that does not exist is cached as b"".
         self._shared: dict[bytes, bytes] = {}
         self._receipts: dict[bytes, bytes] = {}  # receipts that did not fit into their shared row, by row key
         self._responses: dict[bytes, bytes] = {}
@@ -159,7 +158,7 @@ class ReceiptRows:
 
 
 def _find(shared: bytes, end: bytes) -> bytes | None:
-    """Return the receipt that a shared row stores under `end`, the last part of its idempotency key."""
+    """Find a receipt in a shared row. `end` is the last part of the receipt's idempotency key."""
     at = 0
     while at < len(shared):
         end_bytes, receipt_bytes = _LENGTHS.unpack_from(shared, at)

@@ -7,9 +7,9 @@ from rocksdict import RdictIter
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_erased
 
-CHUNK_BYTES: Final = 256 << 10  # the most that one step reads, since values may be large
-_KEYS_BYTES: Final = 2 << 20  # the most bytes that one step of `keys` reads; keys are rarely large
-LARGE: Final = schema.EVENT[0]  # the first byte of a `latest` value that points to an event and holds no KeyValue
+CHUNK_BYTES: Final = 256 << 10  # maximum bytes per step, since values may be large
+_KEYS_BYTES: Final = 2 << 20  # maximum bytes per step of `keys`; keys are rarely large
+LARGE: Final = schema.EVENT[0]  # first byte of a `latest` value that is a pointer to an event instead of a KeyValue
 
 
 class Database(Protocol):
@@ -21,9 +21,9 @@ class Database(Protocol):
 
 
 def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = None) -> bytes:
-    """Read the large KeyValue that a row of `latest` points to in an event. Raises StoreCorrupt.
+    """Follow a pointer from `latest` to an event, and return the event's large KeyValue. Raises StoreCorrupt.
 
-    iterator: the one that read the row of `latest`. It is used if the event has been pruned or erased since.
+    `iterator` is the iterator that read the pointer. It is the fallback if the event has since been pruned or erased.
     """
     event = engine.get(event_row)
     if iterator is not None and (event is None or is_erased(event)):
@@ -82,7 +82,7 @@ class Scan:
         return found
 
     def rest(self) -> list[tuple[bytes, bytes]]:
-        """All remaining rows at once, for kinds of which there are few."""
+        """Return all remaining rows at once. Use this only for small sets of rows."""
         found: list[tuple[bytes, bytes]] = []
         while rows := self.rows(1024):
             found += rows
@@ -108,11 +108,11 @@ class Scan:
         return found
 
     def skip_to(self, row: bytes) -> None:
-        """Leave out the rows before this one, which must be after the last one that was read."""
+        """Skip ahead to `row`, which must come after the last row read."""
         self._at = row
 
     def _advance(self, last: bytes | None, more: bool) -> None:
-        # Every call seeks to where the last one ended, because several scans of a view share its iterator.
+        # The scans of a view share one iterator, so save the position for the next call to seek to.
         if last is not None:
             self._at = last + b"\0"
         if not more:

@@ -1,4 +1,4 @@
-"""The keys of rows. The first byte says of which kind a row is; DESIGN.md has a table of all.
+"""The layout of row keys. The first byte identifies the kind of row; DESIGN.md lists all kinds.
 
 There is one column family, because a flush covers only one. With two, a crash between their flushes could leave an
 applied index that is ahead of the data.
@@ -36,7 +36,7 @@ RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years 
 _SUB_MAX: Final = 2**32 - 1
 
 AUTH: Final = b"a"  # + a row of kvstore/auth/table.py: users and roles
-LATEST: Final = b"l"  # + key: its KeyValue, or the row key of its event if the KeyValue has LARGE_BYTES or more
+LATEST: Final = b"l"  # + key: its KeyValue, or from LARGE_BYTES up, the row key of the event that holds it
 LARGE_BYTES: Final = 4 << 10
 VERSION: Final = b"v"
 EVENT: Final = b"e"
@@ -51,7 +51,7 @@ LEASED: Final = b"k"
 DEADLINE: Final = b"t"  # + log time + key: the order in which keys expire (ttls.py)
 TTL: Final = b"x"  # + key: the key's deadline, and the mod revision that the deadline is for
 TTL_RECORD: Final = b"y"  # + revision + key: what the history knows about the TTL of that change
-TTLS_UNRECORDED: Final = TTL_RECORD  # the row that holds the last revision without TTL records, if there is one
+TTLS_UNRECORDED: Final = TTL_RECORD  # optional row that holds the last revision made without TTL records
 
 RECEIPT: Final = b"i"  # + a row of receipts.py: the outcomes of writes with an idempotency key
 TASK: Final = b"q"  # + a row of kvstore/state/tasks/
@@ -74,8 +74,8 @@ META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have also been re
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
 META_ENDED: Final = META + b"ended/"  # + id of a revoked lease whose rows are not all deleted yet (leases.py)
 META_LIVE: Final = META + b"live"  # the size that the quota counts (live.py)
-LIVE_MARKS_END: Final = META_LIVE + b"0"  # the end of the rows that record the size at past revisions (live.py)
-META_SEEN: Final = META + b"seen/"  # + member, 8 bytes: (boot, sequence) of its newest request
+LIVE_MARKS_END: Final = META_LIVE + b"0"  # exclusive upper bound of the size marks' rows (live.py)
+META_SEEN: Final = META + b"seen/"  # + member ID (8 bytes): (boot, sequence) of that member's last applied request
 
 _REVISION_SUB: Final = Struct(">QI")
 _EVENT_ROW: Final = Struct(">cQI")
@@ -104,7 +104,7 @@ def latest_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
 
 
 def escape(key: bytes) -> bytes:
-    """Escape a key so that escaped keys sort in the order of the keys, whatever is appended to them.
+    """Escape a key so that appending a suffix does not change the sort order of keys.
 
     An escaped key ends in 00 01, and a 00 inside it becomes 00 ff. So all versions of "a" sort before those of "a" 00.
     """
@@ -113,7 +113,7 @@ def escape(key: bytes) -> bytes:
 
 def version_key(key: bytes, revision: int, sub: int) -> bytes:
     """Return the row of a key's version. Revision and sub are inverted, so that the newest version sorts first."""
-    if 0 in key:  # faster than b"\0" in key, which Python first tries to convert to a number
+    if 0 in key:  # faster than `b"\0" in key`, where Python first tries to convert b"\0" to an int
         key = key.replace(b"\0", b"\0\xff")
     return b"v" + key + _VERSION_TAIL.pack(b"\0\x01", REVISION_MAX - revision, _SUB_MAX - sub)
 
@@ -147,7 +147,7 @@ def version_from(key: bytes, revision: int) -> bytes:
 
 
 def version_end(prefix: bytes) -> bytes:
-    """The end of all versions of a key. prefix: its `version_prefix`."""
+    """Return the exclusive upper bound of a key's versions, given the key's `version_prefix`."""
     return prefix[:-1] + b"\x02"
 
 
@@ -217,7 +217,7 @@ def leased_row(lease: int, key: bytes) -> bytes:
 
 
 def leased_rows(lease: int) -> tuple[bytes, bytes]:
-    """The bounds of the rows of all keys that may be bound to a lease."""
+    """Return the bounds of a lease's rows in the lease-to-key index."""
     low = LEASED + _ID.pack(lease)
     return low, after(low)
 

@@ -25,15 +25,15 @@ MONOTONIC: Final[Clock] = time.monotonic_ns
 SLICE_NS: Final = 5_000_000
 READ_SLICE_NS: Final = 2_000_000
 BACKUP_SLICE_NS: Final = 3_000_000
-BACKUP_REST: Final = 0.5  # the pause as a multiple of the slice, which leaves the work two thirds of a core
+BACKUP_REST: Final = 0.5  # pause length as a multiple of the slice; limits the work to two thirds of a core
 BACKGROUND_SLICE_NS: Final = 2_000_000
-BACKGROUND_REST: Final = 1  # the pause is as long as the slice, which leaves the work half a core
+BACKGROUND_REST: Final = 1  # a pause as long as the slice limits the work to half a core
 _STALL_SECONDS: Final = 0.002
 
 
 @final
 class Budget:
-    """How long a piece of work may hold the event loop."""
+    """A time budget that limits how long a piece of work may block the event loop."""
 
     __slots__ = ("_clock", "_deadline", "_queue", "_rest_seconds", "_slice_ns")
 

@@ -61,10 +61,10 @@ __all__ = [
 ]
 
 REVISION_EMPTY: Final = 1  # the revision of an empty store, as in etcd
-READ_AHEAD: Final = 256  # how many keys are worth reading in one batch
+READ_AHEAD: Final = 256  # number of keys to prefetch in one batch
 PAGE_BYTES: Final = 4096
-# Keys normally expire by the time of the last entry, which all members share. If no entry follows a deadline within
-# this time, as in an outage, reads use the member's own estimate of the log time.
+# Expiry is normally judged by the time of the last log entry, which is the same on all members. If no entry arrives
+# within this grace period after a deadline, as in an outage, reads use the member's own estimate of the log time.
 EXPIRY_GRACE_NS: Final = 1_000_000_000
 EXPIRED_COUNTED_MAX: Final = 256
 
@@ -81,7 +81,7 @@ class StoreOptions:
 
 
 class StateRow(NamedTuple):
-    """The numbers that every commit writes, in one row."""
+    """The row with the revisions and log position, which every commit rewrites."""
 
     applied_index: int = 0
     applied_term: int = 0
@@ -101,7 +101,7 @@ class Totals:
     """What this process has applied since it started, for /metrics. Each commit adds to it once."""
 
     puts: int = 0
-    deletes: int = 0  # delete operations, however many keys each deletes, plus the keys of revoked leases
+    deletes: int = 0  # one per delete operation, plus one per key of a revoked lease
     txns: int = 0
     rows_bytes: int = 0  # the size of the written rows of `versions` and `events`
 
@@ -143,7 +143,7 @@ class Reader(ABC):
 
     @abstractmethod
     def get(self, row: bytes) -> bytes | None:
-        """A row of a kind that never changes once it is visible: `events` or `records`."""
+        """Read a row that is immutable once visible, that is, a row of `events` or `records`."""
 
     @abstractmethod
     def scan(self, low: bytes, high: bytes) -> Scan:
@@ -158,7 +158,7 @@ class Reader(ABC):
 
     @abstractmethod
     def expired_until(self) -> int:
-        """Return the log time up to which deadlines have passed, or 0 if no key's deadline has passed."""
+        """Return the log time against which to check deadlines, or 0 if no key has expired."""
 
     @abstractmethod
     def get_ttl(self, key: bytes) -> bytes | None:
@@ -169,7 +169,7 @@ class Reader(ABC):
         return deadline_in(self.get_ttl(key), kv)
 
     def get_unexpired(self, key: bytes) -> bytes | None:
-        """Like `get_latest`, but as clients see it: a key that has expired is absent before it is deleted."""
+        """Like `get_latest`, but returns None for an expired key that has not been deleted yet, as clients expect."""
         kv = self.get_latest(key)
         until = 0 if kv is None else self.expired_until()
         return None if until and kv is not None and self.deadline_of(key, kv) <= until else kv
@@ -183,14 +183,14 @@ class Reader(ABC):
         return None
 
     def begin_counts(self, low: bytes, high: bytes | None) -> KeyCounts | None:
-        """Return a KeyCounts to be filled by a scan of [low, high) that begins now, or None if none can be cached."""
+        """Return an empty KeyCounts for the caller to fill by scanning [low, high), or None if it cannot be cached."""
         return None
 
 
 class EngineReader(Reader):
     """A Reader that finds all rows in the engine."""
 
-    first_revision: int  # the oldest revision whose state the history has; 0 if nothing is pruned
+    first_revision: int  # the oldest revision in the history, or 0 if nothing is pruned
     horizon: Horizon  # like `first_revision`, but by key, since a prefix may have a shorter retention
     # For each key, the revision up to which its rows are deleted. This equals `horizon`, except that topics with limits
     # may be pruned further.
@@ -331,7 +331,7 @@ class ReadView(EngineReader):
 
     def scan(self, low: bytes, high: bytes) -> Scan:
         if self._store.writes == self._writes:
-            return super().scan(low, high)  # nothing has changed, and an iterator with a bound is cheaper
+            return super().scan(low, high)  # no writes since the view was made, so use a cheaper bounded iterator
         assert self._iterator is not None, "a closed view was read"
         return Scan(self._engine, self._iterator, low, high)
 
@@ -371,8 +371,8 @@ class MvccStore(EngineReader):
         self.read_queue = asyncio.Lock()  # long reads queue here for their next time slice
         self.quotas = quotas.QuotaTable()
         self.estimate_time: Callable[[], int] = lambda: 0  # estimates the log time; the member sets it
-        self.task_bytes = 0  # the size of what clients have written into tasks (kvstore/state/tasks/)
-        self.receipt_bytes = 0  # the size of what is remembered for idempotency keys (receipts.py)
+        self.task_bytes = 0  # total size of the client-supplied data in tasks (kvstore/state/tasks/)
+        self.receipt_bytes = 0  # total size of the data stored for idempotency keys (receipts.py)
         self.page_counts = PageCounts()
         self._counts: list[KeyCounts] = []  # the cached key counts, newest first
         self._counting: KeyCounts | None = None  # the key counts that a running scan is filling
@@ -421,7 +421,7 @@ class MvccStore(EngineReader):
             raise engine.unreadable(error) from error
 
     def load_history(self) -> None:
-        """Reload the retention policy, what is pruned or erased, and from which revision `versions` is complete."""
+        """Reload the retention policy, the pruning and erasure state, and the first fully indexed revision."""
         compacted = self.engine.get(schema.META_COMPACTED)
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
@@ -449,11 +449,11 @@ class MvccStore(EngineReader):
         self.last_entry_time = state.entry_time
 
     def cluster_rows(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
-        """All rows of [low, high), for kinds of which there are few."""
+        """Return all rows of [low, high) at once. Use this only for small sets of rows."""
         return self.scan(low, high).rest()
 
     def read_ahead(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
-        """Read keys together, and return what `get_latest` would. Keys that gain nothing from a batch are left out."""
+        """Like `get_latest` for a batch of keys. The result omits keys for which batching would not be faster."""
         found: dict[bytes, bytes | None] = {}
         keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
         if len(keys) > 1 and not self.ended:
@@ -488,7 +488,7 @@ class MvccStore(EngineReader):
         return ReadView(self, self.engine, self.options)
 
     def write(self, batch: WriteBatch) -> None:
-        """Write rows that do not change what is visible."""
+        """Write a batch without changing the state that readers see."""
         self.engine.write(batch)
         self.writes += 1
 

@@ -38,7 +38,7 @@ from kvstore.mvcc.ttls import MILLISECOND, TtlChanges, TtlRecords, deadline_in
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
 
-SPILL_BYTES: Final = 64 << 10  # about 700 deletions, for which RocksDB holds the GIL for 1 ms
+SPILL_BYTES: Final = 64 << 10  # about 700 deletions; writing that many holds the GIL for 1 ms
 EVENTS_BYTES_MAX: Final = 32 << 20  # if a group's events are larger, watchers read them from the store instead
 _NEVER_SEEN: Final = (-1, -1)
 
@@ -52,10 +52,10 @@ class WriteGroup(Reader):
         self.store = store
         self._emit_events = emit_events
         self._ahead: dict[bytes, bytes | None] = {}  # rows of `latest` that `read_ahead` has prefetched
-        # Caches the last key and result of `_look_up`, since a txn usually compares a key and then writes or reads it.
+        # The last key and result of `_look_up`. A txn usually compares a key and then reads or writes the same key.
         self._last: tuple[bytes, bytes | None] = (b"", None)
         self._rows = store.engine.batch()
-        self._versions: list[bytes] = []  # the `versions` rows of puts; RocksDB is faster if they are added together
+        self._versions: list[bytes] = []  # `versions` rows of puts, buffered since RocksDB inserts them faster together
         self._overlay: dict[bytes, bytes | None] = {}
         self._large_bytes = store.options.large_bytes
         self._large: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
@@ -67,12 +67,12 @@ class WriteGroup(Reader):
         self._events_bytes = 0
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
-        self.is_metered = True  # False exempts the response from memory limits, because every member must build it
+        self.is_metered = True  # False disables the memory limit for a response that every member must build
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
         self.write_receipts: Callable[[WriteBatch], None] | None = None
         self._born: list[bytes] = []  # keys that were created; `died` has those that were deleted one by one
         self.died: list[bytes] = []
-        self._live = store.live  # the sizes that the quota counts; the next two fields are their running totals
+        self._live = store.live  # sizes counted by the quota at the start; the next two fields are running totals
         self._live_keys = store.live.keys
         self._written = store.live.written
         self._permanent_bytes = self.spills = 0
@@ -83,7 +83,8 @@ class WriteGroup(Reader):
         self._expired_until = 0
         self.auth = AuthChanges(store.auth)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None if no prefix has a quota
-        self.ended, self._hidden = store.ended, NOWHERE  # `_hidden`: where this group's revokes leave stale rows
+        # `_hidden` is the range of stale rows from this group's revokes
+        self.ended, self._hidden = store.ended, NOWHERE
         self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
         self.tasks: dict[bytes, bytes | None] = {}  # changed rows of tasks; None: deleted
         self.has_subscriptions = False  # whether the tasks include a subscription
@@ -130,14 +131,14 @@ class WriteGroup(Reader):
         return None if self.ended and kv is not None and hides(self.ended, kv) else kv
 
     def _look_up(self, key: bytes, event_row: bytes | None) -> bytes | None:
-        """Read a KeyValue from the database. `event_row` is where it is, if that is known."""
+        """Read a KeyValue from the database. Pass `event_row` if the row that holds it is already known."""
         if key != self._last[0]:
             engine = self.store.engine
             self._last = key, engine.get_latest(key) if event_row is None else large_kv(engine, event_row)
         return self._last[1]
 
     def _scan_stored(self, low_row: bytes, high_row: bytes) -> LatestScan:
-        """The live keys as they are in the database, whatever this group has changed."""
+        """Scan the live keys in the database, ignoring this group's uncommitted changes."""
         return StoredScan(self.store.scan(low_row, high_row), self.ended)
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
@@ -174,7 +175,7 @@ class WriteGroup(Reader):
         return self.store.budget()
 
     def seen(self, member: int) -> tuple[int, int]:
-        """(boot, sequence) of the member's newest request that was applied."""
+        """Return (boot, sequence) of the last applied request from this member."""
         return self._seen.get(member) or self.store.seen.get(member) or _NEVER_SEEN
 
     # -- writing -------------------------------------------------------------------------------------
@@ -186,12 +187,12 @@ class WriteGroup(Reader):
         self._cost = None
 
     def begin_keyed_request(self, is_metered: bool) -> None:
-        # Do not inline this reset: mypyc would then infer that the field stays None, and reject the txn's bool.
+        # Keep this reset in its own method. If inlined, mypyc infers that the field stays None and rejects a bool.
         self.txn_succeeded = None
         self.is_metered = is_metered
 
     def begin_metered_request(self) -> EntryCost:
-        """Return what the next request of this entry may cost."""
+        """Return the entry's cost budget, with a fresh share for the next request."""
         if self._cost is None:
             self._cost = EntryCost()
         self._cost.begin_request()
@@ -216,7 +217,7 @@ class WriteGroup(Reader):
         self._overlay[key] = kv
 
     def _add_event(self, key: bytes, event: bytes, is_delete: bool, prev: bytes | None) -> None:
-        # A deletion's prev_kv is that of the previous revision, even if the same request has put the key since.
+        # A delete event's prev_kv comes from the previous revision, even if this request has already put the key.
         before = self._before.setdefault(key, prev)
         self._changes.append(AppliedEvent(key, event, is_delete, before if is_delete else prev))
         self._count_event_bytes(len(event) + len(prev or b""))
@@ -299,7 +300,7 @@ class WriteGroup(Reader):
         return revision
 
     def set_ttl(self, key: bytes, deadline: int, kept: bool) -> None:
-        """Give a deadline to a key that was just put. `kept` says that the key had this deadline before the put."""
+        """Set the deadline of a key that was just put. `kept` is True if the put preserved an existing deadline."""
         if self.feature_level >= schema.LEVEL_TRANSACTIONS:
             old = self.ttls.get(key) if kept else None
             user = self.user if old is None else self.ttl_records.current(key, old)[1]
@@ -308,7 +309,7 @@ class WriteGroup(Reader):
         self.ttls.set(key, deadline, self.latest_revision)
 
     def _record_expiries(self, keys: list[bytes], kvs: list[bytes]) -> None:
-        """Write an expiry record for each of these deleted keys whose TTL had expired, whichever request deletes it."""
+        """Write an expiry record for each deleted key whose TTL had expired, regardless of which request deleted it."""
         if not keys or self.feature_level < schema.LEVEL_TRANSACTIONS:
             return
         for key, kv, ttl in zip(keys, kvs, self.ttls.get_many(keys), strict=True):
@@ -404,7 +405,7 @@ class WriteGroup(Reader):
         add_interval(self._obsolete, *schema.latest_rows(low, high))
 
     def hide_keys(self, keys: list[bytes]) -> None:
-        """Record the range of these sorted keys for `hide_lease`, and delete those that are in the overlay."""
+        """Prepare sorted keys for `hide_lease`: record their range, and mark any that are in the overlay as deleted."""
         if keys:
             self._hidden = self._hidden.union(Hidden(*schema.latest_rows(keys[0], keys[-1] + b"\0")))
         for key in keys:
@@ -414,8 +415,8 @@ class WriteGroup(Reader):
     def hide_lease(self, lease: int) -> None:
         """Hide the stored keys of a lease. Their rows of `latest` stay until they are swept (leases.py)."""
         self._stored = self._sub > 0
-        # Use `latest_revision`, not the next revision. A revoke without keys creates no revision, and the next one
-        # could attach keys to a new lease with the same ID, which must not be hidden.
+        # A revoke without keys creates no revision, so use `latest_revision` and not the next one. The next revision
+        # could attach keys to a new lease with the same ID, and those keys must stay visible.
         self.ended = self.ended | {lease: self.latest_revision}
 
     @property
@@ -475,7 +476,7 @@ class WriteGroup(Reader):
         self._cluster[row] = None
 
     def end_request(self) -> bool:
-        """Make all changes since the last call one revision. Returns whether there were any."""
+        """Group all changes since the last call into one revision. Return whether there were any."""
         if not self._sub:
             return False
         self.current_revision += 1
@@ -490,7 +491,7 @@ class WriteGroup(Reader):
         return True
 
     def put_record(self, record: bytes) -> None:
-        """Store the EntryRecord of the entry that made the current revision, and possibly earlier ones."""
+        """Store the EntryRecord of the log entry that ended at the current revision. It may span several revisions."""
         self._rows.put(schema.record_row(self.current_revision), record)
 
     # -- committing ----------------------------------------------------------------------------------
@@ -538,7 +539,7 @@ class WriteGroup(Reader):
         totals.rows_bytes += self._written - self.store.live.written
 
     def _put_format(self, batch: WriteBatch) -> None:
-        """Raise the store's format if necessary, so that versions that cannot read the new rows refuse to open it."""
+        """Upgrade the store's format if needed, so that older releases refuse to open rows that they cannot read."""
         needed = schema.FORMAT_LARGE_VALUES if self._large else schema.FORMAT_INITIAL
         if self.tasks:
             needed = schema.FORMAT_TASKS
@@ -567,7 +568,7 @@ class WriteGroup(Reader):
     def _put_latest(self, batch: WriteBatch) -> None:
         for at in range(0, len(self._cleared), 2):
             batch.delete_range(self._cleared[at], self._cleared[at + 1])
-        # Write single keys after the range deletions, because a key within a deleted range was put after that deletion.
+        # Write single keys after the range deletions. Any overlay key in a deleted range was put after that deletion.
         put, large_bytes = batch.put, self._large_bytes
         for key, kv in self._overlay.items():
             if kv is None:

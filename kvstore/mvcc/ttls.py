@@ -23,7 +23,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 MILLISECOND: Final = 1_000_000
 NEVER: Final = 1 << 63  # later than every deadline
 LOOK_AHEAD_NS: Final = 1_000_000_000
-CHANGES_MAX: Final = 8  # the most TTL changes in one record; the first change and the latest ones are kept
+CHANGES_MAX: Final = 8  # maximum number of TTL changes per record; the first and the most recent ones are kept
 _ROWS_BYTES: Final = 64
 _KEY_AT: Final = 9
 
@@ -60,9 +60,9 @@ def deadline_in(ttl: bytes | None, kv: bytes) -> int:
 
 @final
 class Deadlines:
-    """Tracks the earliest stored deadline, so that requests look up TTLs only while a deadline has passed.
+    """Tracks the earliest stored deadline, so that requests can skip TTL lookups when no key has expired.
 
-    It only saves time: no result depends on it. It also keeps scans from stepping over the same deleted rows again.
+    It also keeps scans from stepping over the same deleted rows again. It is an optimization and affects no result.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -126,7 +126,7 @@ class TtlChanges:
         return self._earliest <= now or self._stored.earliest(now) <= now
 
     def set(self, key: bytes, deadline: int, revision: int) -> None:
-        """Have the key expire at `deadline`, unless its mod revision differs from `revision` by then."""
+        """Make the key expire at `deadline`. The TTL applies only while the key's mod revision is `revision`."""
         old = self.get(key)
         before = NEVER if old is None else schema.unpack_pair(old)[0]
         self._ttls[key] = schema.pack_pair(deadline, revision)
@@ -158,7 +158,7 @@ class TtlChanges:
         return sorted(rows)[:count]
 
     def remove_due(self, rows: list[bytes], keys: list[bytes]) -> None:
-        """Like `remove`, for rows that `due` has returned and their keys."""
+        """Like `remove`, but takes deadline rows returned by `due`, and the corresponding keys."""
         self._ttls.update(dict.fromkeys(keys))
         self._deadlines.update(dict.fromkeys(rows, False))
         self.removed_bytes += _ROWS_BYTES * len(keys) + 2 * sum(map(len, keys))

@@ -78,9 +78,7 @@ class Admission:
         self._watched: list[Any] = []  # the transports that `update` checks again
 
     def update(self, context: ssl.SSLContext, trusted: frozenset[bytes], revoked: frozenset[int]) -> None:
-        """Switch to a new SSL context, CAs and revocations, and close the open connections that are no longer
-        trusted.
-        """
+        """Install a new SSL context, CAs and revocations, and close connections that are no longer trusted."""
         if not self._trusted <= trusted:
             self._contexts.clear()
         self._contexts.add(context)
@@ -91,7 +89,7 @@ class Admission:
                 transport.abort()
 
     def watch(self, transport: Any) -> None:
-        """Close this connection when its certificate is no longer trusted."""
+        """Track this connection, so that it is closed if its certificate later becomes untrusted."""
         if _certificate(transport):
             self._watched.append(transport)
 
@@ -113,7 +111,7 @@ class Admission:
         certificate = _certificate(transport)
         if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
             return f"its certificate {certificate['serialNumber']} is revoked"
-        # The next check skips a connection that comes through a relay process, which checks the CA itself.
+        # Connections through a relay process skip the next check, because the relay checks the CA itself.
         secure = transport.get_extra_info("ssl_object")
         if certificate and isinstance(secure, ssl.SSLObject) and secure.context not in self._contexts:
             return "a CA has been removed since its certificate was verified"

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 MESSAGE_BYTES_MAX: Final = 2**31 - 1  # the largest length that gRPC can encode; also etcd's send limit
 REQUEST_OVERHEAD_BYTES: Final = 512 * 1024  # etcd's grpcOverheadBytes
 
-# gRPC's names for the fields below, and the gRPC defaults that differ from ours.
+# Map the option fields below to gRPC's argument names, and list gRPC's defaults where they differ from ours.
 _GRPC_NAMES: Final = {
     "receive_bytes_max": "grpc.max_receive_message_length",
     "max_concurrent_streams": "grpc.max_concurrent_streams",
@@ -44,14 +44,14 @@ class ServerOptions:
     max_request_bytes: int = 1536 * 1024
     max_concurrent_streams: int = 2**31 - 1  # concurrent calls per connection; etcd's default is unlimited
     metadata_bytes_max: int = 64 * 1024  # large, since tokens can be long; exceeding it gives RESOURCE_EXHAUSTED
-    # The shortest allowed interval between a client's pings, as in etcd. An idle aetcd client pings every 6 s.
+    # Minimum allowed interval between a client's pings, as in etcd. An idle aetcd client pings every 6 s.
     ping_interval_min_ms: int = 5_000
     keepalive_time_ms: int = 2 * 3600 * 1000  # a client that has been idle this long is pinged
     keepalive_timeout_ms: int = 20_000  # a client that does not respond to that ping in this time is disconnected
-    handshake_timeout_ms: int = 10_000  # from accept to the HTTP/2 preface; closes connections that stay silent
-    pending_calls_max: int = 20_000  # calls in progress on the whole server; more fail with UNAVAILABLE
-    connections_max: int = 20_000  # on the whole server; further connections are closed immediately
-    addresses: int = 1  # the number of addresses that the server will listen on; grpcio limits connections per address
+    handshake_timeout_ms: int = 10_000  # maximum time from accept to the HTTP/2 preface
+    pending_calls_max: int = 20_000  # maximum calls in progress per server; more fail with UNAVAILABLE
+    connections_max: int = 20_000  # maximum per server; further connections are closed immediately
+    addresses: int = 1  # number of listen addresses; needed because grpcio limits connections per address
     stream_window_bytes: int = 1024 * 1024  # the flow-control window of one stream
     connection_window_bytes: int = 16 * 1024 * 1024  # the flow-control window of one connection
     stream_unread_bytes_max: int = 64 * 1024 * 1024  # a call fails if its handler leaves more than this unread

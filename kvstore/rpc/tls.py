@@ -46,7 +46,7 @@ def reload_all() -> str:
 
 
 def client_context(cafile: Path | None = None) -> ssl.SSLContext:
-    """Return a context that verifies servers alike on every Python version. Without `cafile`, use the system's CAs."""
+    """Return a client context that behaves the same on all Python versions. `cafile` defaults to the system CAs."""
     context = ssl.create_default_context(cafile=cafile)
     # Clear two flags that Python 3.13 sets. STRICT refuses certificates that etcd accepts, such as those that `openssl
     # req` makes by default. PARTIAL_CHAIN accepts chains that do not end at a root CA.
@@ -126,7 +126,7 @@ class ServerTls:
         return read_revoked(self.crl_file) if self.crl_file is not None else frozenset()
 
     def beyond_grpcio(self) -> str:
-        """Describe a setting that grpcio's server does not support, or return "" if it supports all of them."""
+        """Describe a setting that grpcio's server does not support, or return "" if there is none."""
         if self.crl_file is not None:
             return "certificate revocation lists"
         if self.allowed != Allowed():
@@ -225,9 +225,7 @@ class _ReplaceableContext(ssl.SSLContext):
 
 @final
 class LiveTls:
-    """The TLS state of a server or channel, kept up to date with its files. A reload changes `context` and `admission`
-    in place.
-    """
+    """The TLS state of a server or channel. When its files change, `context` and `admission` are updated in place."""
 
     def __init__(self, tls: ServerTls | ChannelTls, protocols: tuple[str, ...] = ALPN) -> None:
         """`protocols` are the ALPN protocols that a server offers. Raises OSError, ssl.SSLError or ValueError."""
@@ -270,14 +268,14 @@ class LiveTls:
             if self.load_if_changed():
                 self._logged_error = ""
                 log.info("reloaded certificates", certificate=str(self.tls.cert_file))
-        except Exception as error:  # whatever a parser raises, reloading must go on
+        except Exception as error:  # keep reloading, whatever exception a parser raises
             if str(error) != self._logged_error:
                 self._logged_error = str(error)
                 log.warning("new certificates cannot be read; keeping the previous ones", reason=self._logged_error)
 
 
 def tls_for(target: str, tls: ChannelTls | None) -> ChannelTls | None:
-    """Return the TLS settings for a target, or None. A URL's scheme decides; a bare address uses `tls` if given."""
+    """Return the TLS settings for a target, or None. For a URL, the scheme decides. A bare address uses `tls`."""
     if is_secure(target):
         return tls or ChannelTls()
     return None if "://" in target else tls

@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 log = structlog.get_logger(__name__)
 
 LOGIN_ATTEMPTS: Final = 5  # a login is retried if users or roles change during its password check
-WAITING_MAX: Final = 1000  # limits the calls that wait for this member to apply the entry that issued their token
-HELD_MESSAGES_MAX: Final = 1000  # limits the messages that a stream buffers during that wait
+WAITING_MAX: Final = 1000  # maximum number of calls waiting for the entry that issued their token to be applied
+HELD_MESSAGES_MAX: Final = 1000  # maximum number of messages that a stream buffers during that wait
 TOKEN_WAIT_SECONDS: Final = 5.0  # how long a call waits for this member to apply the entry that issued its token
 BEARER: Final = "Bearer "
 
@@ -102,7 +102,7 @@ class Auth:
     # Identifying the caller
 
     def identify(self, caller: Caller) -> Identity:
-        """Return the caller's identity; NOBODY while authentication is off, or without a token or certificate.
+        """Return the caller's identity, or NOBODY if authentication is off or the caller has no token or certificate.
 
         Raises KvError if the token is invalid.
         """
@@ -115,7 +115,7 @@ class Auth:
             if who is None:
                 raise INVALID_AUTH_TOKEN.fresh()
             return who
-        # Ignore the certificate on a call through etcd's gateway, which presents the member's own (CVE-2018-16886).
+        # etcd's gateway presents the member's own certificate, so ignore it for gateway calls (CVE-2018-16886).
         if self._by_certificate and not caller.text("grpcgateway-accept"):
             name = caller.common_name
             return Identity(name, table.revision) if name else NOBODY
@@ -154,7 +154,7 @@ class Auth:
         return parts[1] if parts is not None else 0
 
     async def caught_up(self, caller: Caller) -> None:
-        """Wait until this member has applied the entry that issued the caller's token. Gives up without an error."""
+        """Wait until this member has applied the entry that issued the caller's token. May give up silently."""
         if not self.is_on or not self.is_ahead(caller) or self._waiting >= WAITING_MAX:
             return
         self._waiting += 1
@@ -178,7 +178,7 @@ class Auth:
         return None if refused is None else self._fault_of(method, request) or refused
 
     def _fault_of(self, method: str, request: bytes) -> KvError | None:
-        """Return the error of an invalid request. As in etcd, that error takes precedence over a denied permission."""
+        """Return the validation error of a request, if any. As in etcd, it takes precedence over permission errors."""
         check = _CHECKS.get(method)
         try:
             if check is not None:
@@ -241,7 +241,7 @@ class Auth:
             try:
                 return await self._token_for(Identity(name, table.revision))
             except KvError as error:
-                # Users or roles have changed during the check, perhaps this very password, so check again.
+                # Users or roles changed during the password check. The password may have changed too, so retry.
                 if error != AUTH_OLD_REVISION:
                     raise
         raise AUTH_OLD_REVISION.fresh()
@@ -289,7 +289,7 @@ class Login:
         self._auth = auth
         self._caller = caller
         self.user = ""
-        self._password = b""  # the salted password hash, which also tells a recreated user from the old one
+        self._password = b""  # the salted hash, which also reveals if the user was deleted and recreated
 
     def identity(self) -> Identity:
         """Return the stream's identity according to the current users and roles. Raises KvError."""
@@ -310,7 +310,7 @@ class Login:
 
 @final
 class _Early(StreamHandler):
-    """Stands in for a stream's handler while the stream waits for its caller's token to become known."""
+    """A placeholder stream handler, used until this member has applied the entry that issued the caller's token."""
 
     def __init__(self, stream: Stream, factory: StreamHandlerFactory) -> None:
         self._stream = stream

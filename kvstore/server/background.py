@@ -8,7 +8,7 @@ from typing import Any, final
 @final
 class Background:
     def __init__(self) -> None:
-        # The loop keeps only weak references to tasks. A dict keeps their start order, so simulations are repeatable.
+        # The loop holds tasks only weakly, so keep them here. A dict preserves order, for repeatable simulations.
         self._running: dict[asyncio.Task[None], None] = {}
 
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":

@@ -1,10 +1,10 @@
 """Keeps the event loop from waiting for the disk.
 
-The loop reads the store itself, because a read from memory takes a few microseconds and a round trip to a thread takes
-a hundred. Once the loop has waited long for the disk, callers first have threads read the same rows, and then find
-these rows in the caches. The threads return nothing, so they affect only timing, never a result.
+The event loop reads the store directly, because a cached read takes a few microseconds and a round trip to a thread
+takes a hundred. If the loop has been waiting too long for the disk, callers first prefetch their rows in threads, so
+that their own reads hit the caches. The threads return nothing, so they affect only timing, never a result.
 
-A read may also be slow for lack of a core. The kernel counts what each thread has fetched, which tells the two apart.
+A read can also be slow because the CPU is busy. The kernel's per-thread count of disk reads tells the cases apart.
 """
 
 import asyncio

@@ -19,9 +19,7 @@ def remove_table_file(directory: Path) -> None:
 
 @final
 class TableFile:
-    """Only one TableFile may exist at a time. Methods convert errors with the `failed` callback and raise the
-    result.
-    """
+    """Only one TableFile may exist at a time. On failure, methods raise the error built by `failed`."""
 
     def __init__(self, directory: Path, table: BlockBasedOptions, failed: Callable[[object], Exception]) -> None:
         self._path = directory / NAME

@@ -73,8 +73,7 @@ def first_known(reader: EngineReader) -> int:
 def is_complete_after(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
     """Whether the history has every change to the keys [low, high) after `revision`.
 
-    Returns False if a restore skipped `revision`, because a client at that revision may have seen changes that were
-    lost.
+    Returns False if a restore skipped `revision`, because a client that saw it may have seen lost changes.
     """
     if revision + 1 < reader.pruned.highest(*keys):
         return False

@@ -9,12 +9,12 @@ from kvstore.pb.kv_pb2 import Event, KeyValue
 
 
 def record_of(reader: EngineReader, revision: int, event: bytes) -> TtlRecord | None:
-    """Return the TTL record of a stored event, or None if no TTL concerns the event."""
+    """Return the TTL record of a stored event, or None if it has none."""
     row = reader.get(schema.ttl_record_row(revision, event_key(event))) if reader.has_ttl_records() else None
     if row is None:
         return None
     record = TtlRecord.FromString(row)
-    # A txn's put and delete of one key share this row, so check that the record is for this kind of event.
+    # If a txn puts and deletes the same key, both events share this row. Check that the record is for this event.
     return record if record.expired == is_delete(event) else None
 
 
@@ -35,14 +35,14 @@ def dated_changes(reader: EngineReader, record: TtlRecord) -> list[TtlChange]:
 def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | None:
     """Return the TTL that was last set for `kv`, in milliseconds: 0 if it had none, and None if that is unknown.
 
-    A change of the TTL counts if the store was at `revision` or earlier when it was made. If `time` is not 0, the
-    change must also be no later than `time`.
+    TTL changes made after `revision` are ignored. If `time` is not 0, changes made after `time` are ignored too.
     """
     record = TtlRecord.FromString(store.get(schema.ttl_record_row(kv.mod_revision, kv.key)) or b"")
     for change in reversed(dated_changes(store, record)):
         if change.revision <= revision and (not time or change.time <= time):
             return change.ttl_ms
     unrecorded = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
-    if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= unrecorded:  # no TTLs exist before LEVEL_WRITES
+    # TTLs are not recorded at LEVEL_WRITES, and do not exist below that level.
+    if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= unrecorded:
         return None
     return record.ttl_ms

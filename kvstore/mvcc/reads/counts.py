@@ -4,11 +4,10 @@
                            + the numbers of the blocks in between
                            + the keys from the end of the last block to high, walked
 
-A *walk* is a scan that counts keys. A page of a listing needs one too, since its response has the number of all keys.
-A long walk caches its result in *blocks*, which are runs of adjacent keys with one count each (`walked`). From then on,
-each commit updates these counts as it becomes visible, so they always match the current state. Changes of `latest` that
-are not made key by key (a big delete, a large revoke, an installed snapshot) discard the blocks that they touch. The
-next long count there walks again.
+A *walk* is a scan that counts keys. Even one page of a listing needs a walk, since its response has the total count. A
+long walk caches its result in *blocks*, which are runs of adjacent keys with one count each (`walked`). Each commit
+then updates these counts, so they always match the current state. Bulk changes of `latest` (a big delete, a large
+revoke, an installed snapshot) discard the blocks that they touch, and the next long count walks those keys again.
 
 This is only a cache: without it, counts take longer. All bounds are keys of rows.
 """
@@ -19,10 +18,10 @@ from typing import Final, final
 
 from kvstore.mvcc.engine import Engine
 
-WALKED_MIN: Final = 5_000  # fewer keys than this are quick to count, so their counts are not cached
-COUNTS_MAX: Final = 8  # the most intervals whose counts are cached
-BLOCK_MAX: Final = 2048  # the most keys in a block, which is a run of adjacent keys with one cached count
-# If more keys than this change during a counting scan, its result is discarded. Applying this many changes takes 5 ms.
+WALKED_MIN: Final = 5_000  # minimum number of keys for a count to be cached; fewer are quick to count
+COUNTS_MAX: Final = 8  # maximum number of intervals with cached counts
+BLOCK_MAX: Final = 2048  # maximum number of keys per block (a run of adjacent keys with one cached count)
+# Maximum number of key changes during a counting scan before its result is discarded. Applying this many takes 5 ms.
 WAITING_MAX: Final = 10_000
 _CHUNK: Final = 256
 
@@ -30,7 +29,7 @@ _CHUNK: Final = 256
 @final
 class KeyCounts:
     def __init__(self, low: bytes, high: bytes, ended: "Callable[[KeyCounts, int], None]") -> None:
-        """`ended` is called when the counting scan finishes, with this object and the number of rows scanned."""
+        """`ended(self, rows_scanned)` is called when the counting scan finishes."""
         self._ended = ended
         self.low = low
         self.high = high
@@ -41,7 +40,7 @@ class KeyCounts:
         self.dropped = False
 
     def walked(self, rows: list[bytes]) -> None:
-        """Count rows that the walk (the scan that fills this cache) has read. They must be consecutive and in order."""
+        """Add rows from the counting scan to the counts. The rows must be consecutive and in order."""
         if self._counts[-1]:
             self._lows.append(rows[0])
             self._counts.append(0)
@@ -76,7 +75,7 @@ class KeyCounts:
         return part
 
     def commit(self, engine: Engine, changes: Sequence[tuple[bytes, int]]) -> None:
-        """Update the counts. `changes` has rows, each with 1 if it was created and -1 if it was deleted."""
+        """Update the counts. `changes` has a (row, 1) for each created row and a (row, -1) for each deleted row."""
         if self._waiting is not None:
             self._waiting += changes
             self.dropped = self.dropped or len(self._waiting) > WAITING_MAX
@@ -95,7 +94,7 @@ class KeyCounts:
         if self._counts[at] > BLOCK_MAX:
             self._large.add(self._lows[at])
         elif not self._counts[at] and len(self._lows) > 1:
-            # An empty block is joined to the one before it, or if it is the first, to the next.
+            # Merge an empty block into the previous block. The first block is merged into the next one instead.
             del self._counts[at]
             del self._lows[max(at, 1)]
 
@@ -115,7 +114,7 @@ class KeyCounts:
         self._counts[at : at + 1] = counts
 
     def count(self, engine: Engine, low: bytes, high: bytes) -> int:
-        """How many keys there are now in [low, high), which must be within this interval."""
+        """Return the current number of keys in [low, high), which must lie within the cached interval."""
         lows = self._lows
         first = bisect_left(lows, low)
         end = len(lows) if high >= self.high else bisect_right(lows, high) - 1

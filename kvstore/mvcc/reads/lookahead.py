@@ -18,10 +18,10 @@ _KEYS_AHEAD: Final = 256
 
 @final
 class Lookahead:
-    """Prefetches for one range. It has a scan of its own, so it affects neither the range's result nor its cost."""
+    """Prefetches values for one range read. It scans separately, so the read's result and cost are unaffected."""
 
     def __init__(self, reader: Reader, request: RangeRequest, fetch_max: int) -> None:
-        """fetch_max: how many keys the range reads at most, or 0 for all."""
+        """`fetch_max` is the maximum number of keys that the range reads, or 0 for no limit."""
         self._view = reader if isinstance(reader, ReadView) and not request.count_only else None
         self._request = request
         self._fetch_max = fetch_max

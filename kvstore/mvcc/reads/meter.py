@@ -7,9 +7,9 @@ from typing import Final, TypeVar, final
 from kvstore.common.memory_budget import Reservation, ResponseBudget
 from kvstore.errors import REQUEST_CANCELED, KvError
 
-_KV_OVERHEAD_BYTES: Final = 256  # a bytes object, its list slots, and what sorting or joining needs for it
-# A part of a streamed response exists in four forms (raw, parsed, in the response message, encoded). The fifth copy is
-# the next part, which is being read meanwhile.
+_KV_OVERHEAD_BYTES: Final = 256  # per KeyValue: the bytes object, its list slots, and space to sort or join it
+# Each part of a streamed response is in memory four times: raw, parsed, in the response message, and encoded. One more
+# copy accounts for the next part, which is read at the same time.
 _STREAMED_COPIES: Final = 5
 
 T = TypeVar("T")
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 @final
 class Allowance:
-    """How many keys and bytes requests may still examine. Each uses up its own share before the common pool."""
+    """A budget of keys and bytes that requests may examine. A request spends its own share, then the common pool."""
 
     __slots__ = ("_common", "_error", "_share", "keys", "size")
 
@@ -40,7 +40,7 @@ class Allowance:
         return self.keys < self._common[0] or self.size < self._common[1]
 
     def charge(self, keys: int, size: int) -> None:
-        """Raises the error when the allowance is exceeded."""
+        """Deduct keys and bytes from the allowance. Raises KvError if it is exceeded."""
         self.keys -= keys
         self.size -= size
         if self.keys < 0 or self.size < 0:
@@ -94,7 +94,7 @@ def _footprint(kvs: list[bytes]) -> int:
 async def metered(
     parts: AsyncGenerator[list[T], None], budget: ResponseBudget, size_of: Callable[[T], int]
 ) -> AsyncGenerator[list[T], None]:
-    """Yield the parts of a streamed response, charging each to the budget until the next arrives. Raises KvError."""
+    """Yield the parts of a streamed response, reserving memory for each until the next arrives. Raises KvError."""
     memory = Reservation(budget)
     try:
         async with aclosing(parts):

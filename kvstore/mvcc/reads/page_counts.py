@@ -30,7 +30,7 @@ class PageCounts:
             self._ends.appendleft(end)
 
     def count(self, revision: int, low: bytes, high: bytes | None) -> int | None:
-        """Return the number of keys in [low, high) at the revision, or None unless `low` follows a cached page."""
+        """Return the number of keys in [low, high) at `revision`, or None if no cached page ends just before `low`."""
         for end in self._ends:
             if end.revision == revision and end.high == high and end.last_key < low <= end.next_key:
                 return end.left

@@ -31,11 +31,11 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 
 _CHUNK: Final = 256
 _CHUNK_BYTES: Final = 256 << 10  # the bytes of values that are read in one step
-# The size of one part of a response; small, so that the allocator reuses the KeyValues' memory
+# The size of one part of a response. Small parts let the allocator reuse the memory of already encoded KeyValues.
 _PART_BYTES: Final = 64 << 10
 _SORT_RUN: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
-_PRUNE_BYTES: Final = 4 << 20  # each time a range has read this much, it discards the keys beyond its limit
-_SEEK_ROWS: Final = 32  # a read at an old revision is charged this many extra rows for each step of its scan
+_PRUNE_BYTES: Final = 4 << 20  # after every this many bytes read, a range discards the keys beyond its limit
+_SEEK_ROWS: Final = 32  # extra rows charged per scan step when reading an old revision
 SMALL_ROWS: Final = 128
 
 
@@ -67,7 +67,7 @@ def range_point(store: Reader, key: bytes) -> RangeResult:
 
 
 def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
-    """Return the result if that is cheap. Otherwise return None; then use `range_` on a view."""
+    """Return the result if it is cheap to compute. If this returns None, call `range_` on a view instead."""
     if request.revision > 0 or request.sort_order or request.sort_target or has_filters(request):
         return None
     if not request.range_end:
@@ -89,7 +89,7 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
 
 
 def _small_page(store: MvccStore, request: RangeRequest) -> RangeResult | None:
-    """The first keys of an interval up to the limit, if they are few and it is cheap to count all of them."""
+    """Return the first `limit` keys of a range, provided that the page is small and the range is cheap to count."""
     limit = request.limit
     scan = store.scan(*schema.latest_rows(*_interval(request)))
     rows = scan.rows(limit if 0 < limit < SMALL_ROWS else SMALL_ROWS)
@@ -114,10 +114,10 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     budget = reader.budget()
     filtered = has_filters(request)
     descending = request.sort_order == RangeRequest.DESCEND
-    # A target without an order means ascending. Ascending by key needs no sorting.
+    # A sort target without a sort order implies ascending. Keys are read in ascending order, so that needs no sort.
     sorts = bool(descending or request.sort_target)
     limit = max(request.limit, 0)
-    # As in etcd (rangeLimit), a sort target without an order sorts only the first keys up to the limit.
+    # As in etcd (rangeLimit), if a sort target is given without a sort order, the limit is applied before sorting.
     everything = filtered or not limit or (sorts and request.sort_order != RangeRequest.NONE)
     fetch_max = 0 if everything else limit + 1
     source, known = await _open(reader, request, request.count_only or fetch_max > 0, budget)
@@ -149,7 +149,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     if known is None:
         known = count + await count_rest(source, meter, budget)
     else:
-        # Count the unread keys as examined too. The cost then matches apply, which has no cached count and scans them.
+        # Charge for the unread keys too. Apply has no cached count and must scan them, and the cost should match.
         meter.examine(max(0, known - count), 0)
     if sorts:
         kvs = await _sorted(kvs, request.sort_target, descending, limit + 1 if limit else None, budget)
@@ -211,7 +211,7 @@ async def count_rest(source: "Source", meter: Meter, budget: Budget) -> int:
 
 
 async def _open(reader: Reader, request: RangeRequest, may_walk: bool, budget: Budget) -> tuple["Source", int | None]:
-    """Return the source of a range's keys, and the result's `count` if it is known before they are read."""
+    """Return a Source for the range's keys, and the total count if it is known without reading them."""
     low, high = _interval(request)
     source = source_of(reader, low, high, request.revision)
     expired = 0 if request.revision > 0 else reader.count_expired(low, high)
@@ -253,7 +253,7 @@ def has_filters(request: RangeRequest) -> bool:
 
 
 def _passes(request: RangeRequest, kv: bytes) -> bool:
-    """Whether the revisions are within the request's bounds. These are inclusive; 0 is no bound."""
+    """Whether the KeyValue passes the request's revision filters. Bounds are inclusive, and 0 means unbounded."""
     message = KeyValue.FromString(kv)
     mod, create = message.mod_revision, message.create_revision
     return not (
@@ -309,7 +309,7 @@ def _drain(run: list[tuple[Any, bytes]]) -> Iterator[tuple[Any, bytes]]:
 
 
 class Source(ABC):
-    """Returns the KeyValues of a range in key order, in short steps. An empty step does not mean `ended`."""
+    """Reads the KeyValues of a range in key order, in short steps. A step may be empty before `ended` is set."""
 
     ended = False
     passed_over = 0  # how many rows the last step read and skipped

@@ -20,7 +20,7 @@ from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.pb.rpc_pb2 import RangeRequest
 
 FIRST_KEYS: Final = 10
-STEP_KEYS: Final = 16  # keys per step; few, since keys that do not fit into a chunk are read again
+STEP_KEYS: Final = 16  # keys per step; kept small, because keys that overflow a chunk must be read again
 
 
 SORT_UNSUPPORTED: Final = KvError(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
@@ -28,7 +28,7 @@ FILTERS_UNSUPPORTED: Final = KvError(Code.UNIMPLEMENTED, "RangeStream does not s
 
 
 def check_range_stream(request: RangeRequest) -> None:
-    """Raises KvError for options that etcd does not support here either."""
+    """Raise KvError for options that etcd's RangeStream does not support either."""
     by_key = request.sort_target == RangeRequest.KEY and request.sort_order != RangeRequest.DESCEND
     if request.sort_order != RangeRequest.NONE and not by_key:
         raise SORT_UNSUPPORTED.fresh()
@@ -64,7 +64,7 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
     keys, sent = FIRST_KEYS, 0
 
     async def read() -> tuple[list[bytes], int, bool]:
-        """Return the next KeyValues, the count of those beyond the limit, and whether the range ends with them."""
+        """Return the next KeyValues, the number of keys beyond the limit, and whether this is the last chunk."""
         with store.view() as view:
             check_revision(view, revision)
             source = source_of(view, low, high, revision)
@@ -111,7 +111,7 @@ async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int)
 
 
 async def _read(view: Reader, source: Source, wanted: int, bytes_max: int, keys_only: bool) -> tuple[list[bytes], bool]:
-    """Returns at most `wanted` KeyValues, and False if one was left out because it did not fit."""
+    """Return up to `wanted` KeyValues, and a flag that is False if reading stopped at `bytes_max`."""
     budget = view.budget()
     kvs: list[bytes] = []
     size = 0

@@ -38,7 +38,7 @@ class Versions:
         self._scan = reader.scan(*schema.version_rows(low, high))
         self._oldest = oldest
         self._newest = newest
-        self._settled = b"\xff"  # the row prefix of the last finished key, whose older versions are skipped
+        self._settled = b"\xff"  # row prefix of the last completed key; that key's older versions are skipped
         self._count = _ROWS_MAX
 
     @property

@@ -1,4 +1,4 @@
-"""Where an unsynced watcher gets the events that it lacks: from memory if they are recent, or else from the store."""
+"""Supplies missed events to unsynced watchers: recent events from memory, and older ones from the store."""
 
 from bisect import bisect_left
 from operator import attrgetter
@@ -21,7 +21,7 @@ _revision = attrgetter("revision")
 
 
 class Position(Protocol):
-    """The part of a watcher that says which events it lacks."""
+    """The fields of a watcher that determine which events it still needs."""
 
     key: bytes
     range_end: bytes
@@ -34,7 +34,7 @@ class Position(Protocol):
 
 @final
 class RecentEvents:
-    """The events of the newest revisions, in memory and without a gap."""
+    """An in-memory buffer of all events of the most recent revisions."""
 
     def __init__(self, store: MvccStore, limits: WatchLimits) -> None:
         self._store = store
@@ -100,7 +100,7 @@ class StoredEvents:
         self._slices.clear()
 
     async def read(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
-        """Like RecentEvents.read. When many clients reconnect and lack the same events, these are read only once."""
+        """Like RecentEvents.read. Slices are cached, so many clients that reconnect together cause only one read."""
         store = self._store
         same = watcher.bounds, watcher.next_revision, watcher.variant, store.compact_revision, store.erased
         found = self._slices.get(same)
@@ -146,7 +146,7 @@ class StoredEvents:
         return encoded, encoded[-1][0] if encoded else high
 
     def _with_prev(self, event: AppliedEvent, revision: int) -> AppliedEvent:
-        # A creation has no previous value, even if its txn has just deleted the key (etcd's IsCreateEvent).
+        # A create event has no previous value, even if the same txn deleted the key first (etcd's IsCreateEvent).
         if not event.is_delete and KeyValue.FromString(event_kv(event.event)).create_revision == revision:
             return event
         return AppliedEvent(event.key, event.event, event.is_delete, prev_kv(self._store, event.key, revision))

@@ -16,7 +16,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import WatchCreateRequest
 from raft.varint import varint
 
-# The bits of a watcher's variant: the options that make responses differ between watchers of the same range.
+# Bits of a watcher's *variant*: the set of options that affect how events are encoded for that watcher.
 NO_PUT: Final = 1
 NO_DELETE: Final = 2
 PREV_KV: Final = 4
@@ -59,7 +59,7 @@ def cancel_reason_field(reason: str) -> bytes:
 
 
 def encode_events(store: MvccStore, revision: int, events: list[AppliedEvent], variant: int) -> list[bytes]:
-    """The events that the variant asks for, each as an encoded field."""
+    """Filter the events according to `variant`, and encode each as a protobuf field."""
     if variant & TTLS and store.has_ttl_records():
         events = [
             AppliedEvent(e.key, e.event + event_fields(record_of(store, revision, e.event)), e.is_delete, e.prev)
@@ -89,8 +89,8 @@ def encode_revisions(store: MvccStore, revisions: list[RevisionEvents], variant:
 def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, header: Header) -> list[bytes]:
     """Encode responses without a watch id, each with as many complete revisions as fit into `bytes_max`.
 
-    A response's header has its last revision, so a client that resumes after that revision misses nothing. A revision
-    that is too large is split only for watchers that requested fragments.
+    Each header holds the last revision in its response, so a client that resumes after it misses nothing. An oversized
+    revision is split only for watchers that requested fragments.
     """
     bytes_max -= _ENVELOPE_BYTES
     out: list[bytes] = []

@@ -62,7 +62,7 @@ def _footprint(key: bytes, range_end: bytes) -> int:
 
 @final
 class Watcher:
-    """One watch of one stream. A watcher is either up to date (synced) and in the index, or catching up."""
+    """One watch on a stream. It is either synced (up to date and in the index) or unsynced (catching up)."""
 
     __slots__ = (
         "compaction_progress",
@@ -123,7 +123,7 @@ class WatchHub:
         self.watcher_bytes = 0  # the approximate memory of all watchers
         self.sent_events = 0  # the total over all watchers
         self._deliveries = 0
-        self._unflushed_bytes = 0  # large responses not yet passed to a stream, nor counted in the memory budget
+        self._unflushed_bytes = 0  # large responses that are not yet in a stream or in the memory budget
         self.starved: dict[WatchStream, int] = {}  # streams that wait for memory, and how many bytes they need
         self._next_progress = 0.0  # the earliest `next_progress` of all streams
         self._reported_compaction = store.compact_revision
@@ -146,11 +146,11 @@ class WatchHub:
     # Live events
 
     def notify(self, batch: list[RevisionEvents]) -> None:
-        """Deliver what one applied batch has changed, oldest first. Never blocks.
+        """Deliver the events of one applied batch, oldest first. Never blocks.
 
-        batch: empty if nobody was watching when it was applied.
+        `batch` is empty if there were no watchers when it was applied.
         """
-        # No events were collected, so a watcher created since the batch was applied must read them from the store.
+        # If no events were collected, any watcher created after the batch was applied must read them from the store.
         if not batch or not self.streams:
             self.reload()
             return
@@ -225,7 +225,7 @@ class WatchHub:
         return responses, sum([len(events) for _, events in encoded])
 
     def drop_cached_events(self) -> None:
-        """Make watchers that catch up read from the store, because values have been erased there."""
+        """Drop cached events after an erasure, so that unsynced watchers read the erased versions from the store."""
         self._recent.clear(self.revision)
         self._stored.clear()
 
@@ -271,13 +271,13 @@ class WatchHub:
         self.wake()
 
     def _cut(self, watcher: Watcher, next_revision: int) -> None:
-        """Make a synced watcher unsynced: its events from `next_revision` on were not delivered."""
+        """Mark a synced watcher as unsynced. `next_revision` is the first revision that it has not received."""
         self._index.remove(*watcher.bounds, watcher)
         watcher.next_revision = next_revision
         self._make_unsynced(watcher)
 
     def _cut_all(self, first: int, last: int) -> None:
-        """Make unsynced every watcher that needs the revisions `first` to `last`, which are only in the store."""
+        """Mark watchers as unsynced if they need revisions `first` to `last`, which must be read from the store."""
         for group in self._index.groups():
             for watcher in list(group.watchers):
                 # A watcher that starts at a future revision does not lack the earlier revisions.
@@ -295,8 +295,8 @@ class WatchHub:
         return any(watcher.stream.takes_more for watcher in self._unsynced)
 
     async def _catch_up(self, watcher: Watcher) -> None:
-        # As in etcd, cancel the watch, although the compacted events are still stored. Otherwise a client that lists
-        # keys and then watches could see events that are older than its list.
+        # Compacted events are still stored, but cancel a compacted watch anyway, as etcd does. Otherwise, a client that
+        # lists keys and then watches could see events that are older than its list.
         compacted = self.store.compact_revision
         if watcher.next_revision < compacted and not self._may_pass_compaction(watcher):
             watcher.stream.cancel_compacted(watcher)
@@ -308,8 +308,7 @@ class WatchHub:
                 found, high = self._recent.read(watcher, self.revision)
             else:
                 found, high = await self._stored.read(watcher, self.revision, meter)
-            # Events from a cache have not been charged to the memory budget. Charge them, since the response copies
-            # them.
+            # Cached events were not charged to the memory budget. Charge them here, because the response copies them.
             if not meter.size:
                 for _, events in found:
                     meter.keep(events)
@@ -323,7 +322,7 @@ class WatchHub:
             self._deliver(watcher, found, high, compacted)
 
     def _deliver(self, watcher: Watcher, found: list[wire.Encoded], high: int, compacted: int) -> None:
-        """Send a slice that ends with revision `high`. `compacted` was the compact revision when it was read."""
+        """Send a slice of events up to revision `high`. `compacted` is the compact revision at the time of the read."""
         if watcher.next_revision < compacted and any(events for revision, events in found if revision < compacted):
             watcher.stream.cancel_compacted(watcher)
             return
@@ -332,8 +331,8 @@ class WatchHub:
             self.sent_events += count
             watcher.stream.queue(watcher, responses)
             watcher.stream.flush()
-        # The compacted revisions had no events for this watcher. Report progress, so that the client does not resume
-        # from revisions that may be pruned by then.
+        # The compacted revisions had no events for this watcher. Report progress anyway, so that a reconnecting client
+        # does not resume from a revision that has been pruned in the meantime.
         elif watcher.next_revision < compacted:
             watcher.stream.queue(watcher, [self.header(high)])
             watcher.stream.flush()
@@ -343,7 +342,7 @@ class WatchHub:
             self._make_synced(watcher)
 
     def _may_pass_compaction(self, watcher: Watcher) -> bool:
-        """Whether the watcher may continue despite a compaction: it opted in, and its keys' history is complete."""
+        """Whether the watcher survives a compaction. It must have opted in, and its keys' history must be complete."""
         return watcher.compaction_progress and is_complete_after(self.store, watcher.next_revision - 1, watcher.bounds)
 
     def _postpone(self, watcher: Watcher, error: KvError, reserved: int) -> None:
@@ -478,10 +477,10 @@ class WatchStream:
         self._sink.send([self.hub.header(0) + watcher.id_field + wire.CANCELED + compacted])
 
     def progress(self) -> None:
-        """Respond to the client's request for progress, but only if every watcher of the stream is synced (etcd#15220).
+        """Respond to a progress request, but only if every watcher of the stream is synced (etcd#15220).
 
-        There is no response either if a watcher starts at a future revision: the client would take the reported
-        revision as that watcher's position (etcd#20221).
+        Also stay silent if a watcher starts at a future revision, because the client would mistake the reported
+        revision for that watcher's position (etcd#20221).
         """
         if not self.unsynced_count and not any(watcher.is_ahead for watcher in self.watchers.values()):
             self._sink.send([self.hub.header(self.hub.revision) + wire.INVALID_ID])
@@ -498,7 +497,7 @@ class WatchStream:
             self._sink.send(messages)
 
     def notify_compaction(self) -> None:
-        """Report progress after a compaction, so that clients that opted in do not resume from pruned revisions."""
+        """Send progress to opted-in watchers after a compaction, so that they never resume from pruned revisions."""
         header = self.hub.header(self.hub.revision)
         for watcher in self.watchers.values():
             if watcher.compaction_progress and watcher.synced and not watcher.is_ahead and not self.is_over_budget:

@@ -29,8 +29,8 @@ class Group(Generic[W]):
 def prefix_of(low: bytes, high: bytes | None) -> bytes | None:
     """The prefix whose keys are exactly [low, high); None if there is none."""
     if high is None:
-        # A range without an end is a prefix in two cases. It begins at "\0" or "" and so covers all keys, or `low`
-        # consists of ff bytes, so that every later key begins with `low`.
+        # An unbounded range is a prefix in two cases: `low` is "" or "\0", so it covers all keys; or `low` is all ff
+        # bytes, so every later key starts with `low`.
         return b"" if low in (b"", b"\0") else low if low.count(b"\xff") == len(low) else None
     return low if low.rstrip(b"\xff") and high == after(low) else None
 

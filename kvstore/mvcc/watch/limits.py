@@ -9,11 +9,10 @@ class WatchLimits:
     stream_bytes_max: int = 4 * 1024 * 1024  # with more bytes queued, a stream's watchers become unsynced
     stream_bytes_resume: int = 512 * 1024  # a stream's watchers catch up once fewer bytes are queued
     watches_per_stream_max: int = 100_000
-    deliveries_max: int = 2_000  # responses per `notify`, which take about 5 ms; further watchers become unsynced
-    recent_bytes_max: int = 8 * 1024 * 1024  # the size of the newest events that are kept in memory for catching up
-    recent_events_max: int = 5_000  # the most events kept in memory; a watcher scans them all at once, in about 2 ms
-    catch_up_bytes: int = 512 * 1024  # the size of the events in one catch-up slice of one watcher
-    # The most revisions in one catch-up slice, so that searching for a quiet range's events does not delay other
-    # watchers.
+    deliveries_max: int = 2_000  # maximum responses per `notify` (about 5 ms); other watchers become unsynced
+    recent_bytes_max: int = 8 * 1024 * 1024  # maximum size of the recent events kept in memory for catching up
+    recent_events_max: int = 5_000  # maximum events kept in memory; a watcher scans them in one go (about 2 ms)
+    catch_up_bytes: int = 512 * 1024  # bytes of events sent to a watcher per catch-up slice
+    # Maximum revisions per catch-up slice, so that a long search on a rarely changed range cannot delay other watchers.
     catch_up_revisions: int = 10_000
     progress_seconds: float = 600.0  # --watch-progress-notify-interval

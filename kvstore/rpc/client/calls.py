@@ -205,7 +205,7 @@ class _Reading(Call[ResponseStream]):
             return
         if asyncio._get_running_loop() is loop:
             stream.cancel(DROPPED)
-        else:  # the garbage collector runs in any thread
+        else:  # the garbage collector can run this in any thread
             loop.call_soon_threadsafe(stream.cancel, DROPPED)
 
     def __aiter__(self) -> AsyncIterator[Any]:

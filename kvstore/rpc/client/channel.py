@@ -40,7 +40,7 @@ _COMPRESSION: Final = {None: IDENTITY, 0: IDENTITY, 1: DEFLATE, 2: GZIP}  # by g
 
 
 class _MultiCallable:
-    """Makes the calls of one method. `stream_type` and `call_type` depend on which directions are streams."""
+    """Creates calls to one method. `stream_type` and `call_type` depend on whether requests or responses stream."""
 
     __slots__ = ("_call_type", "_connector", "_method", "_stream_type")
 
@@ -103,9 +103,9 @@ class UnaryUnary(UnaryRequest):
     __slots__ = ()
 
     def begin(self, request: Any, timeout: float, wake_seconds: float, metadata: Metadata, key: str) -> UnaryResponse:
-        """Start a call on a connected channel, and return its stream without a call object. grpc.aio lacks this.
+        """Start a call on a connected channel, and return the bare stream. grpc.aio has no such method.
 
-        wake_seconds: at most `timeout`. The stream's waiters are woken after this time even if the call goes on.
+        wake_seconds: when to wake the stream's waiters even if the call is still running. Must not exceed `timeout`.
         key: a valid idempotency key, or "".
         """
         extra: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []

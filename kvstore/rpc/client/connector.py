@@ -35,8 +35,8 @@ from kvstore.rpc.wire.session import Flusher
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
-# How long to wait for the server's TLS close_notify when closing. The wait is short, because gRPC servers never send
-# one, and our GOAWAY has already been sent.
+# How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
+# sent, and gRPC servers never send close_notify.
 TLS_END_SECONDS: Final = 1.0
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 
@@ -253,7 +253,7 @@ class Connector:
         return self._live
 
     def _reload(self, live: LiveTls) -> None:
-        """Reload changed TLS files periodically. This closes the connections to a server that is no longer trusted."""
+        """Periodically reload changed TLS files, and close the connections if the server is no longer trusted."""
         is_in_use = self._sessions or self._dialing is not None
         self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live) if is_in_use else None
         with suppress(OSError, ValueError):

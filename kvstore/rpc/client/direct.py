@@ -49,7 +49,7 @@ class DirectConnection:
         self._is_shut_down = True
         if self._socket is not None:
             with suppress(OSError):
-                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket.shutdown would switch TLS off
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket.shutdown would drop the TLS layer
 
     def call(self, request: bytes, extra: list[tuple[str, str]] | None, timeout: float, wait_seconds: float) -> bytes:
         """Return the response if it comes within `wait_seconds`. After any exception, the connection is unusable."""

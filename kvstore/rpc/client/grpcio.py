@@ -16,9 +16,9 @@ def channel(target: str, options: ChannelOptions) -> grpc.aio.Channel:
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         # A failed request may still have reached the server, so only the caller may decide to retry it.
         ("grpc.enable_retries", 0),
-        # Members are addressed directly; an http_proxy of the environment is for the internet.
+        # Ignore the http_proxy variable. It is meant for internet traffic, and members are dialed directly.
         ("grpc.enable_http_proxy", 0),
-        # Channels that share a connection would also share its failures and its flow control.
+        # Do not share connections between channels, since they would then share failures and flow control.
         ("grpc.use_local_subchannel_pool", 1),
     ]
     return peer_channel(host_port(target), arguments, tls_for(target, options.tls))

@@ -64,8 +64,8 @@ _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingErro
 # the headers that do repeat.
 _UNIQUE_HEADER: Final = IDEMPOTENCY_KEY.encode()
 
-# When headers exceed this size, libnghttp2 closes the whole connection without an error message. So it is set far above
-# the limit that fails a single call.
+# libnghttp2 silently closes the whole connection if headers exceed this size. It is therefore far above our own header
+# limit, which fails only the offending call.
 _HEADER_BYTES_FATAL: Final = 1024 * 1024
 
 
@@ -113,7 +113,7 @@ def end(connection: Connection, stream_id: int) -> bool:
 
 
 def acknowledge(connection: Connection, stream_id: int, size: int) -> bool:
-    """Return received bytes to the flow-control windows, even if their stream is already closed."""
+    """Give flow-control credit back for received bytes, even if the stream is already closed."""
     try:
         connection.acknowledge_received_data(size, stream_id)
     except _GONE:

@@ -33,7 +33,7 @@ class ClientSending(Session, Generic[S]):
         self.blocked: dict[int, Callable[[], None]] = {}
         self.outstanding = 0  # bytes received but not yet acknowledged
         self._has_reset = False  # whether any stream has been reset
-        self._started: set[int] = set()  # streams that have sent part of a request stream, and so cannot be retried
+        self._started: set[int] = set()  # streaming calls that have sent a request, and so cannot be retried
 
     def send(self, stream_id: int, body: bytes) -> bool:
         self._started.add(stream_id)

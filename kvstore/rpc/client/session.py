@@ -35,8 +35,8 @@ from kvstore.rpc.wire.session import Flusher
 
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
 HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connection
-WRITE_BYTES: Final = 256 * 1024  # the most bytes that are taken from the Connection for one write
-# The library reports only complete frames, so up to this much of the flow-control window may be used unnoticed.
+WRITE_BYTES: Final = 256 * 1024  # maximum number of bytes taken from the Connection per write
+# libnghttp2 reports only complete frames, so a partial frame may use this much of the window without our knowledge.
 FRAME_BYTES: Final = 16 * 1024
 
 
@@ -141,8 +141,8 @@ class ClientSession(ClientSending[Stream]):
             return
         if not connection.want_read and not connection.want_write and self._transport is not None:
             self._transport.close()  # the library has nothing left to send or to receive
-        # Handle the events that sending has caused, such as a stream closed by its last frame. Waiting for the next
-        # read is not enough, because none may come.
+        # Sending can produce events, for example when the last frame closes a stream. Handle them here, because there
+        # may never be another read.
         self._dispatch()
         self._flushed()
 

@@ -32,7 +32,7 @@ log = structlog.get_logger(__name__)
 
 FINISHED: Final = "RPC already finished."
 LOCALLY_CANCELLED: Final = "Locally cancelled by application!"
-TAKEN_BYTES_MAX: Final = 64 * 1024  # once the caller has read this many bytes, they are acknowledged to the peer
+TAKEN_BYTES_MAX: Final = 64 * 1024  # bytes that the caller may read before they are acknowledged to the peer
 TIMEOUT_BYTES_MAX: Final = 64  # an upper bound on the size of the grpc-timeout header
 OK: Final = grpc.StatusCode.OK  # a constant, because looking up a member of an enum is slow
 
@@ -53,7 +53,7 @@ class Method:
     receive_bytes_max: int  # the size limit of one response message
     loop: asyncio.AbstractEventLoop
     deadlines: Deadlines
-    connect: Callable[["Stream"], None]  # put the stream on a connection, or let it wait for one
+    connect: Callable[["Stream"], None]  # assigns a stream to a connection, or queues it until there is one
     waiting: dict["Stream", None]  # the channel's streams that are waiting for a connection
 
 
@@ -89,9 +89,7 @@ class Stream(ABC):
     def __init__(
         self, method: Method, timeout: float | None, extra: Headers, wait_for_ready: bool, compression: str
     ) -> None:
-        """`extra` is the caller's encoded metadata. With `wait_for_ready`, the call survives failed connection
-        attempts.
-        """
+        """`extra` is the encoded metadata. With `wait_for_ready`, a failed connection attempt is not fatal."""
         self.method = method
         self.timeout = timeout
         self.extra = extra
@@ -229,14 +227,14 @@ class Stream(ABC):
         return [*self.method.head, (b"grpc-timeout", encoded), *self.extra]
 
     def exceeds(self, bytes_max: int) -> bool:
-        """Return whether the request headers exceed `bytes_max`. They are built only if a cheap estimate does."""
+        """Return whether the request headers exceed `bytes_max`. A cheap estimate usually avoids building them."""
         estimate = self.method.head_bytes + TIMEOUT_BYTES_MAX
         for name, value in self.extra:
             estimate += len(name) + len(value) + ENTRY_BYTES
         return estimate > bytes_max and size_of(self.request_headers()) > bytes_max
 
     def retry(self) -> None:
-        """Restart the call, which the server has refused unprocessed."""
+        """Restart a call that the server refused without processing it."""
         self.session = None
         self.has_retried = self.has_waited = True
         if self.body is not None:
@@ -338,7 +336,8 @@ class UnaryResponse(Stream):
     def __init__(
         self, method: Method, timeout: float | None, extra: Headers, wait_for_ready: bool, compression: str
     ) -> None:
-        Stream.__init__(self, method, timeout, extra, wait_for_ready, compression)  # `super` is slow before 3.12
+        # `super()` is slow before Python 3.12
+        Stream.__init__(self, method, timeout, extra, wait_for_ready, compression)
         self.message: bytes | None = None
         self.response: Any = None
         self._wakes_early = False
@@ -346,7 +345,7 @@ class UnaryResponse(Stream):
     def start_waking(self, request: Any, timeout: float, wake_seconds: float) -> None:
         """Send a request. If the call is still running after `wake_seconds`, wake its waiters without failing it.
 
-        One timer serves first for `wake_seconds` and then for `timeout`.
+        A single timer is set to `wake_seconds` first, and then reused for `timeout`.
         """
         method = self.method
         now = method.loop.time()
@@ -402,8 +401,8 @@ class UnaryResponse(Stream):
 class ResponseStream(Stream):
     """A stream of response messages, which count against the flow-control window until the caller reads them.
 
-    If no complete message is waiting to be read, the bytes of an incomplete message are acknowledged immediately.
-    Otherwise a message larger than the window could never arrive.
+    While the inbox is empty, the bytes of a partial message are acknowledged immediately. Without that exception, a
+    message larger than the window could never arrive.
     """
 
     __slots__ = ("held", "inbox", "last", "taken")

@@ -42,15 +42,15 @@ from kvstore.rpc.http2.headers import ANY_LENGTH, Head, Heads
 from kvstore.rpc.http2.outbox import Outbox
 from kvstore.rpc.options import ServerOptions
 
-# The rate limit on frames that do no useful work, such as resets: the burst size, and the rate per second. Both are
-# large because every missed deadline causes a reset.
+# Burst size and per-second rate of the limit on useless frames, such as resets. Both are generous, because a client
+# sends a reset for every missed deadline.
 WASTE_MAX: Final = 20_000.0
 WASTE_PER_SECOND: Final = 2_000.0
 CONTINUATIONS_MAX: Final = 64
-SETTINGS_MAX: Final = 32  # the most settings in one frame
-UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # the most bytes of finished frames that may wait for the socket
+SETTINGS_MAX: Final = 32  # maximum number of settings per frame
+UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # maximum bytes of built frames waiting to be written to the socket
 
-PROBE: Final = bytes([2, 4, 16, 16, 9, 14, 7, 7])  # the payload of the pings with which grpc-go estimates the bandwidth
+PROBE: Final = bytes([2, 4, 16, 16, 9, 14, 7, 7])  # payload of grpc-go's bandwidth estimation pings
 
 _ANY: Final = -1
 _USUAL_BYTES: Final = 8 * 1024  # headers up to this size are never charged against WASTE_MAX
@@ -78,7 +78,7 @@ class Connection:
     def __init__(
         self, options: ServerOptions, now: Callable[[], float], touch: Callable[[], None] | None = None
     ) -> None:
-        """`touch` schedules a write. It is called when the memory budget resets a stream, which can happen any time."""
+        """`touch` schedules a socket write. It is needed because the memory budget can reset a stream at any time."""
         self.outbox = Outbox(options.responses, self._abort)
         self._touch = touch
         self.owes_probe = False  # a PROBE ping is unacknowledged; the session must call `answer_probe` soon
@@ -99,7 +99,7 @@ class Connection:
         self._cancelled = 0  # the stream that the client reset most recently
         self._is_ending = False
         self._received = 0  # bytes received since the connection's window was last reopened
-        # Maps each stream on which the client may still send to the bytes received since its last WINDOW_UPDATE.
+        # For each stream that the client may still send on: bytes received since the stream's last WINDOW_UPDATE.
         self._receiving: dict[int, int] = {}
         self._missing: dict[int, int] = {}  # bytes still expected on streams with a content-length
         self._waste = 0.0
@@ -153,14 +153,15 @@ class Connection:
         self._rest = data[at:] if at < end else b""
 
     def take(self) -> bytes:
-        """Return the next bytes for the socket. Call this while the outbox has more."""
+        """Return the next bytes to write to the socket. Call this repeatedly while `outbox.has_more` is true."""
         outbox = self.outbox
         data = outbox.take()
         if outbox.ended:
             if self._receiving:
                 for stream_id in outbox.ended:
                     if stream_id in self._receiving:
-                        self.reset(stream_id, Reason.NO_ERROR)  # the response is complete, so stop the request
+                        # The response is complete, so tell the client to stop sending
+                        self.reset(stream_id, Reason.NO_ERROR)
             self.closed.extend(outbox.ended)
             outbox.ended = []
         return data

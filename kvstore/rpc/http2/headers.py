@@ -15,14 +15,14 @@ from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.http2.hpack import Decoder, decode_huffman
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers, size_of
 
-BYTES_MAX: Final = 1024 * 1024  # headers above this size close the connection; far above the per-call limit
+BYTES_MAX: Final = 1024 * 1024  # larger headers close the connection; the per-call limit is far lower
 REMEMBERED_BYTES: Final = 8 * 1024  # the size limit of a connection's header cache
 ANY_LENGTH: Final = -1
 KEY: Final = IDEMPOTENCY_KEY.encode()
 
 _TIMEOUT: Final = b"grpc-timeout"
-# The bytes that begin an idempotency key header which is "not indexed" or "never indexed" in HPACK. The header's name
-# is plain or Huffman-coded.
+# Possible HPACK encodings of the start of the idempotency key header: "not indexed" or "never indexed", each with a
+# plain or Huffman-coded name.
 _KEY_LITERALS: Final = [
     kind + name for kind in (b"\x00", b"\x10") for name in (b"\x0f" + KEY, bytes.fromhex("8b3485a6b3a4b513d2dd4beb"))
 ]
@@ -154,9 +154,7 @@ def _string(data: bytes) -> bytes:
 
 
 def _pop_key(headers: list[Header]) -> bytes:
-    """Remove the last idempotency key and return it. An overlong key is left in, so that it counts towards the size of
-    the headers.
-    """
+    """Remove and return the last idempotency key. An overlong key stays, so that it counts towards the size limit."""
     for at in range(len(headers) - 1, -1, -1):
         if headers[at][0] == KEY:
             return headers.pop(at)[1] if len(headers[at][1]) <= KEY_LENGTH_MAX else b""

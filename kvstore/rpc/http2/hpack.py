@@ -65,7 +65,7 @@ def decode_huffman(coded: bytes) -> bytes:
 
 
 def _step(key: int) -> tuple[int, bytes, bool]:
-    """Take two steps of hpack's automaton, which reads four bits at a time. `key` is state * 256 + byte."""
+    """Decode one byte with hpack's state machine, which reads four bits per step. `key` is state * 256 + byte."""
     state, flags, part = key >> 8, 0, b""
     for bits in (key >> 4 & 15, key & 15):
         state, flags, symbol = HUFFMAN_TABLE[state * 16 + bits]
@@ -87,7 +87,7 @@ class Decoder:
         self._bytes = 0
         self._bytes_max = TABLE_BYTES_MAX
         self._at = 0  # the position in the block that is being read
-        # The last long string, in coded and decoded form. It is cached because some clients repeat their token in each
+        # The last long string, as (encoded, decoded). It is cached because some clients resend their token in every
         # call.
         self._long = (b"", b"")
 

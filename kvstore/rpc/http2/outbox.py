@@ -31,7 +31,7 @@ from kvstore.rpc.http2.frames import (
 from kvstore.rpc.http2.hpack import NO_TABLE, encode
 from kvstore.rpc.wire.metadata import Headers
 
-FRAMED_BYTES_MAX: Final = 256 * 1024  # when this many bytes are framed and unsent, further data waits in the queues
+FRAMED_BYTES_MAX: Final = 256 * 1024  # maximum bytes of unsent frames; further data stays in the stream queues
 RESPONSE: Final[Headers] = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 OK: Final[Headers] = ((b"grpc-status", b"0"),)
 
@@ -170,7 +170,7 @@ class Outbox:
         return self.windows.pop(stream_id, None) is not None
 
     def discard(self) -> None:
-        """Drop all queues after the connection has closed, and the `abort` callback, which forms a reference cycle."""
+        """Drop all queues after the connection closes. Also drop the `abort` callback to break a reference cycle."""
         self._abort = _ignore
         for stream_id in list(self._queues):
             self.drop(stream_id)
@@ -200,7 +200,7 @@ class Outbox:
         return self.framed_bytes > 0 or (len(self._queues) > len(self._stalled) and self._window > 0)
 
     def take(self) -> bytes:
-        """Return the frames that can be sent now, or the first part of them."""
+        """Return the frames that flow control allows. If there are many, the rest is left for the next call."""
         while self._queues and self._turns and self._window > 0 and self.framed_bytes < FRAMED_BYTES_MAX:
             self._turn(self._turns.popleft())
         frames, self._frames = self._frames, []

@@ -17,9 +17,9 @@ from kvstore.rpc.tls import LiveTls
 
 log = structlog.get_logger(__name__)
 
-ACCEPTS_MAX: Final = 16  # the most connections that are accepted in one iteration of the event loop
+ACCEPTS_MAX: Final = 16  # maximum number of connections accepted per event loop iteration
 PAUSE_SECONDS: Final = 0.1  # accepting pauses this long when the kernel lacks descriptors or memory
-WARNING_SECONDS: Final = 60.0  # the least time between two log lines about refused connections
+WARNING_SECONDS: Final = 60.0  # minimum interval between log messages about refused connections
 
 
 @final
@@ -54,7 +54,7 @@ class Listener:
             self._loop.remove_reader(self.socket.fileno())
             self.socket.close()
         for task in self._opening:
-            # Defer the cancellation until the task has started. Before that, no transport would close its socket.
+            # Let the task start before cancelling it. Otherwise, it would have no transport to close its socket.
             self._loop.call_soon(task.cancel)
 
     def _resume(self) -> None:

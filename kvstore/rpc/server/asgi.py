@@ -19,7 +19,7 @@ from kvstore.rpc.wire.framing import PART_BYTES
 
 log = structlog.get_logger(__name__)
 
-# The limit on the part of a request body that the application has not read yet
+# Maximum number of request body bytes that may be buffered before the application reads them.
 UNREAD_BYTES_MAX: Final = 8 * 1024 * 1024
 WRITE_AHEAD_BYTES: Final = 64 * 1024  # the application waits while more than this is queued
 REQUEST_SECONDS: Final = 10.0  # a request is cancelled if its body makes no progress for this long

@@ -48,7 +48,7 @@ class Rpc(Protocol):
         return ""
 
     def slow_down(self) -> None:
-        """Read the caller's connection slowly for a while, if the implementation can."""
+        """Temporarily throttle reads from the caller's connection, if the RPC implementation supports it."""
         return
 
 
@@ -71,7 +71,7 @@ class Call(Rpc, Protocol):
     def reply(self, response: bytes) -> None: ...
 
     def reply_in_parts(self, parts: list[bytes]) -> None:
-        """Reply with a large response. The native server does not join the parts, since that would block the loop."""
+        """Send a large response in parts. The native server avoids joining them, which would block the event loop."""
         self.reply(b"".join(parts))
 
     @abstractmethod

@@ -25,8 +25,8 @@ class MethodCounts:
         """`kind` is unary, client_stream, server_stream or bidi_stream."""
         self.path = path
         self.kind = kind
-        # A callback that returns the number of calls in progress. Methods that do not count their successful calls set
-        # it, and `add` uses it to derive that count.
+        # Returns the number of calls in progress. It is set by methods that do not count successful calls, so that
+        # `add` can derive the number of successes.
         self.open: Callable[[], int] | None = None
         self.started = 0
         self.received = 0

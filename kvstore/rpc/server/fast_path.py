@@ -24,7 +24,7 @@ from kvstore.rpc.wire.framing import HEAD_BYTES, Deframer, frame, head_of, is_on
 log = structlog.get_logger(__name__)
 
 _NO_METADATA: Final[Mapping[str, str | bytes]] = {}
-# Messages below this size are joined for sending; larger ones are not, to avoid a copy
+# Messages below this size are concatenated before sending. Larger ones are sent separately, to avoid a copy.
 _JOINED_BYTES: Final = 16 * 1024
 
 
@@ -91,7 +91,7 @@ class UnaryCall(_FastPathRpc):
     def _data(self, data: bytes, is_last: bool) -> None:
         session = self._session
         if session is None:
-            return  # the call has its response already, but the client may go on sending
+            return  # the call was already answered, but the client may still be sending
         deframer = self._deframer
         if deframer is None:
             deframer = self._deframer = Deframer(self._method.bytes_max, self._head.encoding)
@@ -140,7 +140,7 @@ class UnaryCall(_FastPathRpc):
         self.fail(error)
 
     def _count_if_early(self) -> None:
-        """Count a call as started if it fails before its request is complete. `deliver` counts all other calls."""
+        """Count a call that fails before its request is complete. Complete requests are counted by `deliver`."""
         if not self._half_closed:
             self._method.counts.started += 1
 

@@ -31,7 +31,7 @@ class Guard(Protocol):
     def is_on(self) -> bool: ...
 
     def admit(self, method: str, calls: list[Call], handler: CallHandler) -> list[Call]:
-        """Return the calls that may proceed now. The others fail, or are passed to the handler later."""
+        """Return the calls that may proceed now. Fail each other call, or pass it to `handler` later."""
 
     async def check(self, method: str, caller: Caller, request: bytes) -> None:
         """Check a call to a generated servicer. Raises KvError."""
@@ -49,7 +49,7 @@ class Rules:
     # do their own check instead.
     is_leaderless: Callable[[], bool] = staticmethod(lambda: False)
 
-    # Returns whether the permissions that a method needs are declared. Set this before adding any method.
+    # Returns whether the method's required permissions have been declared. Set this before adding any method.
     declares: Callable[[str], bool] = staticmethod(lambda method: True)
 
     # None means that every caller has every permission. Set this before the server starts.
@@ -58,8 +58,8 @@ class Rules:
     # The rate limiter, or None while no client has a rate limit. It may be replaced at any time.
     limiter: RateLimiter | None = None
 
-    # Given a method and a caller, returns a context manager that stays entered while the caller's stream is open. It
-    # refuses the stream by raising KvError on entry.
+    # Takes a method and a caller, and returns a context manager that is held for the lifetime of the caller's stream.
+    # Raising KvError on entry rejects the stream.
     open_stream: Callable[[str, Sender], AbstractContextManager[None]] = staticmethod(lambda *_: nullcontext())
 
     # Wraps calls for tracing. Set this before the server starts.
@@ -169,7 +169,7 @@ def _measuring(seconds: Histogram) -> Callable[[KvError | None], None]:
 
 
 def wants_leader(caller: Caller) -> bool:
-    """Return whether the client prefers an error to waiting at a member that has no leader."""
+    """Return whether the client set `hasleader`, which asks to fail instead of waiting if there is no leader."""
     return caller.text("hasleader") == "true"
 
 

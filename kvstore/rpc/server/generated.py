@@ -182,7 +182,7 @@ class ContextCaller:
 
 
 def common_name(auth_context: Mapping[str, Any]) -> str:
-    """Return the common name of the client's verified certificate. As in Go, the last of several names counts."""
+    """Return the common name of the client's verified certificate. If it has several, use the last, as Go does."""
     names = list(auth_context.get("x509_common_name") or ())
     return names[-1].decode("utf-8", "replace") if names else ""
 
@@ -198,7 +198,7 @@ class WrappingRegistry:
         self._gate = gate
 
     def add_generic_rpc_handlers(self, handlers: Any) -> None:
-        """Do nothing, because generated code also calls `add_registered_method_handlers`, which names the methods."""
+        """Do nothing. Generated code registers the same handlers by name with `add_registered_method_handlers`."""
 
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
         methods = {}
@@ -222,7 +222,7 @@ def one_stream(service: str, method: str, parse: Callable[[bytes], Any]) -> Call
 
 @final
 class UnknownMethods(GenericHandler):
-    """The handler of last resort. Like Go servers, it says whether the method or the service is unknown."""
+    """The fallback handler. As in Go servers, its error says whether the method or the service is unknown."""
 
     def __init__(self) -> None:
         self.services: set[str] = set()

@@ -67,7 +67,7 @@ def server_arguments(options: ServerOptions) -> list[tuple[str, int]]:
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_metadata_size", options.metadata_bytes_max),
         ("grpc.absolute_max_metadata_size", 2 * options.metadata_bytes_max),
-        # Without the next two options, a client may ping a connection without calls only every 2 hours.
+        # Without the next two options, a client may ping an idle connection only once every 2 hours.
         ("grpc.http2.min_recv_ping_interval_without_data_ms", options.ping_interval_min_ms),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.server.max_pending_requests_hard_limit", 2 * options.pending_calls_max),
@@ -104,7 +104,7 @@ class Unread:
 
 @final
 class GrpcioCall(Call):
-    """A fast-path unary call. `end` drops grpcio's context, because using that after the call would crash."""
+    """A fast-path unary call. `end` drops grpcio's context, which would crash if used after the call has ended."""
 
     __slots__ = ("_context", "_future", "_task", "_unread", "request")
 

@@ -27,7 +27,7 @@ from kvstore.rpc.wire.metadata import Headers
 log = structlog.get_logger(__name__)
 
 EOF: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
-WRITE_AHEAD_BYTES: Final = 64 * 1024  # a write returns at once while less than this is queued on the stream
+WRITE_AHEAD_BYTES: Final = 64 * 1024  # writes block once this many bytes are queued on the stream
 
 
 @final
@@ -84,8 +84,7 @@ class HandlerStream(ServerStream):
             messages = self._deframer.feed(data) if data else []
             if is_last and not self._deframer.is_between_messages:
                 raise CUT_MESSAGE.fresh()
-            # Until its stream ends, a unary request is buffered and charged to the upload budget, even if it is
-            # complete.
+            # Even a complete unary request stays buffered until its stream ends, so charge it to the upload budget.
             is_waiting = self._task is None and not is_last
             if is_waiting or self._deframer.buffered_bytes or self.session.uploads:
                 whole = self._messages_bytes + sum(map(len, messages)) if is_waiting else 0
@@ -105,7 +104,7 @@ class HandlerStream(ServerStream):
             self._reader.set_result(None)
 
     def _is_taken_at_once(self, message: bytes) -> bool:
-        """Offer a message to the `taker` callback. To keep the order, do so only if the handler is waiting to read."""
+        """Offer a message to `taker`, but only if the handler is waiting to read, so that messages stay in order."""
         return self.taker is not None and self._reader is not None and not self._reader.done() and self.taker(message)
 
     def _take(self, messages: list[bytes]) -> None:
@@ -208,8 +207,8 @@ class HandlerStream(ServerStream):
         self._task = self.session.shared.loop.create_task(self._run())
 
     async def _run(self) -> None:
-        # Only the task refers to the context, to avoid a reference cycle. Freeing cycles needs the garbage collector,
-        # which stops the loop for 20 to 50 ms.
+        # To avoid a reference cycle, only the task holds the context. Cycles are freed by the garbage collector, which
+        # blocks the event loop for 20 to 50 ms.
         context = ServicerContext(self)
         try:
             await self._behave(context)
@@ -280,7 +279,7 @@ class ServicerContext:
         self._stream.taker = taker
 
     def slow_down(self) -> None:
-        """See `Rpc.slow_down`. This is an extension of grpc.aio."""
+        """See `Rpc.slow_down`. grpc.aio has no such method."""
         self._stream.session.slow_down()
 
     # About the call

@@ -35,7 +35,7 @@ from kvstore.rpc.server.tcp_liveness import TcpLiveness
 from kvstore.rpc.tls import LiveTls, ServerTls
 
 POLL_SECONDS: Final = 1.0
-SMALL_BYTES: Final = 16 * 1024  # larger writes are not joined with others, which would copy them
+SMALL_BYTES: Final = 16 * 1024  # larger writes are sent separately, because joining would copy them
 BUSY: Final = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 INVALID: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n\r\n"
@@ -45,11 +45,11 @@ INVALID: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Http1Limits:
-    connections_max: int = 1_000  # a further connection replaces a stalled one, or gets a 503 response
+    connections_max: int = 1_000  # at this limit, a new connection evicts a stalled one or gets a 503
     head_bytes_max: int = 64 * 1024  # for the request line and headers; the same limit as for gRPC's metadata
     still_seconds: float = 10.0  # a connection counts as stalled after this long without progress
     handshake_seconds: float = 10.0  # the timeout of the TLS handshake
-    idle_seconds: int = 75  # the idle time allowed between two requests; longer than Prometheus's scrape interval
+    idle_seconds: int = 75  # keep-alive timeout between requests; longer than Prometheus's scrape interval
     websocket_bytes_max: int = 4 * 1024 * 1024  # the size limit of one WebSocket message
 
 
@@ -71,7 +71,7 @@ class Http1Handover:
             lifespan="off",
             interface="asgi3",
             log_config=None,
-            log_level=logging.ERROR,  # a client's mistakes do not belong in our log
+            log_level=logging.ERROR,  # do not log errors that clients cause
             access_log=False,
             proxy_headers=False,
             server_header=False,
@@ -95,7 +95,7 @@ class Http1Handover:
         return _Connection(self, self._config, self._state, self._loop, admission)
 
     def take(self, transport: asyncio.Transport, first_bytes: bytes) -> None:
-        """Take over a connection of which `first_bytes` have been read. Its old protocol is not called again."""
+        """Take over a connection after `first_bytes` were read from it. Its old protocol is not called again."""
         protocol = self.protocol()
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
@@ -164,7 +164,7 @@ class _Stall:
         self._since = 0.0
 
     def poll(self, sign: object, now: float) -> None:
-        """`sign` changes whenever the client makes progress. It is None while the server is not waiting."""
+        """`sign` is a value that changes when the client makes progress, or None if the server is not waiting."""
         if sign != self._sign:
             self._sign, self._since = sign, now
         self.seconds = now - self._since if sign is not None else 0.0
@@ -256,7 +256,7 @@ class _Connection(H11Protocol):
     def send_400_response(self, msg: str) -> None:
         """Respond with 400, unless a response has already begun.
 
-        A request's body can turn out to be invalid after its response has begun. uvicorn's own method misses that case.
+        uvicorn's own method does not handle a request body that turns out to be invalid after the response has begun.
         """
         if self.cycle is not None:
             self.cycle.disconnected = True
@@ -275,7 +275,7 @@ class _Connection(H11Protocol):
         if self.timeout_keep_alive_task is not None:
             return None  # the connection is idle, and uvicorn's timer will close it
         if self.conn.their_state is IDLE or (
-            # Once the response has begun, the body is a stream of requests, and the client may pause it.
+            # A body that continues after the response has begun is a request stream, which the client may pause.
             self.conn.their_state is SEND_BODY and not self.cycle.response_started
         ):
             return "a request", self._received
@@ -293,7 +293,7 @@ class _WebSocket(WSProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         super().connection_made(transport)
-        # uvicorn sets the protocol only after a successful handshake. Set it now, so that a failed one frees the slot.
+        # uvicorn sets the protocol only after a successful handshake. Set it early, so that a failure frees the slot.
         transport.set_protocol(self)
         if not self._handover.opened(self):
             transport.write(BUSY)
@@ -306,8 +306,8 @@ class _WebSocket(WSProtocol):
             except UnicodeError:  # wsproto decodes some headers of the handshake without checking them
                 self.transport.write(INVALID)
                 self.transport.close()
-            # Count the incomplete message against the upload memory budget, but only if its length has changed: a pong
-            # must not count as upload progress. Older versions of uvicorn have no `buffer`.
+            # Charge the incomplete message to the upload budget. Skip this if its length is unchanged, so that a pong
+            # does not count as upload progress. Older versions of uvicorn have no `buffer`.
             if hasattr(self, "buffer") and self.buffer.length != self._upload.size:
                 self._upload.hold(self.buffer.length)
 
@@ -329,7 +329,7 @@ class _WebSocket(WSProtocol):
 
 @final
 class Http1Listener:
-    """Listens on ports that serve only HTTP/1.1. It does not stop its Http1Handover, which listeners may share."""
+    """Listens on HTTP/1.1-only ports. Listeners may share an Http1Handover, so closing one does not stop it."""
 
     def __init__(
         self, handover: Http1Handover, tls: ServerTls | None = None, callers: Callers = Callers.CLIENTS

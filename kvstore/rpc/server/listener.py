@@ -24,7 +24,7 @@ from kvstore.rpc.server.sockets import listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
 from kvstore.rpc.tls import LiveTls, ServerTls
 
-PATHS_MAX: Final = 1_000  # the most paths in the method cache; a client may request any number of unknown paths
+PATHS_MAX: Final = 1_000  # maximum size of the method cache, since clients can request arbitrary paths
 BACKLOG: Final = 4096  # connections the kernel holds while the loop is busy
 
 
@@ -70,8 +70,7 @@ class Server:
     def add_insecure_port(self, address: str) -> int:
         """Bind immediately and return the port. Raises RuntimeError, as gRPC does.
 
-        Despite the name, the port uses TLS if the server's options have it. This is for callers that know only an
-        address.
+        Despite the name, the port uses TLS if the server's options enable it, so callers need to know only the address.
         """
         return self.add_port(address, self._options.tls)
 

@@ -38,7 +38,7 @@ class Origin:
     # The common name in a gRPC client's certificate. The gateway leaves it empty, since the certificate that it sees
     # may belong to a proxy (CVE-2018-16886).
     common_name: str = ""
-    # True if the member makes this call while serving another call, which has already passed the rate limit.
+    # True for a nested call, which the member makes while serving a call that has already passed the rate limit.
     is_inner: bool = False
 
 
@@ -141,7 +141,7 @@ class LocalStream(_FromOrigin, Stream):
             self._changed.set()
 
     async def answers(self, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        """Yield the responses. A message counts as queued until the caller requests the next one."""
+        """Yield the responses. Each counts towards `queued_bytes` until the caller requests the next response."""
         reading = asyncio.create_task(self._read(requests))
         try:
             while True:
@@ -212,7 +212,7 @@ class LocalContext:
 
 
 class _Method:
-    """The handler of a path. A subclass overrides the kinds of call that it supports."""
+    """The handler for one method path. Subclasses override `call` or `stream`, whichever they support."""
 
     async def call(self, request: bytes, origin: Origin) -> bytes:
         raise AssertionError("a streaming method was called as a unary method")

@@ -21,21 +21,20 @@ from typing import Final, NamedTuple, Protocol, final
 from kvstore.errors import KvError, rate_limited
 from kvstore.rpc.server.base import Call, Caller, CallHandler
 
-PROMPT_REFUSALS: Final = 50  # refusals per second and client that are sent at once; further ones are delayed
-# The longest delay of a refusal. It equals the time that a token bucket takes to fill, so a client that waits this long
-# loses no tokens.
+PROMPT_REFUSALS: Final = 50  # refusals per second that a client gets without a delay
+# Maximum delay of a refusal. A token bucket takes this long to fill, so a client loses no tokens by waiting.
 DELAY_SECONDS_MAX: Final = 1.0
-DELAYED_MAX: Final = 2_000  # the most delayed refusals of one client
-# The most delayed refusals of all clients together. They count towards the server's limit on calls in progress.
+DELAYED_MAX: Final = 2_000  # maximum number of delayed refusals per client
+# Maximum number of delayed refusals across all clients. They count towards the server's limit on calls in progress.
 ALL_DELAYED_MAX: Final = 8_000
 RETRY_SECONDS_MAX: Final = 1.0
 FLOOD_SECONDS: Final = 2.0  # a client stops counting as flooding after this long without a delayed refusal
-# The longest time that a flooding client's admitted call is held back in order to batch it with another client's call.
+# Maximum time to hold an admitted call from a flooding client, so that it can be batched with another client's call.
 HOLD_SECONDS: Final = 0.1
-HELD_MAX: Final = 16  # the most calls held back per method; a larger batch would slow down the other client's call
+HELD_MAX: Final = 16  # maximum calls held per method; more would slow down the call that they are batched with
 
 _CLIENTS_MIN: Final = 1024  # idle clients are pruned only when there are at least this many clients
-_GOLDEN_RATIO: Final = 0.6180339887  # its multiples modulo 1 are evenly spread, which spreads the delays
+_GOLDEN_RATIO: Final = 0.6180339887  # spreads the delays, since its multiples modulo 1 are evenly distributed
 
 
 class Sender(Caller, Protocol):
@@ -91,7 +90,7 @@ class _Client:
         self.messages = _Bucket()
         self.refusals = _Bucket()
         self.delayed = 0
-        self.retry_at = 0.0  # the retry time to give to the next refused call, at the earliest
+        self.retry_at = 0.0  # the earliest retry time that the next refusal may suggest
         self.floods_until = 0.0
 
     def is_flooding(self, limit: Limit) -> bool:
@@ -102,7 +101,7 @@ class _Client:
         return self.delayed > 0 and self.calls.tokens < limit.per_second * HOLD_SECONDS
 
     def error(self, limit: Limit, now: float) -> KvError:
-        """Return a refusal. Each names a later retry time than the last, so that retries do not all come at once."""
+        """Return a rate limit error. Retry times are staggered, so that the retries do not all arrive at once."""
         next_token = self.calls.at + (1 - self.calls.tokens) / limit.per_second
         retry_at = min(max(self.retry_at, next_token, now), now + RETRY_SECONDS_MAX)
         self.retry_at = retry_at + 1 / limit.per_second
@@ -120,8 +119,8 @@ class RateLimiter:
         self._prune_at = _CLIENTS_MIN
         self._delayed = 0
         self._phase = 0.0
-        # By method: the calls of flooding clients that are held to be batched with another client's call, and the timer
-        # that releases them if none comes.
+        # Held calls from flooding clients, by method. They wait to be batched with another client's call, and the timer
+        # releases them if no such call arrives.
         self._held: dict[str, tuple[list[Call], asyncio.TimerHandle]] = {}
 
     def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
@@ -195,9 +194,7 @@ class RateLimiter:
         return False
 
     def _delay(self, client: _Client, sender: Sender, now: float) -> float:
-        """Return how long to delay a refusal. The delays differ, so that a burst of calls is not retried all
-        at once.
-        """
+        """Return how long to delay a refusal. Delays vary, so that a burst of calls is not retried all at once."""
         is_full = client.delayed >= DELAYED_MAX or self._delayed >= ALL_DELAYED_MAX
         if is_full or now < client.floods_until:
             client.floods_until = now + FLOOD_SECONDS

@@ -61,7 +61,7 @@ def failure(error: KvError) -> Headers:
     """Return the trailers-only response for a failed call."""
     headers = (*RESPONSE, *metadata.status_headers(error))
     seconds = retry_after(error.message)
-    # This header tells gRPC clients how long to wait, if their retry policy retries the status (gRFC A6).
+    # If a gRPC client's retry policy covers this status, this header tells it how long to wait (gRFC A6).
     return headers if seconds is None else (*headers, (b"grpc-retry-pushback-ms", b"%d" % round(1000 * seconds)))
 
 

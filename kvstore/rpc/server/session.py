@@ -28,17 +28,17 @@ from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.metadata import Headers
 from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 
-FLUSH_BYTES_MAX: Final = 1 << 20  # the most bytes per flush; without a limit, a fast reader would block the event loop
+FLUSH_BYTES_MAX: Final = 1 << 20  # maximum bytes per flush, so that a fast reader cannot monopolize the event loop
 UNKNOWN: Final = "unknown"
-VERSIONS_MAX: Final = 100  # the most API versions that are counted separately, since clients may send anything
-PING_STRIKES_MAX: Final = 2  # how many too-early pings in a row are tolerated, as in gRPC's servers
+VERSIONS_MAX: Final = 100  # maximum number of distinct API versions counted, since clients may send anything
+PING_STRIKES_MAX: Final = 2  # number of consecutive early pings tolerated, as in gRPC's servers
 PONG_BYTES: Final = 17  # the size of a ping acknowledgement
-# How long we delay the acknowledgement of a grpc-go bandwidth probe (a ping). grpc-go sends a new probe after every
-# response, unless one is still unacknowledged, so prompt acknowledgements would double the system calls on both sides.
-# The delay is harmless: probes only tune the client's receive window, and are answered at once if data is waiting.
+# How long to delay acknowledging a grpc-go bandwidth probe (a ping). grpc-go sends a probe after every response unless
+# one is outstanding, so prompt acknowledgements would double the system calls on both sides. The delay is harmless:
+# probes only tune the client's receive window, and are acknowledged at once if we have data queued.
 PROBE_SECONDS: Final = 0.2
-STREAM_BYTES: Final = 4096  # the approximate memory that a stream takes while it is open or its trailers are unread
-QUEUE_CHECK_CALLS: Final = 64  # a connection's unread responses are checked once per this many calls
+STREAM_BYTES: Final = 4096  # approximate memory per stream, held until it closes and its trailers are read
+QUEUE_CHECK_CALLS: Final = 64  # number of calls between checks of a connection's unread responses
 
 
 _VERSION: Final = re.compile(r"\d{1,4}(\.\d{1,4}){1,2}[-+.\w]{0,20}", re.ASCII)
@@ -262,8 +262,8 @@ class ServerSession(Session):
             self.connection.answer_probe()
         elif self.connection.owes_probe and not self._probe_grain:
             self._probe_grain = self.shared.deadlines.add(self, now + PROBE_SECONDS)
-        # `said` is the number of bytes sent, not counting ping acknowledgements. If an acknowledgement is still unsent,
-        # the result is too low, which is harmless.
+        # Count the bytes sent, excluding ping acknowledgements. An unsent acknowledgement makes the result too low,
+        # which is harmless.
         said = self.sent_bytes - PONG_BYTES * self._pings
         if said > self._said_bytes or now - self._pinged >= self.shared.options.ping_interval_min_ms / 1000:
             self._strikes = 0
@@ -283,7 +283,8 @@ class ServerSession(Session):
     def on_pong(self, opaque: bytes) -> None:
         self.pong(opaque)
         if self._is_draining and opaque != KEEPALIVE:
-            # Send the final GOAWAY: every stream that the client opened before it saw the first GOAWAY has arrived.
+            # The round trip is complete, so all streams opened before the first GOAWAY have arrived. Send the final
+            # one.
             self.connection.go_away()
 
     # Refusals
@@ -297,9 +298,9 @@ class ServerSession(Session):
         return failure(_UNREAD) if is_due and self._is_unread(shared.options.connection_queue_bytes_max) else None
 
     def _is_unread(self, bytes_max: int) -> bool:
-        """Return whether more than `bytes_max` is queued for the client. At twice as much, close the connection.
+        """Return whether more than `bytes_max` is queued for the client. Close the connection at twice that size.
 
-        There is no time limit: as in etcd, a client may stop reading until the member needs the memory.
+        There is no time limit. As in etcd, a client may pause its reads for as long as the member can spare the memory.
         """
         queued = self.outbox.queued_bytes + STREAM_BYTES * len(self.streams)
         if queued > 2 * bytes_max:
@@ -406,7 +407,7 @@ class ServerSession(Session):
                 self._settled_bytes = self.sent_bytes
 
     def add_versions(self, total: Counter[tuple[str, str]]) -> None:
-        """Add this connection's calls to `total`, all under the API version of the last call."""
+        """Add this connection's call counts to `total`, attributing all to the API version of its latest call."""
         if not self._calls:
             return
         told = self._head.found.get(API_VERSION, b"").decode("latin-1")

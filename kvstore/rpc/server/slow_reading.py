@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 SLOW_SECONDS: Final = 2.0  # reading returns to normal this long after the last call of `slow_down`
-# How long requests are parsed in one time slice. Refusing the parsed calls then takes about twice as long.
+# Time spent parsing requests in each turn. Refusing the parsed calls afterwards takes about twice as long.
 TURN_SECONDS: Final = 0.0001
 REST_SECONDS: Final = 0.004
 PIECE_BYTES: Final = 512  # about ten small requests
@@ -57,7 +57,7 @@ class SlowReader:
         self._until = self._turns.loop.time() + SLOW_SECONDS
 
     def defers(self, data: bytes) -> bool:
-        """Buffer the data if reading is slowed down, and return whether it was. `receive` then gets it later."""
+        """Buffer the data and return True if reading is throttled. Buffered data is passed to `receive` later."""
         if self._has_turn or not data or (not self._unread and self._turns.loop.time() >= self._until):
             return False
         if not self._unread:

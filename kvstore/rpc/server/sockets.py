@@ -84,9 +84,7 @@ def _listen_unix(path: str, backlog: int) -> socket.socket:
 
 
 def remove_file(listening: Any) -> None:
-    """Remove the file of a Unix socket. Call this before closing the socket: after that, another process may own the
-    path.
-    """
+    """Unlink a Unix socket's file. Call this before closing the socket, or another process may own the path by then."""
     if listening.family == socket.AF_UNIX:
         Path(listening.getsockname()).unlink(missing_ok=True)
 

@@ -32,7 +32,7 @@ class TcpLiveness:
         """Return whether the other machine is unreachable. Call this at least every POLL_SECONDS."""
         retransmits, probes, backoff, unacknowledged = _tcp_info(transport)
         self.is_owed = bool(unacknowledged or backoff)
-        # The sum is the number of packets without an acknowledgement. A single one may just be in transit.
+        # The sum counts unacknowledged retransmits and probes. Allow one, since it may still be in transit.
         if retransmits + probes < 2:
             self._unanswered_since = None
         elif self._unanswered_since is None:

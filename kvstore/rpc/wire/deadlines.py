@@ -60,7 +60,7 @@ class Deadlines:
         for grain in due:
             for call in list(self._buckets.pop(grain)):
                 call.expire()
-        # Drop the empty buckets, which are the majority. Waking the loop for one would cost as much as serving a call.
+        # Most buckets are empty by now. Drop them, since waking the loop for one costs as much as serving a call.
         self._buckets = {grain: bucket for grain, bucket in self._buckets.items() if bucket}
         if self._buckets:
             self._arm(min(self._buckets))

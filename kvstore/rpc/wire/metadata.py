@@ -84,7 +84,7 @@ def decode(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
         if not key.endswith("-bin"):
             found.append((key, value.decode("latin-1")))
             continue
-        for part in value.split(b","):  # a proxy may have joined the values of equal names
+        for part in value.split(b","):  # a proxy may have joined repeated headers with commas
             try:
                 found.append((key, binascii.a2b_base64(part.strip() + b"==")))
             except binascii.Error:
@@ -112,7 +112,7 @@ def decode_message(raw: bytes) -> str:
 
 def encode_timeout(seconds: float) -> bytes:
     """Encode a grpc-timeout value. It is rounded up, so that the server does not give up before the client."""
-    seconds = min(seconds, 1e12)  # caps an infinite timeout, at a value above the largest that the header can hold
+    seconds = min(seconds, 1e12)  # make an infinite timeout finite; 1e12 still exceeds the header's maximum
     for unit in ("n", "u", "m", "S", "M"):
         amount = max(1, -int(-seconds // _UNITS[unit]))
         if amount < 10**_TIMEOUT_DIGITS:

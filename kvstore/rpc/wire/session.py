@@ -19,7 +19,7 @@ import structlog
 
 log = structlog.get_logger(__name__)
 
-WRITE_BUFFER_BYTES: Final = 256 * 1024  # the most that the transport may buffer; further data is not framed yet
+WRITE_BUFFER_BYTES: Final = 256 * 1024  # maximum size of the transport's buffer; further data stays unframed
 KEEPALIVE: Final = b"kvstore\0"  # the payload of our keepalive pings
 TIMER_SECONDS: Final = 0.002  # timers may fire this much early
 
@@ -43,7 +43,7 @@ class Flusher:
                 self._schedule()
 
     def first(self, function: Callable[[], None]) -> None:
-        """Call `function` at the end of this iteration, before the flush, so that its output is part of the flush."""
+        """Call `function` just before this iteration's flush, so that the flush includes its output."""
         self._first.append(function)
         if not self._is_due:
             self._schedule()

@@ -48,7 +48,7 @@ class _Checkpoint:
         self.header = header
         self.remaining = header.store_bytes
         self.read_at = time.monotonic()
-        self.abandoned = ""  # why the backup was abandoned; "" while it is not
+        self.abandoned = ""  # why the backup was abandoned, or "" if it was not
 
     def encoded(self, key: bytes | None) -> Iterator[bytes]:
         """Yield the backup file. Blocks. Raises BackupError."""
@@ -110,7 +110,7 @@ class Backups:
         return codec.read_key(self._replica.config.backup_key_file)
 
     async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
-        """Yield an unencrypted backup in parts, each with the number of store bytes left to read. Raises KvError."""
+        """Yield an unencrypted backup as (part, store bytes left to read) pairs. Raises KvError."""
         try:
             async with self.checkpoint() as checkpoint:
                 read = partial(asyncio.get_running_loop().run_in_executor, None, next, checkpoint.encoded(None), None)
@@ -135,7 +135,7 @@ class Backups:
         try:
             checkpoint = await self._take(labels)
             guard = asyncio.create_task(checkpoint.guard())
-            # Also free the slot when the guard abandons the backup: a stalled reader may never reach `finally`.
+            # A stalled reader may never reach `finally`, so also free the slot when the guard abandons the backup.
             guard.add_done_callback(lambda _: self._running.discard(slot))
             try:
                 yield checkpoint

@@ -25,7 +25,7 @@ from raft.snapshot import SnapshotArrival, SnapshotFailed, SnapshotHeader
 
 log = structlog.get_logger(__name__)
 
-# A CatchUp call returns after this time even if the fetch continues, so that the leader soon notices a lost member.
+# Maximum duration of a CatchUp call, so that the leader soon notices a lost member. The fetch may continue afterwards.
 RESPONSE_SECONDS: Final = 2.0
 ASK_SECONDS: Final = 10.0
 
@@ -97,7 +97,7 @@ class CatchUp:
 
     async def _fetch(self, wanted: CatchUpRequest) -> KvError | None:
         async def begin(header: SnapshotHeader) -> SnapshotArrival:
-            """Receive the snapshot as if the leader had sent it, since the leader waits for the acknowledgement."""
+            """Receive the snapshot as if it came from the leader, so that the leader gets the acknowledgement."""
             return await self._replica.node.receiver.begin(replace(header, sender=wanted.leader, term=wanted.term))
 
         try:

@@ -111,7 +111,7 @@ class OpenMember:
     cluster: ClusterTable
     folders: StateFolders
     lock: int  # file descriptor; the lock is held until it is closed
-    reported: ReportedMembers | None = None  # a peer's member list; set only if this member's own is stale
+    reported: ReportedMembers | None = None  # a peer's member list, used only while the local list is stale
     bootstraps_with_features: bool = False  # whether FEATURES_FILE exists
 
     def release(self) -> None:
@@ -262,7 +262,7 @@ def first_members(config: ServerConfig) -> list[Member]:
 
 
 def is_log_failure(error: BaseException) -> bool:
-    """Whether the error is a disk failure under the Raft log. Subclasses of StorageError concern the log's content."""
+    """Whether the error is a disk failure in the Raft log. StorageError's subclasses mean invalid content instead."""
     return type(error) is StorageError
 
 
@@ -325,7 +325,7 @@ def _identify(
 async def _with_reported_members(
     config: ServerConfig, member: OpenMember, joining: Joining | None, channel_factory: ChannelFactory
 ) -> OpenMember:
-    """Attach a peer's member list if this member has joined but has not yet applied its own addition.
+    """Attach a peer's member list if this member has not yet applied the entry that added it to the cluster.
 
     Until then, its own member list may lack addresses.
     """
@@ -351,7 +351,7 @@ def _check_empty(path: Path) -> None:
 
 
 async def _check_restart(config: ServerConfig, found: Identity, channel_factory: ChannelFactory) -> None:
-    """Check that a member may start on the data that it has. As in etcd, --initial-* has no effect on it."""
+    """Check that the member may restart on its existing data. As in etcd, the --initial-* flags are ignored."""
     path = config.data_dir
     if found.name != config.name:
         raise BootstrapError(
@@ -481,7 +481,7 @@ def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loa
 def _check_whole(
     folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore, cluster: ClusterTable
 ) -> None:
-    """Check that the log continues where the store ends, and does not end before the store does."""
+    """Check that the log has no gap after the store's applied index, and does not end before that index."""
     what_to_do = f"this member has lost data and must not start again on this directory. {RECOVERY}"
     if not loaded.configuration.voters:
         raise BootstrapError(f"the log in {folders.path / LOG_DIRECTORY} is gone; {what_to_do}")

@@ -38,10 +38,10 @@ Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # the
 
 OPEN_SECONDS: Final = 600.0  # a source may need this long to compute the checksums of a large state
 COMPARE_SECONDS: Final = 5.0
-READ_SECONDS: Final = 60.0  # the timeout of a read; long, because the source may limit its sending rate
+READ_SECONDS: Final = 60.0  # read timeout; long, because the source may throttle its sending rate
 CONCURRENT_FILES: Final = 4  # files fetched in parallel from each member, to hide the network's latency
 AHEAD_BYTES: Final = 512 << 10  # how many bytes of one file are requested in parallel
-TRIES: Final = 5  # attempts, a second apart, to read a piece from the first source
+TRIES: Final = 5  # attempts to read a piece from the first source, one second apart
 
 NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
 # Errors that are the fault of the source, not of this member.
@@ -49,10 +49,10 @@ _PEER_ERRORS: Final = (KvError, DecodeError, MalformedMessage, CorruptFile)
 
 
 async def fetch(ask: Ask, own: int, members: list[int], begin: Begin, watch: Watch = nullcontext) -> SnapshotMeta:
-    """Fetch a snapshot from `members`, and return once it has arrived and the arrival's `finish` has returned.
+    """Fetch a snapshot from `members`. Returns once all files have arrived and `SnapshotArrival.finish` is done.
 
-    own: this member's id. watch(member): a context manager that is entered while that member is the first source.
-    Raises NOBODY, or the errors of `begin` and of the arrival if this member cannot accept the snapshot.
+    `own` is this member's ID. The context manager `watch(member)` is held while that member is the first source. Raises
+    NOBODY if no member can provide a snapshot. Errors from `begin` and from the SnapshotArrival propagate.
     """
     for first in members:
         try:
@@ -91,7 +91,7 @@ class _Transfer:
         self._here = list(arrival.offsets)  # how many bytes of each file have arrived
         # The indexes of the incomplete files that are not being fetched.
         self._left = [at for at, file in enumerate(self._files) if self._here[at] < file.size]
-        self._common: dict[int, set[int]] = {}  # by member: the indexes of the checkpoint's files that it also has
+        self._common: dict[int, set[int]] = {}  # for each member, the indexes of the files that it also has
         self._given: dict[int, int] = {}  # by member: the bytes that it has sent
 
     async def run(self, others: list[int]) -> None:
@@ -145,7 +145,7 @@ class _Transfer:
                 offsets = range(self._here[at], min(self._here[at] + AHEAD_BYTES, file.size), size or file.size)
                 reads = [self._read(at, offset, member) for offset in offsets]
                 pieces = await asyncio.gather(*reads, return_exceptions=True)
-                for piece in pieces:  # the pieces before a failure are kept
+                for piece in pieces:  # keep the pieces that precede the first failed read
                     if isinstance(piece, BaseException):
                         raise piece
                     await self._arrival.write(at, self._here[at], piece)

@@ -47,7 +47,7 @@ RECOVERY: Final = (
 
 _STATE: Final = re.compile(r"state-(0|[1-9][0-9]{0,18})")
 _PART: Final = re.compile(r"state-([1-9][0-9]{0,18})\.part")
-# The names that this package or a backup creates. A .tmp folder is a checkpoint that RocksDB has not finished, and
+# Matches the names that this package or a backup creates. A .tmp folder is an unfinished RocksDB checkpoint, and
 # snapshot-file-* comes from kvstore/backup/etcd/save.py.
 _OURS: Final = re.compile(r"(state|snapshot)-[0-9]+(\.part|\.tmp)?|snapshot-file-\w+|CURRENT\.new")
 
@@ -58,7 +58,7 @@ class FolderError(Exception):
 
 @final
 class StateFolders:
-    """The folders of one data directory. All methods block; they are quick, except when they remove a state."""
+    """The folders of one data directory. All methods block, but only those that remove a state are slow."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -138,7 +138,7 @@ class StateFolders:
         return max([int(match[1]) for match in found if match], default=0)
 
     def orphans(self) -> list[Path]:
-        """Return the leftovers of an earlier process. Folders of this process's own snapshots would be listed too."""
+        """Return the paths that an earlier process left behind. This also matches this process's snapshot folders."""
         found = [path for path in self.path.iterdir() if _OURS.fullmatch(path.name)]
         return sorted(path for path in found if path not in (self.current, self.arriving(self.arrived())))
 

@@ -53,7 +53,7 @@ NO_MAJORITY: Final = KvError(
 
 
 def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = True) -> None:
-    """Record that the state in this data directory is corrupt, and from which members a copy may be requested.
+    """Mark the state in this data directory as corrupt, and record the members that can provide a copy.
 
     If `is_decided` is false, the repair waits for a start with --repair-from-peers.
     """
@@ -83,9 +83,9 @@ def settle(path: Path) -> None:
 
 
 async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
-    """Return the other voters whose key hashes are equal.
+    """Return the largest group of other voters that report the same hash.
 
-    Raises NO_MAJORITY unless those voters form a majority without this member.
+    Raises NO_MAJORITY unless that group is a majority of all voters.
     """
     voters = [member.id for member in members if not member.is_learner]
     others = [voter for voter in voters if voter != own]

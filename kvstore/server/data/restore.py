@@ -46,7 +46,7 @@ from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration
 
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free after the restore
-# The names that a data directory may contain and still count as empty.
+# A data directory that contains only these names still counts as empty.
 _LEFTOVERS: Final = frozenset({"lost+found", RESTORED_DIRECTORY + PART, LOCK_FILE})
 
 
@@ -95,7 +95,7 @@ def new_directory(place: Path) -> Iterator[Path]:
 
     Raises RestoreError. File errors inside the block are converted to RestoreError too.
     """
-    # An existing directory may be a mount point, a link or the working directory, so it is filled and not replaced.
+    # An existing directory may be a mount point, a link or the working directory, so fill it instead of replacing it.
     whole = place / RESTORED_DIRECTORY if place.is_dir() else place
     part = Path(f"{whole}{PART}")
     try:
@@ -121,7 +121,7 @@ def new_directory(place: Path) -> Iterator[Path]:
 
 
 def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
-    """The approximate total of bytes that `on_progress` will be called with. Raises OSError."""
+    """Estimate the total number of bytes that will be reported to `on_progress`. Raises OSError."""
     return path.stat().st_size * (1 if skip_hash_check else 2)
 
 
@@ -129,7 +129,7 @@ def _check_place(place: Path) -> None:
     if place.exists() and (not place.is_dir() or set(os.listdir(place)) - _LEFTOVERS):
         raise RestoreError(f"{place} already exists; give another --data-dir, or move it away")
     if (place / LOCK_FILE).exists():
-        # Fail if a starting member holds the lock. The file alone proves nothing: a failed start leaves it behind.
+        # A failed start leaves the lock file behind, so test the lock itself. This fails if a member holds it.
         os.close(take_lock(place))
     place.parent.mkdir(parents=True, exist_ok=True)
 
@@ -156,7 +156,7 @@ def _remove_rest(part: Path) -> None:
 
 
 def complete_directory(config: ServerConfig, part: Path, cluster: int, index: int, term: int) -> int:
-    """Add a log and an identity to a directory that has the state after entry index@term. Returns the member's id."""
+    """Add a log and an identity to a directory whose state is at entry `index` of `term`. Return the member's ID."""
     members = first_members(config)
     own = next(member.id for member in members if member.name == config.name)
     StateFolders(part).switch_to(index)

@@ -40,7 +40,7 @@ class RollbackGuard:
         return self._is_current() and not self._has_failed
 
     def check(self, sequence: int) -> None:
-        """Make the member exit if the log has a request from it that is newer than its own latest, `sequence`."""
+        """Exit if the log has a request from this member that is later than `sequence`, the last one that it sent."""
         replica = self._replica
         seen = replica.store.seen.get(replica.member_id, (0, 0))
         if seen <= (self._identity.boot, sequence) or self._has_failed or not self._is_current():
@@ -60,7 +60,7 @@ class RollbackGuard:
         return bool(replica.leader_id) and replica.store.applied_term == replica.node.status().term
 
     def stay_out(self, error: LostEntries) -> RolledBack:
-        """Keep this data directory from being started again, and return the reason for the exit."""
+        """Mark the data directory so that the member cannot restart on it, and return the error to exit with."""
         replica = self._replica
         others = [url for one in self._peers.table() if one.id != replica.member_id for url in one.client_urls]
         reason = (

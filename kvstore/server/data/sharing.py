@@ -1,4 +1,4 @@
-"""Sharing: any member gives its state, as a checkpoint, to another one that asks for it.
+"""Serves a checkpoint of this member's state to any other member that requests it.
 
     OpenState                 a checkpoint of what is applied here, with the checksums of its files
     ReadState(file, offset)   a piece of it, with a checksum of its own
@@ -6,7 +6,7 @@
     ReadState(name, offset)   a piece of one of these
     ReadState(done)           everything has arrived
 
-The receiver (fetching.py) decides what it asks for and when. Headers and pieces are encoded and checked as those of
+The receiver (fetching.py) decides what to request and when. Headers and pieces use the same encoding and checks as
 raft's snapshots.
 """
 

@@ -43,8 +43,8 @@ class Client(asyncio.Protocol):
             known["alpn"] = tls.selected_alpn_protocol()
         self._member.clients[self._number] = self
         self._member.send(link.OPENED, self._number, (self._port, known))
-        # The member also checks the certificate, and logs a refusal. The check is repeated here because only the relay
-        # knows which CAs the handshake used.
+        # The member checks the certificate and logs any refusal, but only the relay knows which CAs the handshake used.
+        # So check it here as well.
         if self._admission is not None and not self._admission.admits(transport):
             self.transport.abort()
 

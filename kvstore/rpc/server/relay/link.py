@@ -24,7 +24,7 @@ ABORT: Final = 6
 STOP_LISTENING: Final = 7
 RELOAD: Final = 8  # reload the certificates
 
-# The member stops writing to a connection while the relay has more than this left to forward on it.
+# The member stops writing to a connection while the relay has more than this many bytes buffered for it.
 UNWRITTEN_BYTES_MAX: Final = 512 * 1024
 _SIZE_BYTES: Final = 8
 

@@ -19,7 +19,7 @@ from kvstore.rpc.tls import RELOADABLE, ServerTls
 log = structlog.get_logger(__name__)
 
 RESTART_SECONDS: Final = 1.0  # the minimum time between two starts
-EXIT_SECONDS: Final = 2.0  # a relay that has not exited this long after its link closed is killed
+EXIT_SECONDS: Final = 2.0  # how long a relay may take to exit after its link closes, before it is killed
 
 
 class Port(NamedTuple):
