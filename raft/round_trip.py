@@ -1,8 +1,8 @@
 """Measures the round trip to a quorum: the shortest time that a recent read round has taken.
 
-A read round needs no fsync, and the shortest of many has hardly waited for a busy member, so this is the time that the
-network takes. A leader begins a round with each heartbeat, which costs no extra message. A follower measures only the
-rounds of its own reads: the way to the leader and back, plus the leader's round if it needs one.
+A read round rarely waits for an fsync, and the shortest of many has hardly waited for a busy member, so this is the
+time that the network takes. A leader begins a round with each heartbeat, which costs no extra message. A follower
+measures only the rounds of its own reads: the way to the leader and back, plus the leader's round if it needs one.
 
 The measurement decides how much work is in flight at once, and never whether a result is correct.
 """

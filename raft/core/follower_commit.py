@@ -33,11 +33,25 @@ def announce(r: Raft) -> None:
         return
     for peer in r.progress.values():
         is_waiting = r.clock <= peer.forwarded_until and peer.state is ProgressState.REPLICATE
-        if is_waiting and quorum.is_pair(r.configuration, r.node_id, peer.node_id):
+        if is_waiting and quorum.is_pair(r.configuration, r.node_id, peer.node_id) and _voters_keep_up(r):
             r.announced_index = stored
             replication.send_heartbeat(r, peer, quiet=True, stored_index=stored)
             # The member commits these entries by itself, so it needs no message when the leader commits them.
             peer.commit_told = max(peer.commit_told, min(stored, peer.next_index - 1))
+
+
+def tick(r: Raft) -> None:
+    """Remember the commit index. Called at the start of each of a leader's heartbeat intervals."""
+    r.heartbeat_commits = (r.heartbeat_commits[1], r.log.commit_index)
+
+
+def _voters_keep_up(r: Raft) -> bool:
+    """Whether every voter has stored what was committed one to two heartbeat intervals ago.
+
+    Reads wait until the announced entries are committed. If the follower then failed, they would have to wait for the
+    lagging voter to catch up, although its heartbeat responses are enough to confirm other reads.
+    """
+    return all(r.progress[voter].match_index >= r.heartbeat_commits[0] for voter in r.configuration.voters)
 
 
 def learn(r: Raft, stored_index: Index) -> None:

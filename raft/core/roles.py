@@ -56,6 +56,7 @@ def become_leader(r: Raft) -> None:
     own.accept(r.log.stable_index)
     own.next_index = next_index
     r.noop_index = next_index
+    r.heartbeat_commits = (r.log.commit_index, r.log.commit_index)
     trace(r, "became leader")
     # Entries of older terms cannot be committed by counting replicas. The no-op commits them all (3.6.2, 6.4).
     append_entries(r, [Entry(next_index, r.term, b"", EntryKind.NOOP)])

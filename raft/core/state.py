@@ -45,6 +45,7 @@ class Raft:
         "election_timeout",
         "first_context",
         "handed_over",
+        "heartbeat_commits",
         "heartbeat_due",
         "heartbeat_elapsed",
         "leader_id",
@@ -138,6 +139,7 @@ class Raft:
         self.transfer_target: NodeId = NO_NODE
         self.transfer_elapsed = 0
         self.handed_over = False  # we have sent TimeoutNow in this term, so lease reads are no longer safe
+        self.heartbeat_commits = (0, 0)  # the commit index at each of the last two heartbeats, oldest first
         self.heartbeat_due = False  # the next flush sends something to every member
         self.send_due = False  # some member may need a message; `flush` finds out which one
         self.deferred: list[NodeId] = []  # `flush` sends to these members only when a heartbeat is due

@@ -62,6 +62,7 @@ def tick(r: Raft, passed: int) -> None:
         r.heartbeat_elapsed = 0
         r.heartbeat_due = True
         reads.tick(r)
+        follower_commit.tick(r)
     if r.leaving:
         membership.tick(r)
     transfer.tick(r)

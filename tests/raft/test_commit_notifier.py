@@ -48,6 +48,11 @@ def append(to: int) -> AppendEntries:
     return AppendEntries(to, 1, 2, 4, 2, [Entry(5, 2, b"x")], 5)
 
 
+def test_announcement_of_the_stored_index_is_never_held(world: World) -> None:
+    announcement: list[Message] = [Heartbeat(2, 1, 2, 5, quiet=True, stored_index=6)]
+    assert world.notifier.hold(announcement, 7) == announcement
+
+
 def test_held_heartbeat_is_sent_after_the_delay_once_everything_is_applied(world: World) -> None:
     news = world.notifier
     others: list[Message] = [append(3), HeartbeatResponse(4, 1, 2), Heartbeat(5, 1, 2, 5)]

@@ -7,6 +7,8 @@ from pathlib import Path
 
 from structlog.testing import capture_logs
 
+from kvstore.pb import rpc_pb2
+from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest, PutRequest
 from kvstore.state.command import Op
 from raft.messages import AppendEntries
@@ -131,3 +133,15 @@ def test_leader_learns_a_members_new_priority_even_if_it_missed_the_restart(tmp_
         await until(lambda: leader.leads)
 
     assert simulate(tmp_path, script) == 2
+
+
+def test_stopping_leader_skips_a_preferred_member_that_was_just_removed(tmp_path: Path) -> None:
+    async def script(world: World, leader: Member, preferred: Member) -> None:
+        await asyncio.sleep(6)
+        await until(lambda: "if it keeps up" in plan_for(preferred, leader))
+        removal = MemberChange(op=MemberChange.REMOVE, member=rpc_pb2.Member(ID=preferred.id))
+        await leader.spawn(leader.server.membership.make(removal))
+        await leader.spawn(leader.server.hand_over())
+        assert not leader.leads
+
+    simulate(tmp_path, script)

@@ -48,7 +48,8 @@ class AutopilotLoop:
 
     def successor(self) -> NodeId:
         """Return the voter that should take over from a stopping leader, or NO_NODE if none is preferred."""
-        return next((one for one in self._priority.preferred if self._peers.answers(one)), NO_NODE)
+        voters = self._replica.node.status().configuration.voters  # the ranking may predate a removal
+        return next((one for one in self._priority.preferred if one in voters and self._peers.answers(one)), NO_NODE)
 
     def _new_autopilot(self) -> Autopilot:
         return Autopilot(self._replica.config.voters_max, self._replica.config.replace_after)

@@ -2,13 +2,21 @@
 
 import pytest
 
-from raft.messages import AppendEntries, Forward, Heartbeat, ReadIndex, ReadIndexResponse, RequestVote
-from tests.raft.paper.bench import Bench, ack, beat, leader, positions
+from raft.messages import AppendEntries, Forward, Heartbeat, InstallSnapshot, ReadIndex, ReadIndexResponse, RequestVote
+from raft.types import Configuration
+from tests.raft.paper.bench import Bench, ack, beat, positions, vote
 
 
-def announcing_leader(voters: tuple[int, ...] = (1, 2, 3), follower_commit: bool = True, **config: bool) -> Bench:
+def announcing_leader(
+    voters: tuple[int, ...] = (1, 2, 3), follower_commit: bool = True, lease_reads: bool = False
+) -> Bench:
     """A leader of term 1 that has committed its no-op, and has just proposed what node 2 forwarded as entry 2."""
-    bench = leader(voters=voters, **config)
+    bench = Bench(voters=voters, lease_reads=lease_reads)
+    bench.campaign()
+    for pre_vote in (True, False):
+        bench.work()
+        bench.step(*[vote(voter, 1, pre_vote=pre_vote) for voter in voters if voter != 1])
+    bench.work()
     bench.step(*[ack(voter, 1, 1) for voter in voters if voter != 1])
     bench.work()
     bench.sent.clear()
@@ -50,6 +58,30 @@ def test_no_announcement_with_five_voters_an_older_follower_or_lease_reads(setti
     assert (2, 2) in [(m.to, m.commit) for m in bench.sent_of(Heartbeat)]
 
 
+def test_leader_does_not_announce_entries_that_it_appended_during_the_save() -> None:
+    bench = announcing_leader()
+    ready = bench.begin()
+    bench.raw.propose([b"b"])
+    bench.save(ready)
+    assert announcements(bench) == [(2, 2), (2, 3)]
+
+
+@pytest.mark.parametrize(
+    ("acknowledging", "forwards", "expected"), [((2, 3), True, [(2, 3)]), ((2,), True, []), ((2, 3), False, [])]
+)
+def test_announcements_end_when_a_voter_lags_or_the_member_stops_forwarding(
+    acknowledging: tuple[int, ...], forwards: bool, expected: list
+) -> None:
+    bench = announcing_leader()
+    bench.work()
+    bench.step(*[ack(voter, 1, 2) for voter in acknowledging])
+    bench.tick(2 * bench.r.config.heartbeat_ticks)
+    if forwards:
+        bench.raw.forwarded(Forward(1, 2, 1, [b"b"]))
+    bench.raw.propose([b"b"])
+    assert announcements(bench) == expected
+
+
 def test_announcement_replaces_the_commit_notification() -> None:
     bench = announcing_leader()
     announcements(bench)
@@ -80,6 +112,19 @@ def test_follower_does_not_commit_unless_it_and_the_leader_are_a_quorum(voters: 
     bench = follower("1@1 2@2", voters, learners)
     bench.step(announcement(2))
     assert bench.raw.commit_index == 1
+
+
+def test_follower_does_not_commit_while_a_snapshot_is_being_installed() -> None:
+    bench = follower("1@1 2@2")
+    bench.step(InstallSnapshot(1, 2, 2, 9, 2, Configuration((1, 2, 3))), announcement(2))
+    assert bench.raw.commit_index == 1
+
+
+@pytest.mark.parametrize(("commit", "expected"), [(2, True), (3, False)])
+def test_committed_entries_are_applied_before_the_save_only_if_they_are_on_disk(commit: int, expected: bool) -> None:
+    bench = follower("1@1 2@2")
+    bench.step(AppendEntries(1, 2, 2, 2, 2, positions("3@2"), commit))
+    assert bench.begin().applies_before_save == expected
 
 
 def test_announcement_does_not_count_in_a_later_term() -> None:
