@@ -87,7 +87,7 @@ class Applier:
         self.queue = CommittedQueue(gather_seconds)
         self.waiters = AppliedWaiters()
         self.index: Index = 0  # the last applied index
-        # Until this tick, local clients are assumed to be waiting for entries, so applying is not delayed for batching.
+        # Until this tick, assume that local clients are waiting, and apply entries without a batching delay.
         self.awaited_until = -1
         self._state_machine = state_machine
 

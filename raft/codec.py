@@ -34,8 +34,8 @@ from raft.varint import varint
 
 FORMAT: Final = 1  # the version of the peer protocol
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
-MESSAGES_MAX: Final = 65_536  # the most messages in one frame
-ENTRIES_MAX: Final = 1_048_576  # the most entries in one AppendEntries
+MESSAGES_MAX: Final = 65_536  # maximum number of messages in one frame
+ENTRIES_MAX: Final = 1_048_576  # maximum number of entries in one AppendEntries
 MESSAGE_OVERHEAD: Final = 128  # the maximum size of an encoded message without its data
 ENTRY_OVERHEAD: Final = 40
 

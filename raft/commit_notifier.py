@@ -28,7 +28,7 @@ class CommitNotifier:
         self._forwarded: dict[NodeId, int] = {}  # the tick at which each member last forwarded requests
         self._since = 0  # the tick at which the oldest heartbeat began to wait
         self._is_old = False  # the oldest heartbeat has waited for DELAY_SECONDS
-        self._is_new = False  # the timer started before the oldest heartbeat began to wait, so it must run once more
+        self._is_new = False  # the timer was already running when the oldest heartbeat was held, so restart it once
         self._timer: TimerHandle | None = None
 
     def forwarded(self, node_id: NodeId, tick: int) -> None:

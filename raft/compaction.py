@@ -31,7 +31,7 @@ class Compactions:
         await self.wait(0)
 
     async def run(self, raw: RawNode, runtime: Runtime, applied: Index, pinned: Index | None) -> None:
-        """Compact the log for all waiting callers. Entries after `pinned` are needed by a snapshot's receiver."""
+        """Compact the log for all waiting callers. Entries after `pinned` are kept for a snapshot transfer."""
         count = len(self._asked)
         if self._must_seal:
             self._must_seal = False
@@ -69,8 +69,8 @@ class Compactions:
         return index
 
     def _before_window(self, index: Index) -> Index:
-        """Return the highest index, at most `index`, that is followed by at least catch_up_bytes or catch_up_entries of
-        the log. Return first_index - 1 if the whole log is shorter than that.
+        """Return the highest index, up to `index`, that can be removed while keeping catch_up_bytes or catch_up_entries
+        of the log. Return first_index - 1 if the whole log is shorter than that.
         """
         low = max(self._storage.first_index - 1, min(index, self._storage.last_index - self._config.catch_up_entries))
         high = index

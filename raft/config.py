@@ -23,14 +23,15 @@ class Config:
     election_ticks: int = 10  # with a value of n, a follower campaigns after n to 2n - 1 ticks without a leader
     heartbeat_ticks: int = 1
     pre_vote: bool = True  # check that an election can be won before starting a new term (thesis 9.6)
-    check_quorum: bool = True  # a leader without contact to a quorum for an election timeout steps down (6.2)
+    check_quorum: bool = True  # a leader steps down if it cannot reach a quorum for an election timeout (6.2)
     lease_reads: bool = False  # serve reads without a quorum round; see raft/core/reads.py (6.4.1)
     lease_read_drift: float = 0.1  # no member's clock may run faster than 1 / (1 - drift) times the leader's
-    append_bytes_max: int = 1024 * 1024  # the most bytes of entries in one AppendEntries; a larger entry is sent alone
+    append_bytes_max: int = 1024 * 1024  # maximum bytes of entries per AppendEntries; a larger entry is sent alone
     inflight_appends_max: int = 256  # unacknowledged appends per follower
     inflight_bytes_max: int = 32 * 1024 * 1024  # unacknowledged bytes per follower
     uncommitted_bytes_max: int = 64 * 1024 * 1024  # a leader that cannot commit refuses proposals beyond this
-    apply_bytes_max: int = 4 * 1024 * 1024  # the most bytes of entries that were delivered but are not applied yet
+    # Maximum bytes of entries delivered to the state machine but not yet applied
+    apply_bytes_max: int = 4 * 1024 * 1024
 
     def __post_init__(self) -> None:
         convert_fields(self)
@@ -63,19 +64,19 @@ class NodeConfig:
     # Where fsync runs. "inline" (on the event loop) is faster as long as an fsync takes less than half a millisecond.
     # "thread" keeps the loop free.
     sync: Literal["inline", "thread"] = "inline"
-    inline_bytes_max: int | None = None  # a save with more bytes of entries than this always runs in the thread
+    inline_bytes_max: int | None = None  # a save whose entries exceed this size always runs in the thread
     # Thrifty replication (raft/thrifty_replication.py): members outside the fastest majority get their entries in
     # batches, delayed by this long or by half the round trip. Followers may also batch entries for this long before
     # they apply them (raft/apply.py). 0 disables both.
     thrift_seconds: float = 0.0
-    # The most proposal bytes that the driver takes in one iteration. A larger proposal is taken alone.
+    # Maximum bytes of proposals that the driver handles in one iteration. A larger proposal is handled alone.
     proposal_bytes_max: int = 512 * 1024
-    inbox_bytes_max: int = 64 * MIB  # the most bytes of unhandled messages; further ones are dropped and sent again
+    inbox_bytes_max: int = 64 * MIB  # maximum bytes of unhandled messages; more are dropped, and the sender retries
     # A compaction keeps the newest entries, up to the tighter of these two limits. A member that lags slightly can then
     # get entries, which are cheaper to send than a snapshot.
     catch_up_bytes: int = 64 * MIB
     catch_up_entries: int = 10_000
-    snapshot_pin_bytes: int = 1024 * MIB  # at most this much of the log is kept for a member that gets a snapshot
+    snapshot_pin_bytes: int = 1024 * MIB  # maximum bytes of log to keep for a member that is receiving a snapshot
     snapshot_bytes_per_second: int = 0  # the speed limit of each transfer, sent or received; 0 means 32 MiB
     snapshots_at_once: int = 1
 

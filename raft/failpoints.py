@@ -141,9 +141,7 @@ def arm(name: str, actions: str) -> None:
 
 
 def arm_all(text: str) -> None:
-    """Arm several failpoints, given as `name=actions;name=actions`. Raises FailpointError and arms none if one is
-    invalid.
-    """
+    """Arm failpoints given as `name=actions;name=actions`. If any is invalid, raise FailpointError and arm none."""
     found = []
     for part in filter(None, [part.strip() for part in text.split(";")]):
         name, equals, actions = part.partition("=")

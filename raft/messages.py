@@ -11,9 +11,7 @@ from raft.types import Configuration, Entry, Index, NodeId, Term
 
 @final
 class RequestVote:
-    """Requests a vote (thesis 3.4) or a pre-vote (9.6). In a pre-vote, `term` is the term that the sender would
-    campaign in.
-    """
+    """Requests a vote (thesis 3.4) or a pre-vote (9.6). In a pre-vote, `term` is the term of the planned election."""
 
     __slots__ = ("last_index", "last_term", "pre_vote", "sender", "term", "to", "transfer")
 
@@ -48,9 +46,7 @@ class RequestVoteResponse:
 
 @final
 class AppendEntries:
-    """Replicates `entries`, which follow prev_index@prev_term without a gap (thesis 3.5). Without entries it is a
-    probe.
-    """
+    """Replicates `entries`, which directly follow prev_index@prev_term (thesis 3.5). An empty one is a probe."""
 
     __slots__ = (
         "commit",
@@ -128,7 +124,7 @@ class Heartbeat:
         stored_index: Index = 0,
     ) -> None:
         self.to, self.sender, self.term = to, sender, term
-        self.commit = commit  # at most the receiver's match_index, up to which its log is known to agree
+        self.commit = commit  # capped at the receiver's match_index, since the logs may differ after it
         self.read_round = read_round
         self.replicated_index = replicated_index
         self.quiet = quiet  # the heartbeat only carries a new commit index or stored index, and needs no response

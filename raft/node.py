@@ -171,7 +171,7 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            # After a vote for itself, recovery takes a node's last commit index as final (see `_notify`).
+            # If a node has voted for itself, recovery treats its saved commit index as final (see `_notify`).
             is_own_vote = self._unsaved.vote == self._config.core.node_id
             if not is_own_vote or (self._raw.role is Role.LEADER and _knows_all_commits(self._raw)):
                 self._storage.save(self._unsaved, [], False)
@@ -270,9 +270,9 @@ class Node(Copyable):
     async def change_configuration(self, change: ConfigurationChange) -> None:
         """Change the membership (thesis 4), and wait until the final configuration is committed and applied.
 
-        The call waits indefinitely without a quorum, so use a timeout; the change may still happen after it. Raises
-        ChangeRefused, Stopped or NotLeader. NotLeader also means that a new leader has overwritten the change, or has
-        sent a snapshot with another configuration. In that last case the change may have been made before a later one.
+        The call waits indefinitely without a quorum, so use a timeout. The change may still happen after the timeout.
+        Raises ChangeRefused, Stopped or NotLeader. NotLeader is also raised if a new leader overwrites the change, or
+        sends a snapshot with a different configuration. In that case the change may have been made and superseded.
         """
         self._running()
         self.wake()
@@ -315,7 +315,7 @@ class Node(Copyable):
 
     @property
     def round_trip(self) -> float:
-        """The network's share of a read round in seconds, or 0 if unknown. On a leader it delays commits equally."""
+        """The network round trip to a quorum in seconds, or 0 if unknown. On a leader, commits have the same delay."""
         return self._round_trip.seconds
 
     def status(self) -> Status:
@@ -326,7 +326,7 @@ class Node(Copyable):
 
     @property
     def receiver(self) -> SnapshotReceiver:
-        """The receiver for a snapshot that the application has fetched from a member other than the leader."""
+        """The receiver to use when the application fetches a snapshot from a member other than the leader."""
         return self._receiving
 
     def depute(self, deputy: Deputy) -> None:
@@ -417,9 +417,7 @@ class Node(Copyable):
             raise LostEntries(f"the leader counts on entry {raw.raft.lost_index}, the log ends at {raw.last_index}")
 
     def _feed_snapshot(self, raw: RawNode) -> bool:
-        """Pass a received snapshot to the core once all committed entries are applied. Return True if one was
-        passed.
-        """
+        """Pass a received snapshot to the core once all committed entries are applied. Return True if it did."""
         whole = self._receiving.whole
         if whole is None or not self._applier.queue.idle:
             return False
@@ -533,14 +531,14 @@ class Node(Copyable):
 
 
 def _knows_all_commits(raw: RawNode) -> bool:
-    """Whether no follower can have committed more than this leader or former leader (core/follower_commit.py)."""
+    """Whether this (former) leader knows of every entry that a follower may have committed (follower_commit.py)."""
     return raw.raft.announced_index <= raw.commit_index
 
 
 def _successor(status: Status, connected: frozenset[NodeId]) -> NodeId:
     """Return the connected voter with the longest log, or NO_NODE.
 
-    The core's own choice would be worse, because it does not know that a voter has just disconnected.
+    The core could choose a target itself, but it does not know which voters have just disconnected.
     """
     ranks = {
         node_id: (peer.match_index, peer.recent_active)

@@ -46,8 +46,8 @@ class Ready(Copyable):
         self.reads = reads  # the confirmed read rounds, which need no fsync
         self.must_sync = must_sync  # term, vote or entries have changed; a new commit index alone needs no fsync
         self.snapshot = snapshot  # a snapshot to install; then `entries` and `committed` are empty
-        # Send each of these members a snapshot: they need entries that the log no longer has. A member is named again
-        # only after `RawNode.snapshot_failed`, or when it has caught up and fallen behind once more.
+        # Members to send a snapshot to, because they need compacted entries. A member is listed again only after
+        # `RawNode.snapshot_failed`, or after it has caught up and fallen behind again.
         self.snapshots_to_send = snapshots_to_send
 
     @property

@@ -135,7 +135,7 @@ class SnapshotInstaller(SnapshotReceiver):
         await asyncio.shield(done)
 
     async def _discard_unclaimed(self, writer: SnapshotWriter) -> None:
-        """Remove a fully received snapshot after an aborted transfer, or it would take space and block the next one."""
+        """Discard a fully received snapshot whose transfer was aborted. It would waste space and block the next one."""
         if not self._stopped:
             await asyncio.shield(self._runtime.run_aside(writer.discard))
 

@@ -12,10 +12,10 @@ from typing import Final, final
 
 from raft.runtime import Clock
 
-# With a round trip of at least this long, waiting for each batch costs more than the CPU time that larger batches save.
+# At or above this round trip time, batches are pipelined: waiting for each would cost more than larger batches save.
 LONG_SECONDS: Final = 0.0015
 IN_FLIGHT_MAX: Final = 64  # limits the batches in flight, which pile up while there is no quorum
-# A measured minimum is kept for one to two such periods, so that a burst of load is not mistaken for a slower network.
+# The minimum is kept for one to two periods of this length, so that a load spike is not mistaken for a slow network.
 PERIOD_NS: Final = 15_000_000_000
 
 

@@ -66,7 +66,7 @@ class SnapshotSender:
         self._kept: _Kept | None = None
         self._taking: asyncio.Task[_Kept] | None = None
         self._pin: Index | None = None  # while a snapshot is being taken, the log after this index is kept
-        # The lowest possible index of each snapshot that another member is sending in our place
+        # For each snapshot that another member is sending on our behalf, a lower bound on its index.
         self._deputed: list[Index] = []
         # For each member that is catching up after a snapshot: its match index, and when it last grew (in ns).
         self._catching_up: dict[NodeId, tuple[Index, int]] = {}
@@ -177,7 +177,8 @@ class SnapshotSender:
                 del self._tasks[peer]
                 if kept is not None:
                     kept.used_ns = self._runtime.clock()
-                # Back off by delaying `_end`, since the core requests no new transfer to this peer before that call.
+                # Delay `_end` to back off. The core does not request another transfer to this peer until `_end` is
+                # called.
                 wait = self._retry_seconds.get(peer, 0.0)
                 asyncio.get_running_loop().call_later(wait, self._end, peer, term)
 
@@ -202,9 +203,7 @@ class SnapshotSender:
         self._wake()
 
     async def _take(self, raw: RawNode) -> "_Kept":
-        """Return the snapshot that all transfers share, and create it if there is none. The creation continues even if
-        this transfer is cancelled.
-        """
+        """Return the snapshot that all transfers share, creating it if needed. Cancellation does not stop that."""
         if self._kept is not None:
             return self._kept
         if self._taking is None:

@@ -192,8 +192,8 @@ class MemoryWriter(SnapshotWriter):
 def repair_log(storage: LogStorage, loaded: Loaded, installed: SnapshotMeta) -> Loaded:
     """Reset the log to start after the snapshot `installed`, if a crash has prevented that reset.
 
-    In that case the state is ahead of the log or has a different history (scenarios S-22, S-25). `loaded` is the result
-    of storage.load(), and the return value replaces it. Raises StorageError.
+    After such a crash the state is ahead of the log or has a different history (scenarios S-22, S-25). Pass the result
+    of storage.load() as `loaded`, and use the returned value instead. Raises StorageError.
     """
     index = installed.index
     if index < storage.first_index - 1:

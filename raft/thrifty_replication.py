@@ -17,7 +17,7 @@ from raft.core.raw_node import RawNode
 from raft.core.state import Raft
 from raft.types import NO_NODE, Index, NodeId, Role
 
-RACE_TICKS: Final = 50  # every this many ticks, no member is deferred, to find out which are fastest
+RACE_TICKS: Final = 50  # once per this many ticks, send to all members at once to find the fastest
 
 
 @final
@@ -53,8 +53,8 @@ class ThriftyReplication:
                 self._round = r.read_round + 1
 
     def _is_missed(self, r: Raft) -> bool:
-        """Return whether to stop deferring: a deferred member lacks entries or the commit index, or a read round has
-        stayed unconfirmed for the whole delay.
+        """Whether to stop deferring. True if a deferred member lacks entries or the commit index, or if a read round
+        has stayed unconfirmed for the whole delay.
         """
         if r.read_rounds and r.read_rounds[0].number <= self._round:
             return True

@@ -57,7 +57,7 @@ class Ticker:
             self._fast_forward = not self._advance_election(raw)
 
     def replay_stall(self, raw: RawNode) -> None:
-        """Tick a stalled leader for two election timeouts, so that it misses responses for a whole quorum check."""
+        """Tick a stalled leader for two election timeouts, so that its quorum check fails and it steps down."""
         for _ in range(2 * self._core.election_ticks):
             if raw.role is not Role.LEADER:
                 return

@@ -17,7 +17,7 @@ Index: TypeAlias = int
 
 NO_NODE: Final = 0  # "no vote", "no leader"
 INDEX_MAX: Final = 2**63 - 1
-MEMBERS_MAX: Final = 100_000  # the most voters or learners in a configuration; more indicates corruption
+MEMBERS_MAX: Final = 100_000  # maximum number of voters or learners; a larger count indicates corruption
 
 _COUNTS: Final = Struct("<III")  # voters, learners, outgoing voters of a Configuration
 
@@ -32,7 +32,7 @@ class Role(IntEnum):
 
 
 class EntryKind(IntEnum):
-    """The type of an entry's data: a command for the state machine, nothing, or a Configuration."""
+    """The type of an entry: a command for the state machine, a no-op, or a Configuration."""
 
     COMMAND = 0
     NOOP = 1
@@ -40,7 +40,7 @@ class EntryKind(IntEnum):
 
 
 class Copyable:
-    """A base class that makes `copy` and `pickle` treat a public class the same, whether or not it is compiled."""
+    """A base class that makes `copy` and `pickle` work the same for compiled and uncompiled subclasses."""
 
     __slots__ = ()
 

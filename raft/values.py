@@ -24,7 +24,7 @@ def as_int(number: Any) -> int:
 
 
 def convert_fields(settings: Any) -> None:
-    """Give the numbers and flags of a frozen dataclass the types that they are annotated with."""
+    """Convert the numeric and boolean fields of a frozen dataclass to their annotated types."""
     conversions: dict[object, Any] = {int: as_int, float: lambda number: float(number + 0), bool: bool}
     conversions[int | None] = lambda number: None if number is None else as_int(number)
     for field in fields(settings):

@@ -103,7 +103,7 @@ class AppliedWaiters:
 
 
 class LeaderWatch:
-    """A listener of Node.on_change: `changed` is set once another node leads."""
+    """A Node.on_change listener that sets `changed` when another node becomes the leader."""
 
     def __init__(self, node_id: NodeId) -> None:
         self.changed = asyncio.Event()

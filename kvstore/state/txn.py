@@ -93,7 +93,7 @@ def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:
 
 
 def _charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
-    """Charge for the stored value that ignore_value copies, or that ignore_lease has to read. Raises KvError."""
+    """Add to `cost` the size of the stored value, if ignore_value or ignore_lease needs it. Raises KvError."""
     if request.ignore_value:
         cost.copies.charge(0, len(reader.get_latest(request.key) or b""))
     elif request.ignore_lease:
@@ -195,7 +195,7 @@ class TxnOutcome(NamedTuple):
 
 
 async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
-    """Choose the txn's branches, and charge for what every member has to read in them. Raises KvError."""
+    """Choose the txn's branches, and add the reads that they need on every member to `cost`. Raises KvError."""
     budget = reader.budget()
     path = await choose_path(reader, request, None if cost is None else cost.compares, budget)
     if cost is not None:
@@ -264,7 +264,7 @@ async def txn(
 
 
 async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: Meter) -> None:
-    """Read what applying the txn to this state would read, and change nothing. Raises KvError if it is too costly."""
+    """Measure the txn's cost with a dry run that only reads. Raises KvError if the cost is too high."""
     budget = reader.budget()
     deleted: list[bytes] = []  # merged intervals, so that a key in several deletes is counted once
     for op in _on_path(request, iter(await _plan(reader, request, cost))):
@@ -366,7 +366,7 @@ def try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
 def try_guarded_put(
     group: WriteGroup, key: bytes, value: bytes, mod_revision: int, answer: bool
 ) -> AppliedResult | None:
-    """The fast path for a txn that puts a key if it has this mod revision. On None, nothing has changed."""
+    """The fast path for a put that is conditional on the key's mod revision. If it returns None, nothing changed."""
     kv = group.get_unexpired(key)
     parsed = None if kv is None else KeyValue.FromString(kv)
     if mod_revision != (0 if parsed is None else parsed.mod_revision) or (kv is not None and len(kv) > SHARE_BYTES):

@@ -223,7 +223,7 @@ class App:
         return handle
 
     def _handle(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
-        # If the task duplicated another's unique key, `id_` names that other task, whose result type may differ.
+        # If the unique key was already taken, `id_` refers to the existing task, whose result type may differ.
         return Handle(self, id_, function.decode_result if id_.endswith(task.id) else None)
 
     async def schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:

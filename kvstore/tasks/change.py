@@ -1,4 +1,4 @@
-"""Writes and tasks that are committed atomically, and the attempt of the running task."""
+"""`Change` collects writes and tasks for an atomic commit. `Attempt` is the `Change` of a running task."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -75,7 +75,8 @@ class Change:
             self._check_unwritten(put.key)
         expires = self._write(put)
         if not keep_ttl:
-            # The put has replaced an earlier write, so these `expire` operations now follow it. Make them keep its TTL.
+            # This put replaced an earlier write in place, so it runs before `expire` operations that were added
+            # earlier. Give them the put's TTL, so that they do not override it.
             for expire in expires:
                 expire.CopyFrom(ops.expire(key, ttl))
 
@@ -167,7 +168,7 @@ class Change:
             self._append(write)
         else:
             between = [one for one in self.operations[position + 1 :] if _uses(one, write.key)]
-            # If only range deletes covered this key since the earlier write, move the merged write after them.
+            # If the only operations on this key since the earlier write are range deletes, put the write after them.
             moves = bool(between) and all(isinstance(one, DeleteRangeRequest) for one in between)
             moves = moves and not isinstance(write, IncrementRequest)
             _check_replaceable(earlier, [] if moves else between, write)
@@ -314,7 +315,8 @@ class Transaction(Change):
 
     succeeded = False  # the conditions held, and the transaction committed
     ids: tuple[str, ...] = ()  # each task's id, or that of the task it duplicates; empty if a condition failed
-    duplicates: tuple[str, ...] = ()  # the ids from `submit` of the tasks whose id or unique key was taken
+    # The ids (from `submit`) of tasks skipped because their id or unique key was taken
+    duplicates: tuple[str, ...] = ()
     result: TxnResult | None = None  # `result.responses` has one result for each operation, such as a new count
 
     async def _commit(self, client: Client) -> None:
@@ -324,7 +326,7 @@ class Transaction(Change):
             return
         submitted = await client.tasks.submit(self.tasks, self.request())
         self.ids, self.result = submitted.ids, submitted.txn
-        # A generated id that exists already was created by an earlier try of this call, so it is not a duplicate.
+        # If a generated id already exists, an earlier try of this call created the task. That is not a duplicate.
         if not (submitted.repeated and any(is_generated(task.id) for task in self.tasks)):
             self.duplicates = submitted.duplicates
         self.succeeded = len(self.duplicates) < len(self.tasks) if self.result is None else self.result.succeeded
@@ -361,7 +363,7 @@ class Attempt(Change):
         self._report_progress(shown[:PROGRESS_LENGTH_MAX].encode(errors="replace").decode())
 
     async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
-        """Retry the read until an outage is over, because an outage must not use up the attempt."""
+        """Retry the read until the cluster is reachable, so that an outage does not fail the attempt."""
         timer = asyncio.get_running_loop().call_later(OUTAGE_SECONDS, self._on_outage)
         try:
             while True:

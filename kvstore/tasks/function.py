@@ -16,7 +16,7 @@ from kvstore.tasks.options import task_template
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
-BY_KEYWORD: Final[Any] = None  # a default that tells `given` to look for the argument among the keywords
+BY_KEYWORD: Final[Any] = None  # default value that makes `given` look the argument up in `kwargs`
 
 
 class TaskFunction(Generic[P, R]):

@@ -30,7 +30,7 @@ class Handle(Generic[R]):
         self._source = client
         self._decode = decode
         self.id = id_
-        self.duplicate = False  # nothing was submitted, because a task with the same id or unique key existed
+        self.duplicate = False  # True if nothing was submitted because the id or unique key was already taken
 
     @property
     def _client(self) -> Client:

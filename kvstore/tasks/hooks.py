@@ -41,7 +41,7 @@ def is_async(hook: Hook) -> bool:
 
 @contextmanager
 def around(hooks: Sequence[Hook], *arguments: object) -> Iterator[None]:
-    """Run a block inside the hooks that are not asynchronous."""
+    """Run a block inside the synchronous hooks."""
     with ExitStack() as stack:
         for hook in hooks:
             if not is_async(hook):

@@ -40,7 +40,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 _DURATIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
-_DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # sent as at least 1 ms, because 0 selects the default
+_DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # 0 would select the default, so these are sent as 1 ms or more
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
 _RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
 

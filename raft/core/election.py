@@ -43,11 +43,10 @@ def campaign(r: Raft, transfer: bool) -> None:
 
 
 def promotable(r: Raft) -> bool:
-    """Whether this node may campaign. A learner or removed member may not (S-11), nor a node that is installing a
-    snapshot (S-09).
+    """Whether this node may campaign. Learners, removed members (S-11) and nodes installing a snapshot (S-09) may not.
 
-    A voter that the new configuration removes may campaign until that configuration is committed, since it may be the
-    only electable node that has the entry. It does not count its own vote (4.2.2, Figure 4.6).
+    A voter that is being removed may campaign until its removal is committed, since it may be the only electable node
+    that has the new configuration. It does not count its own vote (4.2.2, Figure 4.6).
     """
     if r.role is Role.LEADER or r.snapshot is not None:
         return False

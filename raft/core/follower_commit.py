@@ -21,13 +21,13 @@ from raft.types import NO_NODE, Index, NodeId
 
 
 def forwarded(r: Raft, sender: NodeId) -> None:
-    """Record that a member's clients are waiting for commits. That is assumed until the end of the next tick."""
+    """Record that a member's clients are waiting for commits. The record expires at the end of the next tick."""
     if sender in r.progress and sender != r.node_id and not r.config.lease_reads:
         r.progress[sender].forwarded_until = r.clock + 1
 
 
 def announce(r: Raft) -> None:
-    """Tell the members that wait for commits how much of its log the leader has just stored."""
+    """Send the leader's stored index to the members whose clients are waiting for commits."""
     stored = r.log.stable_index
     if stored <= r.log.commit_index:
         return
@@ -62,11 +62,11 @@ def learn(r: Raft, stored_index: Index) -> None:
 
 
 def advance(r: Raft) -> None:
-    """Commit on a follower what both it and its leader have stored, if the two are a quorum."""
+    """On a follower, commit the entries that both it and the leader have stored, if those two members form a quorum."""
     log = r.log
     index = min(r.announced_index, log.stable_index)
     if index <= log.commit_index or r.snapshot is not None or r.leader_id == NO_NODE:
         return
-    # Only the leader has created entries of this term, so the term also proves that the two logs agree up to here.
+    # Only this leader creates entries in this term, so a matching term proves that both logs agree up to `index`.
     if log.term_at(index) == r.term and quorum.is_pair(r.configuration, r.leader_id, r.node_id):
         log.commit_to(index)

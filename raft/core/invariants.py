@@ -82,9 +82,7 @@ def check(r: Raft) -> None:
 
 
 def _check_configurations(r: Raft, name: str) -> None:
-    """Check that the newest configuration is in force, and that the quorums of successive configurations
-    overlap (4.3).
-    """
+    """Check that the newest configuration is in force, and that successive configurations' quorums overlap (4.3)."""
     configurations = r.configurations
     assert r.configuration is configurations[-1][1], f"{name}: {r.configuration} is not the newest"
     if r.snapshot is None:
@@ -191,7 +189,7 @@ class ClusterChecker:
         self._configurations[r.node_id] = r.configuration
 
     def promised(self, message: Message, hard_state: HardState, disk: LogReader) -> None:
-        """Check that the term, vote and entries that an outgoing message reports are on its sender's disk."""
+        """Check that the sender has saved the term, vote and entries that its outgoing message refers to."""
         if isinstance(message, RequestVoteResponse) and message.granted and not message.pre_vote:
             self.voted(message.sender, message.term, message.to)
             kept = hard_state.term > message.term or (hard_state.term, hard_state.vote) == (message.term, message.to)

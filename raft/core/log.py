@@ -42,8 +42,8 @@ class RaftLog:
         self.stable_index = self.last_index  # the last entry that is on our disk and still part of the log
         assert reader.first_index - 1 <= applied_index, f"applied {applied_index} before {reader.first_index}"
         assert applied_index <= self.last_index, f"applied {applied_index} beyond last {self.last_index}"
-        # Clamp the stored commit index between the applied index and the end of the log. It is saved without an fsync
-        # of its own, so it may be too low or, after a crash, beyond the last entry (S-49).
+        # The commit index is saved without its own fsync, so it may be too low or, after a crash, beyond the last entry
+        # (S-49). Clamp it between the applied index and the end of the log.
         self.commit_index = min(max(commit_index, applied_index), self.last_index)
         self.applying_index = applied_index  # the last index that was delivered to the state machine
         self.applied_index = applied_index  # the last index that the state machine has applied
@@ -157,8 +157,8 @@ class RaftLog:
     def conflict_hint(self, index: Index, term: Term, floor: Index) -> Index:
         """Return the highest index in floor..index whose term is at most `term`.
 
-        This log is known to match another log at `floor`. If the other log holds index@term, the two cannot match
-        beyond the returned index. So the leader can skip a whole term in one step (3.5, last paragraphs).
+        The other member's log holds index@term, and is known to match this log at `floor`. The two logs cannot match
+        beyond the returned index, so the leader can skip a whole term in one step (3.5, last paragraphs).
         """
         index = min(index, self.last_index)
         while index > floor and self.term_at(index) > term:

@@ -71,8 +71,8 @@ def propose(r: Raft, change: ConfigurationChange) -> Index:
         raise NotLeader(f"n{r.node_id:x} is not the leader; leader: n{r.leader_id:x}")
     if r.transfer_target != NO_NODE:
         raise NotLeader(f"n{r.node_id:x} is transferring leadership to n{r.transfer_target:x}")
-    # Wait for the first commit in our term. Until then an older leader's change may be committed without our knowledge,
-    # and its quorums might not overlap with those of our change (S-29).
+    # Wait for the first commit in our term. Before that, an older leader's change might be committed without our
+    # knowledge, and its quorums might not overlap with those of our change (S-29).
     if r.log.commit_index < r.noop_index:
         raise ChangeRefused(f"n{r.node_id:x} has not committed an entry of its term yet")
     if is_pending(r):
@@ -81,9 +81,7 @@ def propose(r: Raft, change: ConfigurationChange) -> Index:
 
 
 def changed(old: Configuration, change: ConfigurationChange) -> Configuration:
-    """Return the first configuration that `change` leads to. It is a joint one if the voters change. Raises
-    ChangeRefused.
-    """
+    """Return the configuration to append first for `change`: a joint one if the voters change. Raises ChangeRefused."""
     named = (*change.voters, *change.learners, *change.removed)
     if not named or len(set(named)) < len(named) or not all(0 < node_id < 2**64 for node_id in named):
         raise ChangeRefused(f"{change}: has no valid node IDs, or a duplicate")
@@ -152,7 +150,7 @@ def truncated(r: Raft, index: Index) -> None:
 
 
 def compacted(r: Raft) -> None:
-    """Forget configurations that were in force only before the beginning of the log."""
+    """Drop the configurations that were superseded before the first entry of the log."""
     configurations = r.configurations
     base_index = r.log.first_index - 1
     while len(configurations) > 1 and configurations[1][0] <= base_index:

@@ -35,7 +35,7 @@ class LogReader(ABC):
 
     @abstractmethod
     def term_at(self, index: Index) -> Term:
-        """Return the term at an index in first_index - 1 .. last_index (0 at 0). A lower index raises Compacted."""
+        """Return the term of an index in first_index - 1 .. last_index (0 for index 0). Raises Compacted below that."""
 
     @abstractmethod
     def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:

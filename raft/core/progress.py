@@ -56,15 +56,15 @@ class Progress:
         self.snapshot_term = 0  # the term of the entry at snapshot_index
         self.probe_sent = False  # PROBE: an append has been sent and has no response yet
         self.probe_due = False  # REPLICATE: an append may have been lost; send one to find out, even if it is empty
-        # True if an append was unacknowledged at the start of this heartbeat interval, and the member has acknowledged
-        # none since.
+        # True if an append was already in flight when this heartbeat interval began, and no append has been
+        # acknowledged since.
         self.overdue = False
         self.recent_active = False  # the member has responded since the last quorum check
         self.commit_told = 0  # the highest commit index sent to the member, capped at the last entry sent to it
         self.round_sent = 0  # the newest read round that the member was sent
         self.echoed_round = 0  # the newest read round that the member has echoed
         self.lease_clock = -INDEX_MAX  # for lease reads: our clock when the round `echoed_round` began
-        self.forwarded_until = -1  # until our clock has passed this, the member gets announcements (follower_commit.py)
+        self.forwarded_until = -1  # send announcements to the member until this `clock` (follower_commit.py)
         self.inflight_bytes = 0
         self._inflight: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each unacknowledged append
 

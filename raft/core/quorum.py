@@ -32,7 +32,7 @@ def is_pair(configuration: Configuration, one: NodeId, other: NodeId) -> bool:
 
 
 def vote_result(configuration: Configuration, votes: dict[NodeId, bool]) -> VoteResult:
-    """Whether a quorum has said yes, may still say yes, or no longer can."""
+    """Return whether the vote is won, lost or still undecided."""
     result = _vote_of_majority(configuration.voters, votes)
     if configuration.voters_outgoing:
         other = _vote_of_majority(configuration.voters_outgoing, votes)
@@ -44,7 +44,7 @@ def vote_result(configuration: Configuration, votes: dict[NodeId, bool]) -> Vote
 
 def _reached_by_majority(voters: tuple[NodeId, ...], values: dict[NodeId, int]) -> int:
     if not voters:
-        return INDEX_MAX  # an empty half of a joint configuration does not hold back the other half
+        return INDEX_MAX  # an empty voter set imposes no limit on the other set of a joint configuration
     ascending = sorted([values.get(voter, 0) for voter in voters])
     return ascending[(len(voters) - 1) // 2]
 

@@ -106,7 +106,7 @@ class RawNode(Copyable):
         replication.propose(self._raft, data)
 
     def forward(self, data: list[bytes]) -> None:
-        """Send proposals to the leader, once and without a response. This node must be a follower that knows it."""
+        """Send proposals to the leader, with no retry and no response. Requires a follower that knows its leader."""
         r = self._raft
         send(r, Forward(r.leader_id, r.node_id, r.term, data))
 
@@ -151,7 +151,7 @@ class RawNode(Copyable):
             r.send_due = True
 
     def forwarded(self, message: Forward) -> None:
-        """Report that a follower has forwarded proposals. It can then commit them sooner (core/follower_commit.py)."""
+        """Report that a follower has forwarded proposals, so that it can commit them sooner (follower_commit.py)."""
         if message.follower_commit:
             follower_commit.forwarded(self._raft, message.sender)
 

@@ -73,12 +73,12 @@ def handle_read_index_response(r: Raft, m: ReadIndexResponse) -> None:
 
 
 def can_release(r: Raft) -> bool:
-    """Whether a follower has now committed the index of a response that it is holding."""
+    """On a follower, whether the oldest held read can be released because its index is committed."""
     return bool(r.reads_uncommitted) and r.reads_uncommitted[0].index <= r.log.commit_index
 
 
 def release(r: Raft) -> None:
-    """Answer the reads whose index a follower has now committed."""
+    """On a follower, release the held reads whose index is committed."""
     while can_release(r):
         response = r.reads_uncommitted.popleft()
         r.read_states.append(ReadState(response.context, response.index))
@@ -134,9 +134,7 @@ def confirm(r: Raft) -> None:
 
 
 def tick(r: Raft) -> None:
-    """With lease reads, begin a round to renew the lease. Called at the start of each of a leader's heartbeat
-    intervals.
-    """
+    """With lease reads, begin a round to renew the lease. The leader calls this once per heartbeat interval."""
     if r.config.lease_reads:
         r.read_round += 1
         r.round_clocks.append((r.read_round, r.clock))
@@ -153,7 +151,7 @@ def holds_lease(r: Raft) -> bool:
 
 
 def _maybe_committed(r: Raft) -> Index:
-    """Return the highest index that this leader, or a follower on its announcement, may have committed."""
+    """Return the highest index that may be committed. A follower may have committed the announced entries already."""
     return max(r.log.commit_index, r.announced_index)
 
 

@@ -132,9 +132,7 @@ def _handle_rejection(r: Raft, peer: Progress, m: AppendEntriesResponse) -> None
 
 
 def _maybe_send_append(r: Raft, peer: Progress) -> bool:
-    """Send one batch of the entries that the member needs, unless it must respond first. Return whether one
-    was sent.
-    """
+    """Send the member its next batch of entries, unless it must respond first. Return whether a batch was sent."""
     last_index = r.log.last_index
     wanted = peer.next_index <= last_index
     if peer.state is ProgressState.REPLICATE:

@@ -63,9 +63,7 @@ def become_leader(r: Raft) -> None:
 
 
 def reset_election_timer(r: Raft) -> None:
-    """Restart the election timer. Its timeout is random, so that split votes are rare and do not repeat
-    forever (3.4).
-    """
+    """Restart the election timer. The timeout is random, so that split votes are rare and resolve quickly (3.4)."""
     election_ticks = r.config.election_ticks
     r.election_elapsed = 0
     r.election_timeout = election_ticks + r.rng.below(election_ticks)

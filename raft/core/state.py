@@ -15,7 +15,7 @@ from raft.core.progress import Progress
 from raft.messages import AppendEntriesResponse, Message, ReadIndexResponse, RequestVote, RequestVoteResponse
 from raft.types import NO_NODE, Configuration, Entry, HardState, Index, NodeId, ReadState, Role, SnapshotMeta, Term
 
-# The most reads that may wait for a read round. Beyond that, the oldest read is dropped and its caller retries.
+# Maximum number of reads waiting for a read round. Beyond that, the oldest read is dropped and its caller retries.
 READS_WAITING_MAX = 4096
 READ_ROUNDS_MAX = 1024  # the limit on unconfirmed rounds; beyond it the oldest is dropped
 
@@ -113,8 +113,8 @@ class Raft:
         self.leader_id: NodeId = NO_NODE  # the leader of this term, if we know it
         self.lost_index: Index = 0  # an entry that we acknowledged to a leader but no longer have, or 0
         self.replicated_index: Index = 0  # every member has stored the log up to here; never decreases within a term
-        # The highest index that this term's leader has announced as stored: on the leader to any member, and on a
-        # follower to that follower (follower_commit.py).
+        # The highest stored index that this term's leader has announced (follower_commit.py). The leader tracks what it
+        # has sent to any member, and a follower tracks what it has received.
         self.announced_index: Index = 0
 
         self.clock = 0  # ticks since the start, including those of a stall
@@ -130,7 +130,7 @@ class Raft:
 
         # Only a leader uses the following fields, which are reset for each term.
         self.progress: dict[NodeId, Progress] = {}  # by ID, for every member including the leader
-        # For each removed member that does not know of its removal yet: the `clock` at which we stop sending to it.
+        # Removed members that do not know of their removal yet, each with the `clock` at which we stop sending to it.
         self.leaving: dict[NodeId, int] = {}
         self.snapshots_to_send: list[NodeId] = []  # the members that need a snapshot, for the next Ready
         self.noop_index: Index = 0  # the first entry of our term

@@ -36,7 +36,7 @@ class Status:
     replicated_index: Index  # every member is known to have the log up to here on its disk
     # The progress of all members if this node is the leader, and otherwise empty
     progress: dict[NodeId, ProgressStatus]
-    read_pending: int  # read rounds that wait for a quorum, and reads that wait for a round
+    read_pending: int  # number of unconfirmed read rounds plus reads waiting for a round
     uncommitted_bytes: int
     configuration: Configuration  # the newest in the log, committed or not
     pending_change: bool  # `configuration` is joint, or not known to be committed

@@ -100,7 +100,7 @@ def saved(r: Raft, hard_state: HardState | None, entries: list[Entry], snapshot:
 
 
 def _committed(r: Raft) -> None:
-    """Continue what was waiting for the leader's commit index."""
+    """Resume the work that was waiting for the leader's commit index to advance."""
     reads.confirm(r)
     membership.committed(r)
 
@@ -124,9 +124,7 @@ def _step_leader(r: Raft, m: Message) -> None:
 
 
 def _step_follower(r: Raft, m: Message) -> None:
-    """Handle a message on a follower, pre-candidate or candidate. The three roles differ only in the responses that
-    they wait for.
-    """
+    """Handle a message on a follower, pre-candidate or candidate. These differ only in the responses they expect."""
     if isinstance(m, FROM_LEADER):
         if r.leader_id != m.sender:
             if r.leader_id != NO_NODE:
@@ -154,8 +152,8 @@ def _step_follower(r: Raft, m: Message) -> None:
 def _answer_old_term(r: Raft, m: Message) -> None:
     """Reply to a request from an older term with the current term (3.3). Responses from an older term are dropped.
 
-    An outdated leader steps down when it gets this reply. That also helps if this node is a candidate: the other
-    members ignore its vote requests for as long as they hear that leader (S-06).
+    The reply makes an outdated leader step down. A candidate needs that too, because the other members ignore its vote
+    requests as long as they hear from that leader (S-06).
     """
     if isinstance(m, RequestVote):
         election.refuse(r, m)

@@ -64,9 +64,7 @@ def _maybe_time_out_target(r: Raft) -> bool:
 
 
 def _best_target(r: Raft) -> NodeId:
-    """Return the voter with the longest log. On a tie, prefer a voter that has responded lately, as the others may be
-    down.
-    """
+    """Return the voter with the longest log. On a tie, prefer a recently active voter, as the others may be down."""
     best = NO_NODE
     best_rank = (-1, False)
     for peer in r.progress.values():

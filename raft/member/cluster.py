@@ -101,7 +101,7 @@ class Cluster:
         self.link()
 
     def link(self) -> None:
-        """Connect to the members, and to a leader or candidate that the local configuration lacks."""
+        """Connect to the members, and to any leader or candidate that is missing from the local configuration."""
         status = self.node.status()
         wanted = {*status.configuration.members(), status.leader_id}
         if status.leader_id == NO_NODE:
@@ -175,7 +175,7 @@ class Cluster:
         """Adopt the peers' cluster ID, or bootstrap a new cluster. Return False if neither is possible yet.
 
         Only the member with the lowest address bootstraps, and only after every peer has reported that it has no
-        cluster. So members that have lost their disks form no second cluster while one of their peers survives.
+        cluster. Members that have lost their disks therefore cannot form a second cluster while any peer survives.
         """
         reports = await self.survey()
         clusters = {report.cluster_id for report in reports.values()} - {0}

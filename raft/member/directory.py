@@ -24,7 +24,7 @@ FORMAT: Final = 1
 class Identity:
     address: str
     node_id: NodeId
-    cluster_id: int = 0  # 0 until the member has bootstrapped or found a cluster
+    cluster_id: int = 0  # 0 until the member has bootstrapped or discovered a cluster
     starts: int = 0
     has_lost_entries: bool = False
     format: int = FORMAT

@@ -28,7 +28,7 @@ from raft.types import Entry, EntryKind, NodeId
 logger = logging.getLogger("raft.member")
 
 STATE_BYTES_MAX: Final = 1024 * MIB
-KEYS_MAX: Final = 100_000  # the most idempotency keys to remember; KEYED_BYTES_MAX limits their total size
+KEYS_MAX: Final = 100_000  # maximum number of idempotency keys to remember; KEYED_BYTES_MAX limits their total size
 KEYED_BYTES_MAX: Final = 32 * MIB
 DIGESTS_MAX: Final = 8
 SLICE_NS: Final = 10_000_000  # applying yields to the event loop this often, so that heartbeats are not delayed
@@ -36,7 +36,7 @@ SLICE_NS: Final = 10_000_000  # applying yields to the event loop this often, so
 
 @dataclass(slots=True)
 class Session:
-    """The applied commands of one process of a member. The session number grows with each restart."""
+    """Tracks the commands applied for one run of a member's process. `number` increases with each restart."""
 
     number: int = 0
     floor: int = 0  # the lowest sequence number that a caller may still wait for
@@ -51,7 +51,7 @@ class Machine(FileStateMachine):
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
         self.dump_bytes = 0
-        # By idempotency key: the command's CRC, the key, the outcome
+        # Maps each idempotency key to a record of the command's CRC, the key and the outcome.
         self._keyed: OrderedDict[bytes, bytes] = OrderedDict()
         self._keyed_bytes = 0
         self._state = state
@@ -76,8 +76,8 @@ class Machine(FileStateMachine):
                         if is_own:
                             self._outbox.resolve(sequence, session.outcomes[sequence] if error is None else error)
                     if clock() > yield_at:
-                        # A snapshot taken here holds only part of this entry's commands. The session records which
-                        # ones, so they are not applied twice.
+                        # A snapshot taken during this pause includes only some of the entry's commands. The session
+                        # records which ones, so they are not applied twice.
                         await asyncio.sleep(0)
                         yield_at = clock() + SLICE_NS
             self._applied, self._term = entry.index, entry.term

@@ -1,7 +1,7 @@
-"""The commands of local callers, which are proposed in batches and again until their results are known.
+"""Proposes the commands of local callers in batches, and retries them until their results are known.
 
-A log entry is the single byte CHECKPOINT, or a BATCH header followed by records of sequence number, idempotency key and
-command. By the sequence number in its sender's session, machine.py recognizes a repeated command (thesis 6.3).
+A log entry is the single byte CHECKPOINT, or a BATCH header followed by records. Each record has a sequence number, an
+idempotency key and a command. machine.py uses the session and sequence number to detect duplicates (thesis 6.3).
 """
 
 import asyncio
@@ -85,7 +85,7 @@ class Outbox(ProposalQueue):
         self._unsent = deque(self.waiting)
 
     def resend_overdue(self) -> None:
-        """Resend all commands if the oldest is still waiting since the previous call, as it may have been lost."""
+        """Resend all commands if the oldest was already waiting at the previous call, since it may have been lost."""
         oldest = next(iter(self.waiting), 0)
         if oldest == self._oldest:
             self.resend()

@@ -14,7 +14,7 @@ from raft.member import Member, S, T
 
 @functools.cache
 def _loop(process: int) -> asyncio.AbstractEventLoop:
-    """Return the loop of all SyncMembers of a process. They share it because grpc.aio does not support several."""
+    """Return the event loop that all SyncMembers in a process share. grpc.aio does not support multiple loops."""
     loop = asyncio.new_event_loop()
 
     def run() -> None:

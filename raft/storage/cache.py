@@ -9,7 +9,7 @@ _OVERHEAD: Final = 150  # bytes that an entry takes besides its data
 
 @final
 class EntryCache:
-    """Holds consecutive entries. A read may overlap another thread's write, unless that replaces the same entries."""
+    """Holds consecutive entries. Reading during another thread's write is safe unless it replaces those entries."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max

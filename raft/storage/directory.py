@@ -10,7 +10,7 @@ SEGMENT_BYTES: Final = 8 * 1024 * 1024
 
 # Up to this many files of compacted segments are kept for reuse ("spares"). Overwriting a file is up to three times as
 # fast as writing a new one, and deleting a file can delay every fsync on the disk.
-SPARES_MAX: Final = 8  # for the default segment size; with larger segments, only as many as fit in the same space
+SPARES_MAX: Final = 8  # for the default segment size; larger segments get fewer spares in the same space
 
 LOG_SUFFIX: Final = ".log"
 TEMPORARY_SUFFIX: Final = ".tmp"

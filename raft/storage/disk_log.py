@@ -46,7 +46,7 @@ CACHE_BYTES: Final = 16 * 1024 * 1024
 _FILL: Final = memoryview(bytes(256 * 1024))
 # A save of at least this size appends only a few zeros, since prefilling for large saves costs more than it saves.
 _LARGE_BYTES: Final = 64 * 1024
-_PAGE: Final = 4096  # the zeros end at a page boundary, so the kernel need not read a reused file's page first
+_PAGE: Final = 4096  # the zeros end on a page boundary, so that the kernel need not read the page before writing it
 
 
 class DiskLog(Copyable):
@@ -249,8 +249,8 @@ class DiskLog(Copyable):
         self._segments = [*self._segments, self._start_segment(is_reset=False, base=base)]
 
     def _start_segment(self, *, is_reset: bool, base: tuple[Index, Term]) -> Segment:
-        """Create a segment. It is renamed into place only once its first record is durable, so an invalid first record
-        always means corruption.
+        """Create a segment. The file gets its final name only after its first record is durable, so an invalid first
+        record always means corruption.
         """
         segment_id = self._segments[-1].segment_id + 1 if self._segments else 1
         tag = self._directory.file_system.random_tag()
@@ -306,7 +306,8 @@ class DiskLog(Copyable):
                 pairs = pairwise(self._segments)
                 old = [segment.path for segment, following in pairs if following.start <= index + 1]
                 is_sealed = self.sealed_index is not None
-                # `index` must be beyond the previous compaction's index, or may equal it if sealed segments are left.
+                # Skip if `index` is not past the previous compaction. An equal index is allowed while sealed segments
+                # remain.
                 if not old or index < (self._compacted[0] if is_sealed else self.first_index):
                     return
                 assert index <= self._last_index, f"compact to {index}: the log ends at {self._last_index}"
@@ -392,7 +393,7 @@ class DiskLog(Copyable):
         self._directory.remove_unused([segment.path for segment in self._segments])
 
     def _clamp_commit(self) -> None:
-        """Lower a commit index that is beyond the log, as when a crash kept it but lost the last entries (S-49).
+        """Lower the commit index if it is beyond the log, which happens if a crash loses the last entries (S-49).
 
         The lower index must be saved. Otherwise the next start would treat new entries up to the old index as
         committed.

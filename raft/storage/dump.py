@@ -172,9 +172,7 @@ def _origin_record(path: Path, data: bytes, read: OriginRead) -> Record:
 
 
 def _records(path: Path, data: bytes, read: OriginRead) -> Iterator[Record]:
-    """Yield the records up to the first invalid one. Raises Malformed at an intact record that recovery would
-    refuse.
-    """
+    """Yield records up to the first invalid one. Raises Malformed if recovery would reject an intact record."""
     offset, chain, tag, last = read.end, read.crc, read.origin.tag, read.origin.base_index
     while offset + HEAD_SIZE <= len(data):
         crc, previous, found_tag, _, length, type_, kind, _, index, term = HEAD.unpack_from(data, offset)
@@ -197,7 +195,7 @@ def _records(path: Path, data: bytes, read: OriginRead) -> Iterator[Record]:
 def _look_behind(image: LogImage, file: Path, data: bytes, end: int, read: OriginRead, *, is_last: bool) -> None:
     """Classify what follows the last valid record: zeros, the rest of a torn write, or corruption.
 
-    After its zeros, a reused file holds the records of an earlier segment, which have a different tag.
+    In a reused file, the zeros are followed by records of an earlier segment, which have a different tag.
     """
     if not any(data[end : end + HEAD_SIZE]) and data.find(read.origin.tag.to_bytes(8, "little"), end) < 0:
         return

@@ -101,8 +101,8 @@ class OsFile(File):
         self._write = write
 
     def __del__(self) -> None:
-        # Close the file only when its last reference is gone, because a reader may still use a segment that a
-        # compaction has removed. After an earlier close, another file could reuse the descriptor during a pread.
+        # Close the file only when its last reference is gone. A reader may still be using a segment that compaction has
+        # removed. If we closed it earlier, its descriptor could be reused for another file during a pread.
         self.close()
 
     def pwritev(self, buffers: list[Buffer], offset: int) -> None:
@@ -115,7 +115,7 @@ class OsFile(File):
             offset += size
 
     def _write_rest(self, rest: memoryview, offset: int) -> None:
-        """Complete a short write. If it had a cause such as a full disk, the next write raises that error."""
+        """Write the remainder after a short write. If the cause persists (a full disk), this raises the error."""
         while rest:
             written = os.pwrite(self._descriptor, rest, offset)
             rest = rest[written:]

@@ -15,7 +15,7 @@ from raft.storage.file_system import File
 from raft.storage.record import ENTRY, HEAD, HEAD_SIZE
 from raft.types import Entry, EntryKind, Index
 
-_GAP_MAX: Final = 4096  # up to this many unused bytes between two entries are read too, to save a second read
+_GAP_MAX: Final = 4096  # read across gaps of up to this many bytes between entries, to avoid a second read
 
 
 def corrupt_log(path: Path, offset: int, what: str) -> Corrupt:
@@ -54,7 +54,7 @@ class Segment:
         self.start = min(self.start, index + 1)
 
     def bytes_after(self, index: Index) -> int:
-        """Return how many bytes of records follow entry `index`. If index < start, all records of entries count."""
+        """Return the size of the records after entry `index`, or of all entry records if index < start."""
         following = index + 1 - self.start
         if following >= len(self.offsets) or not self.offsets:
             return 0

@@ -180,7 +180,7 @@ class Cluster:
         self._check(node_id)
 
     def compact(self, node_id: NodeId, index: Index | None = None) -> Index:
-        """Flush the state, compact the log to `index`, and return that index. The default is the highest index that all
+        """Flush the state, compact the log to `index`, and return that index. By default, compact the entries that all
         members have stored.
         """
         member = self.members[node_id]
@@ -290,9 +290,7 @@ class Cluster:
     # The network.
 
     def partition(self, *groups: Iterable[NodeId]) -> None:
-        """Partition the network, so that only members of the same group reach each other. A member in no group is
-        isolated.
-        """
+        """Partition the network into groups that cannot reach each other. Members in no group are isolated."""
         side = {node_id: number for number, group in enumerate(groups) for node_id in group}
         self.cut = {
             (sender, to)

@@ -25,7 +25,7 @@ from typing import Any, Final, final
 
 SECOND: Final = 1_000_000_000  # all times are nanoseconds
 MILLISECOND: Final = 1_000_000
-TURNS_MAX: Final = 100_000  # more callbacks than this without time passing count as an endless loop
+TURNS_MAX: Final = 100_000  # report a livelock if more callbacks than this run without time advancing
 
 _PROCESS: contextvars.ContextVar["Process"] = contextvars.ContextVar("process")
 
@@ -52,7 +52,7 @@ class Process:
         self.context.run(_PROCESS.set, self)
 
     def clock(self) -> int:
-        """Return the process's own clock in nanoseconds. A busy process sees the time at which it stops being busy."""
+        """Return the process's own clock in nanoseconds. While the process is busy, this is the end of that period."""
         true, own = self._base
         return own + int((max(self._loop.now, self.busy_until) - true) * self._rate)
 
@@ -120,7 +120,7 @@ class SimLoop(BaseEventLoop):
         self.now = 0
         self.turns = 0  # how many callbacks have run
         self._turns_before = 0  # the value of `turns` when time last advanced
-        self.buried: list[Any] = []  # callbacks of killed processes, kept from the garbage collector until the end
+        self.buried: list[Any] = []  # callbacks of killed processes, held to prevent garbage collection during the run
         self.errors: list[tuple[Process, dict[str, Any]]] = []
         self.every_task: list[asyncio.Task[Any]] = []
         self._heap: list[tuple[int, int, Any]] = []

@@ -21,10 +21,10 @@ Respond = Callable[[bytes], Awaitable[bytes]]
 SPEED_MIN: Final = 8 << 20
 SPEED_MAX: Final = 32 << 20
 LATE_SECONDS: Final = 0.005
-# A delayed transfer may make up for at most this much lost time. That lets it average SPEED_MIN on a busy event loop.
+# A transfer that falls behind may catch up by at most this many seconds, so it averages SPEED_MIN on a busy loop.
 BEHIND_SECONDS: Final = 0.25
-# The speed grows by this factor after each piece that is sent on time, and halves after a late one. So it levels off
-# when one piece in 70 is late, which clients see in their 99th percentile latency.
+# The speed is multiplied by this factor after each piece sent on time, and halved after a late one. It levels off when
+# one piece in 70 is late. Clients see those delays in their 99th percentile latency.
 FASTER: Final = 1.01
 
 

@@ -126,7 +126,7 @@ def _check_schemes(listen_urls: list[str], server_factory: ServerFactory) -> Non
 
 
 class GrpcTransport(Transport):
-    quiet_seconds = 0.0  # a new link's failures are not reported for this long, since its peer may still be starting
+    quiet_seconds = 0.0  # suppress a new link's errors for this long, since its peer may still be starting
 
     def __init__(
         self,
@@ -300,7 +300,7 @@ class GrpcTransport(Transport):
         return True
 
     def _take_at_once(self, peer: NodeId, stream: object, frame: bytes) -> bool:
-        """Deliver a frame without waking the stream's task. Return False to leave an unusual frame to that task."""
+        """Fast path: deliver a frame without waking the stream's task. Return False if that task must handle it."""
         try:
             return not is_armed("peerAfterRead") and self._take(peer, stream, frame)
         except MalformedMessage:
@@ -364,8 +364,8 @@ class _Link:
             else:
                 self._transport.unsent[self._node_id] += 1
         if was_empty and self._call is not None and not is_armed("peerBeforeWrite"):
-            # Write directly. Waking the sending task would take two event loop iterations, and the node's fsync would
-            # block one of them.
+            # Write directly. Waking the sending task would take two event loop iterations, one of which would be
+            # blocked by the node's fsync.
             while self._queue and self._call.is_writable:
                 self._call.write_nowait(self._next_frame())
         if self._queue:

@@ -60,7 +60,7 @@ logger = logging.getLogger("raft.transport")
 Watch: TypeAlias = Callable[[str, NodeId], AbstractContextManager[None]]
 
 METHOD: Final = "/raft.v1.Peer/Snapshot"
-WINDOW_BYTES: Final = 16 * PIECE_BYTES  # the most bytes that may be sent but not yet stored by the receiver
+WINDOW_BYTES: Final = 16 * PIECE_BYTES  # maximum bytes sent but not yet stored by the receiver
 TIMEOUT_SECONDS: Final = 60.0  # the transfer fails after this long without a message from the other side
 BEAT_SECONDS: Final = 2.0  # how often the receiver sends a keepalive during the installation
 

@@ -20,7 +20,7 @@ from raft.types import INDEX_MAX, NodeId, SnapshotMeta
 
 FILES_MAX: Final = 16_384
 HEADER_BYTES_MAX: Final = 4 * 1024 * 1024
-# The largest piece that is accepted. Older leaders send this size, as do transfers that use one RPC for each piece.
+# Maximum size of a received piece. Older leaders send pieces of this size, and so do transfers with one RPC per piece.
 PIECE_BYTES_MAX: Final = 256 * 1024
 CHUNK_BYTES_MAX: Final = PIECE_BYTES_MAX + 256  # a piece with its other fields
 SNAPSHOT_BYTES_MAX: Final = 2**46

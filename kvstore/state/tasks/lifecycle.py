@@ -64,7 +64,7 @@ class Lifecycle:
         self.ended: list[str] = []
 
     def isolates(self, group: WriteGroup) -> bool:
-        """Whether queues may belong to different users, so that their task ids and workers must be kept apart."""
+        """Whether to isolate the task ids and workers of different queues, which may belong to different users."""
         return self.is_guarded and group.auth.table.enabled
 
     def match(self, now: int) -> None:
@@ -73,7 +73,7 @@ class Lifecycle:
         self.ledger.match(now)
 
     def _release_successors(self, now: int) -> None:
-        for delivery in self.gone:  # the loop itself appends each cancelled successor to this list
+        for delivery in self.gone:  # the list grows during the loop, since `end` appends each cancelled successor
             following = self.ledger.next_turn(delivery)
             if following is not None and following.task.is_cancelled:
                 self.ledger.withdraw(following)
@@ -138,7 +138,7 @@ class Lifecycle:
             self.groups.open(task, f"\0{self.ledger.next_number()}" if self.has_transactions else "")
         elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
             self._begin(task, now)
-        if task.queue in self.ledger.queues:  # a task that waits for its group is in no queue yet
+        if task.queue in self.ledger.queues:  # a group's final task is not enqueued yet, so its queue may not exist
             self.ledger.queues[task.queue].submitted += 1
         return id_
 
@@ -233,7 +233,7 @@ class Lifecycle:
             self._create_once(handler, end.time)
 
     def counts_failure(self, id_: str, then: str) -> bool:
-        """Whether the group's final task `then` is still waiting, and counts the failure of `id_` as a completion."""
+        """Whether the group's final task `then` is still waiting, and may run even if the task `id_` fails."""
         is_waiting = self.has_transactions and self.groups.left(then) is not None
         return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
 
@@ -248,7 +248,7 @@ class Lifecycle:
         return bound is None or bound == self.group_identity(then)
 
     def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
-        """Update a group after one of the tasks that its final task waits for has finished."""
+        """Update the group whose final task is `then`, after its member task `id_` has finished."""
         if state != DONE and not self.counts_failure(id_, then):
             # Fail the group's final task through a timer. That task may itself belong to a group, so a direct call
             # could recurse without limit.
@@ -274,9 +274,9 @@ class Lifecycle:
             self.end(new_delivery(last), FAILED, now, error=error)
 
     def _cancel_if_no_room(self, last: Task, now: int) -> bool:
-        """Cancel a group's final task or a failure handler if its queue would exceed the limit on queues.
+        """Cancel the task if creating its queue would exceed the maximum number of queues. Returns True if so.
 
-        Returns True if the task was cancelled.
+        `last` is a group's final task or a failure handler.
         """
         if not self.is_guarded or has_room_later(self.ledger, last.queue):
             return False

@@ -45,11 +45,11 @@ def check_room(command: TaskCommand, rows: TaskRows, ledger: Ledger) -> None:
     if new := {name for name in queues if name not in ledger.queues}:
         counts.append((len(ledger.queues) + len(new), QUEUES_ALL_MAX, "queues"))
     for count, limit, what in counts:
-        # The queues of built-in jobs get three times the limit, so that backups run even when users have reached it.
+        # Built-in jobs may go up to three times the limit, so that backups still run when users have reached it.
         if count > limit and not (count <= 3 * limit and all(map(is_job_queue, queues))):
             raise KvError(Code.INVALID_ARGUMENT, f"kvstore: the limit of {limit} {what} has been reached")
 
 
 def has_room_later(ledger: Ledger, queue: str) -> bool:
-    """Whether a task that was accepted earlier may create its queue now. Such tasks get twice the limit on queues."""
+    """Whether an already accepted task may use or create its queue. For such tasks the queue limit is doubled."""
     return queue in ledger.queues or len(ledger.queues) < 2 * QUEUES_ALL_MAX

@@ -38,7 +38,7 @@ def _refuse_jobs(table: AuthTable, who: Identity, queue: str) -> KvError | None:
 
 
 def refuse_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
-    """Why the user may not see the queue, or None."""
+    """Return an error if the user may not see the queue. Otherwise return None."""
     return table.refuse_read(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
 
 
@@ -57,7 +57,7 @@ def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader
 
 
 def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger) -> KvError | None:
-    """Return why the command is forbidden, or None. Writing tasks needs write access, and working read access."""
+    """Return an error if the command is forbidden. Changing tasks needs write access; running them, read access."""
     if command.HasField("set_queue"):
         return table.refuse_root(who)
     refused = table.refuse_stale(who)
@@ -129,7 +129,7 @@ def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -
 
 
 def _written(command: TaskCommand, rows: TaskRows) -> list[str]:
-    """Queues that a request puts tasks into, or takes them from."""
+    """Return the queues whose tasks, schedules or subscriptions the request changes."""
     known = [queue_of(rows, id_) for id_ in (command.cancel.id, command.retry.id) if id_]
     made = [task.queue for task in _made(command)]
     changed = command.set_schedule.schedule
@@ -141,7 +141,7 @@ def _written(command: TaskCommand, rows: TaskRows) -> list[str]:
 
 
 def _awaiting(command: TaskCommand, rows: TaskRows) -> list[str]:
-    """Return the queues of the existing groups' final tasks, for the groups that the request adds tasks to."""
+    """If the request adds tasks to existing groups, return the queues of those groups' final tasks."""
     tasks = _made(command)
     named = {task.then for task in tasks if task.then} - {task.id for task in tasks if task.waits_for}
     return [queue for id_ in sorted(named) if (queue := queue_of(rows, id_)) is not None]
@@ -152,7 +152,7 @@ def _made(command: TaskCommand) -> list[Task]:
 
 
 def _worked(command: TaskCommand, ledger: Ledger) -> list[str]:
-    """Return the queues that a request takes tasks from, or reports attempts of."""
+    """Return the queues from which the request takes tasks, and the queues of the attempts that it reports on."""
     tokens = [command.complete.token, command.fail.token, *[beat.token for beat in command.work.beats]]
     named = [SUBSCRIPTION_QUEUE + command.add_dead_letter.name] if command.HasField("add_dead_letter") else []
     return [*command.work.queues, *named, *[ledger.held[token].queue for token in tokens if token in ledger.held]]

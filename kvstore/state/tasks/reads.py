@@ -14,7 +14,7 @@ from raft.varint import varint_at
 TASKS: Final = b"i"  # row prefixes; the task id follows
 ENDS: Final = b"e"
 UNSUCCESSFUL: Final = b"x"  # dead-lettered or cancelled
-PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends with the item that brings it to this size
+PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends once it reaches this size
 
 _ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
 _FIELD_HEAD_BYTES: Final = 6  # a tag and a length

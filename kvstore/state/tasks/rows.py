@@ -90,7 +90,7 @@ class TaskRows:
         return value
 
     def peek_large(self, row: bytes) -> bytes:
-        """Read an existing value without counting it in `large_bytes`, which must be equal on all members."""
+        """Read an existing value without adding to `large_bytes`, because that counter must match on all members."""
         piece = self.get(row)
         return piece if piece is not None and len(piece) < PIECE_BYTES else self.get_part(row, 0)
 

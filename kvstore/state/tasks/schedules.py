@@ -102,7 +102,7 @@ class Schedules:
     def made(self, schedule: TaskSchedule, id_: str, task: Task, totals: LedgerTotals, number: int) -> None:
         """Record a run of the schedule, and set its next timer, whose id is `number`.
 
-        `id_` is what creating `task` returned. If it is not the task's own id, the run counts as skipped.
+        `id_` is the id returned when `task` was created. If it differs from `task.id`, the run counts as skipped.
         """
         if id_ == task.id:
             schedule.last_id = id_

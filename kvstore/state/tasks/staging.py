@@ -24,7 +24,7 @@ from kvstore.state.tasks.limits import has_room_later
 from kvstore.state.tasks.reads import read_end, read_options
 from kvstore.state.tasks.timer_rows import SECOND, STAGED, STEP_BYTES, timer_row
 
-# How long a partly submitted group waits for its next part. A repeat of the last part is recognised for the same time.
+# How long a partly submitted group waits for its next part. A retry of the last part is also recognised for this long.
 IDLE_SECONDS: Final = 60
 
 PART_LOST: Final = KvError(

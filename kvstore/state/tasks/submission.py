@@ -43,7 +43,7 @@ IS_CLEARING: Final = KvError(
 NOT_DISMISSIBLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be dismissed"
 )
-REPLACED_MAX: Final = 16  # the most cancelled tasks with large payloads that one request may replace
+REPLACED_MAX: Final = 16  # maximum number of large cancelled tasks that one request may replace
 # How long the cluster remembers that a submission's txn has run. This is longer than clients keep retrying.
 RECEIPT_MS: Final = 600_000
 
@@ -58,8 +58,8 @@ async def submit(
         staged = submit_part(tasks, group, wanted, user)
         if staged is not None:
             return staged
-        # No earlier part is stored. That is valid only for a group begun at a lower feature level, where each part's
-        # tasks were created immediately. Its final task then exists.
+        # No earlier part is stored. That is valid only if the group was started at a lower feature level, which created
+        # each part's tasks immediately. In that case the group's final task must already exist.
         if not tasks.is_known(wanted.tasks[0].then):
             raise PART_LOST.fresh()
     if tasks.isolates(group):
@@ -72,8 +72,8 @@ async def submit(
             response.MergeFrom(TaskSubmitResponse(ids=_repeated_ids(tasks, wanted.tasks), repeated=True))
             return response.SerializeToString()
         if txn_of(wanted) is not None and any(map(tasks.unique_key_owner, new)):
-            # Skip the txn, since a task's unique key is taken. The task would not be created, so nothing would keep a
-            # retry of this request from running the txn again.
+            # A task's unique key is taken, so that task will not be created. Skip the txn too: without the new task, a
+            # retry of this request could not be detected and would run the txn again.
             return with_txn(response, txn_field(wanted, b""))
     is_limited = group.quotas is not None and not _moves_offset(group, wanted)
     limited = [task for task in new if not tasks.unique_key_owner(task)] if is_limited else []
@@ -97,7 +97,7 @@ def _moves_offset(group: WriteGroup, wanted: TaskSubmitRequest) -> bool:
 
 
 def duplicates(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task]) -> list[int]:
-    """Return the positions of the tasks that will not be created. `new` has those whose ids are free."""
+    """Return the positions in `wanted` of the tasks that will not be created. `new` holds the tasks with new ids."""
     if not tasks.has_transactions:
         return []
     created = {task.id for task in new if not tasks.unique_key_owner(task)}
@@ -123,8 +123,8 @@ def _without_known_groups(tasks: Lifecycle, wanted: Sequence[Task]) -> Sequence[
 def _create(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task], now: int) -> list[str]:
     """Create the new tasks, and return an id for each task of `wanted`.
 
-    Below LEVEL_TRANSACTIONS, all of `wanted` is passed on and not just `new`. So of two tasks with the same unique key,
-    the second is created if the first does not own the key.
+    Below LEVEL_TRANSACTIONS, `create_all` also gets the tasks that are not in `new`. If two tasks share a unique key,
+    the second one is then created unless the first one owns the key.
     """
     kept = new if tasks.has_transactions else _without_known_groups(tasks, wanted)
     ids = tasks.create_all(kept, now)
@@ -186,7 +186,7 @@ def _dismiss(tasks: Lifecycle, id_: str) -> bytes:
     task = read_task(tasks.rows, id_)
     if not (task.then and is_needed(tasks.rows, task.then)):
         tasks.remove(task, end)
-    elif end.state == FAILED:  # its group still needs the task, so it is cancelled and not deleted
+    elif end.state == FAILED:  # the task's group still needs it, so mark it cancelled instead of deleting it
         end.state = CANCELLED
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         tasks.ledger.touch(task.queue).dead -= 1
@@ -235,7 +235,7 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int) -> None:
         raise NOT_RETRYABLE.fresh()
     task = read_options(tasks.rows, id_)
     queue = tasks.ledger.queues.get(task.queue)
-    if queue is not None and queue.row.clearing:  # clearing would remove the retried message too
+    if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
         raise IS_CLEARING.fresh()
     tasks.delete_end(task, end)
     if task.then and tasks.counts_failure(id_, task.then):

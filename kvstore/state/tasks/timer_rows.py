@@ -18,7 +18,7 @@ STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
 GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the final task fails
 
-STEP_BYTES: Final = 2048  # the nominal size of each task handled, for the limit timers.DUE_BYTES_MAX
+STEP_BYTES: Final = 2048  # bytes charged against timers.DUE_BYTES_MAX for each task that a timer handles
 
 SECOND: Final = 1_000_000_000
 MILLISECOND: Final = 1_000_000

@@ -39,8 +39,9 @@ from kvstore.state.tasks.timer_rows import (
 from kvstore.state.txn import AppliedResult
 
 KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
-# This limit applies from LEVEL_GUARDED on. Timers beyond it wait until the leader proposes them again.
-DUE_BYTES_MAX: Final = 16 << 20  # the most bytes of payloads and results that one request's timers read and write
+# Maximum bytes of payloads and results to read and write while firing the timers of one request. The remaining timers
+# wait until the leader proposes them again. The limit applies from LEVEL_GUARDED on.
+DUE_BYTES_MAX: Final = 16 << 20
 
 
 def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
@@ -101,7 +102,7 @@ def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
 
 
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
-    """Whether the timer deletes a task that has succeeded, has the default retention, and is needed by no group."""
+    """Whether this timer deletes a successful task that uses the default retention and that no group still needs."""
     if not timer_value.startswith(DELETE):
         return False
     id_ = timer_value[1:].decode()
@@ -117,8 +118,8 @@ def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full:
         schedule, task = found
         if tasks.is_guarded:
             task.id = id_in_queue(tasks.rows, task.queue, task.id)
-        # A lagging member may reschedule the run that has just happened. Detect that through `last_id`, because the
-        # run's task may already be deleted.
+        # A lagging member may schedule a run that has already happened. That run's task may be deleted by now, so
+        # detect the duplicate by comparing with `last_id`.
         is_repeated = tasks.is_guarded and task.id == schedule.last_id
         if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # a full store still runs backups
             id_ = ""

@@ -1,4 +1,4 @@
-"""Applies the leader's dispatches, which turn the changes that a consumer group subscribes to into tasks."""
+"""Applies the leader's dispatch commands, which create a task for each change that a consumer group subscribes to."""
 
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import Delivery, TasksFeed
@@ -11,7 +11,7 @@ from kvstore.state.tasks.reads import TASKS
 def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
     """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
     source = tasks.ledger.sources.get(found.queue)
-    # Below LEVEL_DELIVERY, skip these checks, because older members store the fields but do not check them.
+    # Older members do not make these checks, so skip them below LEVEL_DELIVERY to keep all members in agreement.
     if source is not None and tasks.has_delivery:
         is_closed = source.is_ordered or tasks.ledger.queues[found.queue].row.clearing
         if is_closed or source.deferrals != found.deferrals:
@@ -23,7 +23,8 @@ def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
         source.deferrals += 1
     prefix, hold_ms = task.id, task.run_timeout_ms
     task.id = ""
-    encoded: dict[tuple[bytes, bytes], bytes] = {}  # tasks without their id, by key and ordering key
+    # Cache of encoded tasks (without the id field), by key and ordering key
+    encoded: dict[tuple[bytes, bytes], bytes] = {}
     unordered: list[str] = []  # consecutive messages without an ordering key, which are offered together
     count = size = 0
     for change in found.changes:

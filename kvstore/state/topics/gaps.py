@@ -17,8 +17,8 @@ from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.submission import cancel
 
-# The sub-revision in the id of a task that reports pruned messages (a gap). No real change has this sub-revision, so
-# older clients see such a task as a pruned message.
+# A task that reports a gap (pruned messages) has this sub-revision in its id. No real change uses it, so older clients
+# treat the task as a pruned message.
 _GAP_SUB: Final = 999_999_999
 _GAP_PRIORITY: Final = 255
 

@@ -11,8 +11,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
 
-SUBSCRIBERS_MAX: Final = 1000  # the most lock keys that are read for one subscription
-UNREGISTERED_MAX: Final = 30_000  # the most keys that `unregistered` searches
+SUBSCRIBERS_MAX: Final = 1000  # maximum number of lock keys to read for one subscription
+UNREGISTERED_MAX: Final = 30_000  # maximum number of keys that `unregistered` scans
 _CHUNK: Final = 100
 
 
@@ -28,7 +28,7 @@ def _offset_in(kv: KeyValue) -> Place | None:
 
 
 def offset_of(reader: Reader, source: Subscription) -> Place:
-    """Return how far the subscription has read: processed if ordered, enqueued if a group. Revision 0 is the start."""
+    """Return the offset up to which changes were processed (ordered) or enqueued (group). Revision 0 is the start."""
     if not source.is_ordered:
         return source.place
     found = stored_offset(reader, source.name)
@@ -43,7 +43,7 @@ async def subscribers(reader: Reader, name: str) -> list[KeyValue]:
 
 
 async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
-    """Return the ordered subscriptions that older clients created, which have an offset key but no definition."""
+    """Return the ordered subscriptions that have an offset key but no definition. Older clients create these."""
     found: list[Subscription] = []
     for kv in await _read(reader, SUBSCRIPTION_KEYS, UNREGISTERED_MAX):
         offset, suffix = _offset_in(kv), kv.key.removeprefix(SUBSCRIPTION_KEYS)

@@ -1,4 +1,4 @@
-"""Which changes in its range of keys a subscription wants."""
+"""Filters the changes in a subscription's key range."""
 
 import re
 from fnmatch import translate
@@ -19,7 +19,7 @@ def pattern_of(source: Subscription) -> re.Pattern[str] | None:
 
 
 def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
-    """Whether a subscription wants a key. Offset keys are skipped, or a subscriber could see its own commits."""
+    """Whether a subscription matches a key. Offset keys never match, so subscribers do not see their own commits."""
     if pattern is None:
         return not key.startswith(SUBSCRIPTION_KEYS)
     message = split_key(key)

@@ -113,7 +113,7 @@ async def _set_ordered(
 
 
 async def _seek_unregistered(group: WriteGroup, request: TaskSetSubscriptionRequest, has_offset: bool) -> None:
-    """Seek a subscription that older clients left unregistered. Its key range is unknown, so options are refused."""
+    """Seek a subscription that has an offset but no definition. Options are refused, as its key range is unknown."""
     if request.keep or not has_offset or not has_start(request):
         raise NO_KEYS.fresh()
     if consumer_groups.options_of(request.subscription).ByteSize():
@@ -143,7 +143,7 @@ def _put_offset(group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
 
 
 async def _interrupt(group: WriteGroup, name: str, count: int | None) -> None:
-    """Fence off the first `count` subscribers (all if None). Deleting their lock keys also stops older clients."""
+    """Fence off the first `count` subscribers (all if None) by deleting their lock keys. Older clients stop too."""
     for kv in (await subscribers(group, name))[:count]:
         _delete_key(group, kv.key)
 

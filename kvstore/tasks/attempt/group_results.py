@@ -14,8 +14,8 @@ from kvstore.tasks.group_ids import chosen_ids, member_ids
 
 GroupResult: TypeAlias = tuple[str, bytes] | TaskFailed | TaskCancelled  # (task name, encoded result), or an error
 
-RESULTS_MAX: Final = 1000  # the most tasks listed in one request
-READS_MAX: Final = 50  # the most concurrent reads of tasks whose ids the submitter chose
+RESULTS_MAX: Final = 1000  # maximum number of tasks to list in one request
+READS_MAX: Final = 50  # maximum number of concurrent reads for tasks with user-chosen ids
 
 
 async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
@@ -43,8 +43,8 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
             take(page)
     if len(found) < last.waits_for:
         missing = next(id_ for id_ in ids if id_ not in found)
-        # Find out why a result is missing. Raise an error if the listing has omitted a task that the user may not read.
-        # Ignore NotFound: a group from the low-level API does not derive its ids from the final task's id.
+        # A result is missing. Read its task directly, which raises an error if the user may not read it. Ignore
+        # NotFound, because a group created with the low-level API does not derive its ids from the final task's id.
         with suppress(NotFound):
             with suppress(PermissionDenied):
                 await tasks.get(missing)

@@ -11,7 +11,7 @@ from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.errors import NonRetryable, Retry
 
-MESSAGE_LENGTH_MAX: Final = 2000  # the most characters of each traceback part in the stored error
+MESSAGE_LENGTH_MAX: Final = 2000  # maximum length of each traceback part in the stored error, in characters
 LOGGED_LENGTH_MAX: Final = 100_000
 
 
@@ -82,7 +82,7 @@ def _format(error: BaseException) -> list[str]:
 
 
 def _shorten(text: str, length: int, head: int = 0) -> str:
-    """Shorten a long text to about `length` by cutting out its middle. Keep its first `head` characters, or half."""
+    """Cut out the middle of a text to fit about `length`. `head` is the length of the start to keep (default: half)."""
     if len(text) <= length:
         return text
     start = text[: head or length // 2] + " [...] "

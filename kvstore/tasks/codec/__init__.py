@@ -23,9 +23,9 @@ from uuid import UUID
 
 from kvstore.tasks.codec.models import encode_model, is_model
 
-# The field name that marks base64-encoded bytes. It tells them apart from a str that an older program passed as bytes.
+# The field name that marks base64-encoded bytes. Older programs pass a plain str for bytes, so the marker is needed.
 _BYTES: Final = "$base64"
-_TYPE, _VALUE = "$type", "$value"  # the fields that name a value's type within a union, and hold its data
+_TYPE, _VALUE = "$type", "$value"  # a tagged union value has these two fields: its type's name and its data
 _KEY: Final = "$key"  # wraps a dict key that would otherwise be decoded as a str
 _WRAPPED_KEY: Final = f'{{"{_KEY}":'
 _CONVERTED_KEY: Final = re.compile(r'"(?:[-\d][-+.e\d]*|true|false|null|NaN|-?Infinity)":')

@@ -38,10 +38,10 @@ def _parts(value: Any) -> dict[Any, Any]:
 
 
 def _unset(value: Any) -> dict[Any, Any]:
-    """Return pydantic's `exclude` for the fields that were never set and default to None, so that they stay unset.
+    """Return a pydantic `exclude` argument that omits unset fields whose default is None, so that they stay unset.
 
-    Other defaults are sent, because they may select the type within a union, or may differ in the worker, as a
-    timestamp does.
+    Fields with other defaults are sent. Such a default may select the type within a union, or may have a different
+    value in the worker (a timestamp, for example).
     """
     parts = _parts(value)
     found: dict[Any, Any] = {key: inner for key, part in parts.items() if (inner := _unset(part))}

@@ -29,8 +29,7 @@ class Signature:
         namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` unwraps a `functools.partial`
         self._hints = {one.name: _hint(one.annotation, namespace) for one in self._declared.parameters.values()}
         self._result = _hint(self._declared.return_annotation, namespace)
-        # A wrapper that takes `*args` may insert arguments and shift the positions, which its signature does not
-        # reveal.
+        # A wrapper that takes `*args` may insert arguments of its own, which shifts the positions of the others.
         called = self._called.parameters.values()
         self._may_shift = inner is not function and any(one.kind is one.VAR_POSITIONAL for one in called)
         if not self._may_shift and self._called.parameters.keys() < self._hints.keys():

@@ -158,7 +158,7 @@ class _Server:
         if initializer := pickle.loads(self._setup.initializer):
             initializer()
         process: Any = multiprocessing.current_process()
-        # With this flag, a main module that starts a worker on import fails instead of starting processes recursively.
+        # If the main module starts a worker on import, this flag makes it fail instead of spawning recursively.
         process._inheriting = True
         multiprocessing.spawn.prepare(self._setup.preparation)
         del process._inheriting
@@ -175,7 +175,7 @@ class _Server:
 
 
 def _find(load: Load, hook_modules: Sequence[str]) -> TaskFunction[..., Any]:
-    """Import a task function. If one of the imported modules has the app that registered it, use that registration."""
+    """Import a task function. Prefer the `TaskFunction` registered with an app in one of the imported modules."""
     modules = [importlib.import_module(name) for name in (load.module, *hook_modules)]
     found: Any = modules[0]
     for name in load.qualified_name.split("."):

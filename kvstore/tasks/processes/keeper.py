@@ -31,7 +31,7 @@ class Keeper:
         self._needs_heartbeats = False
 
     def pulse(self, deadline: float) -> None:
-        """Tell the keeper process that the event loop is alive. `deadline` is the earliest timeout of its attempts."""
+        """Tell the keeper process that the event loop is alive. `deadline` is when the next attempt times out."""
         self._deadline = deadline
         try:
             if self._process is None and time.monotonic() - self._started_at > RESTART_SECONDS:

@@ -11,7 +11,7 @@ from kvstore.client.tasks.work import WorkStream
 
 POLL_SECONDS: Final = 0.2
 RENEW_SECONDS: Final = 1.0
-HANDOVER_POLLS: Final = 25  # how many polls an unblocked worker has to reconnect and take back its task stream
+HANDOVER_POLLS: Final = 25  # after a worker unblocks, wait this many polls for it to take back its task stream
 
 
 class Watched(Protocol):

@@ -39,13 +39,13 @@ HEARTBEAT_SECONDS: Final = 0.5
 HEARTBEAT_SECONDS_MIN: Final = 0.02
 HEARTBEATS_PER_TIMEOUT: Final = 4
 BLOCKED_WARNING_SECONDS: Final = 2.0
-# If reporting an outcome takes longer than this, the cluster is told not to enforce the attempt's `run_timeout`.
+# If reporting an outcome takes longer than this, the worker tells the cluster to stop enforcing `run_timeout`.
 STALL_SECONDS: Final = 0.05
 POLL_SECONDS: Final = 0.1  # how often `until_empty` checks the queues
-# `until_empty` needs this many empty polls in a row, since a failed group's final task is updated only after a delay.
+# `until_empty` waits for this many empty polls in a row, since a failed group's final task is updated with a delay.
 EMPTY_POLLS: Final = 3
 RETRY_SECONDS: Final = 1.0
-ABANDONED_MAX: Final = 100  # the worker takes no new tasks while this many stopped functions are still running
+ABANDONED_MAX: Final = 100  # stop taking tasks while this many abandoned functions are still running
 
 
 @final
@@ -251,7 +251,7 @@ class Worker:
             token = assigned.token
             if token not in self._jobs:  # assignments are resent after a reconnect
                 job = self._jobs[token] = Job(assigned, assigned.task, must_confirm(assigned), stopped=stopped)
-                # Batch the report only if no start is recorded. Otherwise a delay could cost the task an attempt.
+                # Batching delays the report. If the start is recorded, a crash in that delay would use up a retry.
                 if not job.must_confirm:
                     job.linger = linger
                     linger.running += 1
@@ -262,8 +262,7 @@ class Worker:
                     self._beat_faster(stream, job)
         for token in message.cancelled:
             if held := self._jobs.get(token):
-                # A cancellation shortly before the deadline means a run timeout, since the cluster's timer starts
-                # earlier than ours.
+                # The cluster's timer starts before ours, so treat a cancellation near the deadline as a run timeout.
                 is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS
                 held.stop(held.timeout_failure() if is_late else STOPPED if held.started_at else NOT_STARTED)
 

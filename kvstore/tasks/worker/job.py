@@ -13,14 +13,13 @@ from kvstore.tasks.attempt.outcome import Failure
 STOPPED: Final = Failure("the attempt was stopped")
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
-# A finished attempt may wait until this long after its assignment, so that several attempts are reported in one
-# request.
+# To batch reports into one request, a finished attempt may wait until this many seconds after its assignment.
 LINGER_SECONDS: Final = 0.005
 
 
 @final
 class ReportLinger:
-    """Lets short attempts that were assigned together report together, in one request and one log entry."""
+    """Batches the reports of short attempts that were assigned together into one request and one log entry."""
 
     def __init__(self) -> None:
         self.running = 0  # the attempts that have no outcome yet

@@ -29,11 +29,11 @@ from kvstore.tasks.worker.task_log import TaskLog
 T = TypeVar("T")
 
 RETRY_SECONDS: Final = 1.0
-PUT_BACK_SECONDS: Final = 0.5  # the initial delay before a task that this worker cannot run is assigned again
+PUT_BACK_SECONDS: Final = 0.5  # initial delay before reassigning a task that this worker cannot run
 # The delay before a task reruns after its commit conditions have failed twice. The first rerun has no delay.
 CONFLICT_SECONDS: Final = 0.02
 DELAY_SECONDS_MAX: Final = 10.0
-CONFLICTS_MAX: Final = 100  # after this many conflicts of a task on one worker, further ones use up retries
+CONFLICTS_MAX: Final = 100  # once a task has had this many conflicts on one worker, each further one uses a retry
 REMEMBERED_MAX: Final = 10_000  # the number of tasks whose conflicts are remembered
 CONDITION_FALSE: Final = "a condition of the task's transaction was false"
 

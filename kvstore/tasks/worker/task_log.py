@@ -18,7 +18,7 @@ log = Logger("kvstore.tasks.worker")
 class TaskLog:
     def __init__(self, routine: Any = None) -> None:
         """`routine` is the logger for starts and successes, which are so frequent that its speed matters."""
-        # Tells whether a line would be written, which is cheaper to check than collecting the line's fields.
+        # Returns whether a log level is enabled. Checking first avoids collecting the fields of a discarded line.
         self._is_enabled: Callable[[int], bool] = lambda _: True
         if routine is None and not structlog.is_configured():
             self._is_enabled = logging.getLogger("kvstore.tasks.worker").isEnabledFor

@@ -40,7 +40,7 @@ class Totals:
     """The totals over all seeds of a run."""
 
     def __init__(self, marks: Iterable[str], counted: Mapping[str, str]) -> None:
-        """`counted` maps the names of further Outcome attributes to add up to their units in the report."""
+        """`counted` names additional Outcome attributes to sum, and maps each to its unit in the report."""
         self._marks = list(marks)
         self._counted = counted
         self._numbers: Counter[str] = Counter()

@@ -83,7 +83,7 @@ class SimChecker(ClusterChecker):
                 self._overlapping.add((before, after))
 
     def compacts(self, node_id: NodeId, index: Index, flushed: Registers) -> None:
-        """Check that the state on disk includes everything up to `index`, to which the log is being compacted."""
+        """Check that the flushed state includes all entries up to `index` before the log is compacted to that index."""
         assert flushed.applied_index >= index, f"n{node_id:x} compacts ..{index}, its state has {flushed.applied_index}"
 
     def bounds(self, r: Raft) -> None:

@@ -29,7 +29,7 @@ COUNTED: Final = {"events": "", "answered": "requests", "unknown": "requests, lo
 
 
 def main(arguments: list[str], command: str) -> int:
-    """Run the simulator. `command` is how a user starts this program, for printing how to replay a failure."""
+    """Run the simulator. `command` is the command line prefix to print in the instructions for replaying a failure."""
     options = _parser(command).parse_args(arguments)
     if options.seeds == EXHAUSTIVE:
         return _exhaustive()

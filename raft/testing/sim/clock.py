@@ -34,13 +34,13 @@ class SimClock:
         heappush(self._heap, (self.now + delay, self._made, handler, argument))
 
     def play(self, script: Script[None]) -> None:
-        """Run `script`, and go on with it after each wait."""
+        """Run `script`, resuming it after each delay that it yields."""
         delay = next(script, None)
         if delay is not None:
             self.after(delay, self.play, script)
 
     def run(self, until: int) -> None:
-        """Let everything happen up to `until`, inclusive."""
+        """Run all events up to and including the time `until`."""
         heap = self._heap
         while heap and heap[0][0] <= until:
             self.now, _, handler, argument = heappop(heap)

@@ -115,7 +115,7 @@ def lag(world: World, rng: SimRng) -> Script[None]:
     world.network.reconnect(links)
     new = _leader(world)
     if new is not None and new is not victim and new.machine.applied_index < victim.disk.storage.last_index:
-        # The victim's log extends beyond the snapshot. Use this rare case: crash it just before its log is reset.
+        # Rare case: the victim's log extends beyond the snapshot. Crash the victim just before its log is reset.
         yield from _interrupt(world, rng, victim, "between")
     for _ in range(rng.between(0, 3)):
         for _ in range(2 * options.election_ticks):

@@ -53,9 +53,7 @@ class SimDisk(ABC):
 
     @abstractmethod
     def crash(self, hard_state: HardState | None, entries: list[Entry], power: bool) -> None:
-        """Crash the process while it saves `hard_state` and `entries`, which may be None and []. With `power`, the
-        machine loses power too.
-        """
+        """Crash the process while it saves `hard_state` and `entries` (may be empty). `power` also cuts the power."""
 
     @abstractmethod
     def compact(self, index: Index, configuration: Configuration, context: bytes, crash: bool) -> bool:
@@ -283,7 +281,7 @@ class SegmentedDisk(SimDisk):
         assert self._loaded.configuration_entries == changes, f"recovery: {changes} were saved"
 
     def _agrees(self, parts: list[_Part]) -> bool:
-        """Whether the log is equal to what was durable together with these parts of a save."""
+        """Whether the log equals the durable model plus `parts`, the surviving parts of a save."""
         last_index = self.durable.last_index
         last_term = self.durable.term_at(last_index)
         state = self.durable.load().hard_state

@@ -22,7 +22,7 @@ from raft.testing.sim.options import Options
 from raft.testing.sim.trace import Trace
 from raft.types import NO_NODE, NodeId, Role
 
-PROPOSAL_BYTES_MAX: Final = 4096  # the most proposal bytes that a process takes in one driver iteration
+PROPOSAL_BYTES_MAX: Final = 4096  # maximum bytes of proposals that a process handles in one driver iteration
 _HASH_MASK: Final = 2**64 - 1
 
 

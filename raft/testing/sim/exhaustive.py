@@ -78,7 +78,7 @@ class Local:
     term: Term
     disk: tuple[Position, ...]
     log: tuple[Position, ...]
-    # By index: each committed entry, and the node's term when it committed the entry. Restarts do not clear this.
+    # Maps each committed index to its entry and the node's term at the time of the commit. Kept across restarts.
     committed: dict[Index, tuple[Position, Term]]
     led: frozenset[Term]  # the terms that the node has led, kept across restarts
 
@@ -193,7 +193,7 @@ _UNSEEN: Final = (Config, Rng)  # types whose values never change, so state comp
 
 
 def _plain(value: Any) -> object:
-    """Convert `value` to a plain value that is equal for equal states."""
+    """Convert `value` to a canonical form that can be compared for equality."""
     if isinstance(value, (int, bytes, str)) or value is None:
         return value
     if isinstance(value, (set, frozenset)):
@@ -319,8 +319,8 @@ class Search:
         return found
 
     def _play(self, state: Global, opening: tuple[tuple[NodeId, str], ...]) -> Global:
-        """Carry out the events in `opening`, which set up the search and do not count against its bounds. A "deliver"
-        event delivers all waiting messages.
+        """Run the setup events in `opening`, which do not count against the search bounds. A "deliver" event delivers
+        all waiting messages.
         """
         for node_id, kind in opening:
             waiting = state.sent & self._to[node_id]

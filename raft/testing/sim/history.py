@@ -27,7 +27,7 @@ class Operation:
         self.register = register
         self.value = value  # the value to write, which is unique
         self.expected = expected
-        self.started = 0  # when the call was made, as a sequence number among all calls and responses
+        self.started = 0  # position of the call in the sequence of all calls and responses
         self.returned = _NEVER  # when the response came; _NEVER if the outcome is unknown
         # A lower bound for `index`: for a read, the commit index at its start; for a write, the index of the last write
         # that was acknowledged before its start.
@@ -63,9 +63,7 @@ class History:
         self._registers[operation.register].remove(operation)
 
     def lost(self, operation: Operation) -> None:
-        """Record that the operation will never get a response. A write may have had an effect, or may still
-        have one.
-        """
+        """Record that the operation will never get a response. A write may still take effect, or already have."""
         self.unknown += 1
         if operation.kind == READ:
             self._registers[operation.register].remove(operation)
@@ -139,9 +137,9 @@ def _due(operations: list[Operation]) -> list[int]:
 
 
 def _observers(operations: list[Operation]) -> dict[int, int]:
-    """Return for each value a bit set of the operations that returned it.
+    """Map each value to a bit set of the operations that returned it.
 
-    Each value is written only once, so all of these operations must come between that write and the next one.
+    Each value is written only once, so these operations must all come between that value's write and the next write.
     """
     found: dict[int, int] = {}
     for i, operation in enumerate(operations):
@@ -155,7 +153,7 @@ def _start(operation: Operation) -> int:
 
 
 def _search(operations: list[Operation], due: list[int], observers: dict[int, int]) -> bool:
-    """Search depth first through the sets of operations that have taken effect, and try each (set, value) once."""
+    """Search depth first for a valid order. Each state (applied operations, register value) is visited once."""
     needed = sum([1 << i for i, by in enumerate(due) if by != _NEVER])
     tried = {(0, 0)}
     stack = [(0, 0)]
@@ -163,7 +161,7 @@ def _search(operations: list[Operation], due: list[int], observers: dict[int, in
         done, value = stack.pop()
         if done & needed == needed:
             return True
-        left = observers.get(value, 0) & ~done  # operations that return this value and are still to come
+        left = observers.get(value, 0) & ~done  # operations that returned this value and are not ordered yet
         for state in _next_states(operations, due, done, value):
             if state[1] != value and left & ~state[0]:
                 continue  # the value would be overwritten before those operations could return it

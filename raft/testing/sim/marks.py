@@ -144,8 +144,8 @@ class Marks:
             self.counts["snapshot_needed"] += 1
 
     def turned(self, before: Moment | None, r: Raft) -> None:
-        """Count the rare situations that a driver iteration has led to. `before` is the node's state before the
-        iteration, or None if the node has just started.
+        """Count the rare situations that occurred in a driver iteration. `before` is the node's previous state, or None
+        if the node has just started.
         """
         log = r.log
         if r.role is Role.LEADER:

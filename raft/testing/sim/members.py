@@ -75,7 +75,7 @@ class Members:
     def _several(
         self, rng: SimRng, span: int, configuration: Configuration, asked: Process
     ) -> ConfigurationChange | None:
-        """Replace several voters at once: only joint consensus makes the old and the new majorities overlap."""
+        """Replace several voters at once. This is safe only with joint consensus, as the majorities may not overlap."""
         voters = configuration.voters
         room = max(_VOTERS_MAX - len(voters), 1)
         new = self._join(rng, span, rng.between(1, min(room, 2)))

@@ -108,9 +108,7 @@ class SimNetwork:
         return max(clear, 0) + (self._delay >> 1) + int(self._rng.random() * self._delay)
 
     def breaks(self) -> bool:
-        """Decide at random whether a stream breaks now. That is rarer than a lost message, because a stream
-        retransmits.
-        """
+        """Decide at random whether a stream breaks now. Streams retransmit, so this is rarer than message loss."""
         return bool(self._loss) and self._rng.random() < self._loss / 4
 
     def send(self, messages: list[Message]) -> None:

@@ -64,7 +64,7 @@ class Options:
 
     joiners: int  # how many new members may join
     zombies: bool  # removed members go on as if they did not know
-    catch_up_entries: int | None  # how many entries a compaction keeps; None keeps all that a member needs
+    catch_up_entries: int | None  # entries to keep when compacting; None keeps all that any member needs
     pinned: bool  # a compaction keeps the log after a snapshot that is being sent
     snapshot_chunks: int
     chunk_time: int  # the time for each chunk, in addition to the network's delay
@@ -120,16 +120,16 @@ class Options:
 
     @property
     def election_timeout(self) -> int:
-        """The longest time that a node waits for a leader, if its clock is right."""
+        """The maximum election timeout on a node with an accurate clock."""
         return 2 * self.election_ticks * self.tick
 
     @property
     def round_trip(self) -> int:
-        """About how long a message, its fsync and the answer take."""
+        """The approximate time to send a message, fsync it and receive the response."""
         return 2 * self.network_delay + self.sync_delay
 
     def without(self, name: str) -> "Options":
-        """Return these options with one of SWITCHES off, to make a failure smaller."""
+        """Return a copy with the switch `name` (one of SWITCHES) turned off. Used to shrink a failing run."""
         assert name in SWITCHES, f"no such switch: {name}"
         if name == "reorder":
             return replace(self, fifo=True)

@@ -189,7 +189,7 @@ class Process:
             self.env.clock.after(self.env.apply_time() + self.env.options.round_trip, self.retire, self.boot)
 
     def retire(self, boot: int) -> None:
-        """Stop the process for good. Do nothing if it has restarted, so that `boot` no longer equals `self.boot`."""
+        """Stop the process for good, unless it has restarted since the start numbered `boot`."""
         if boot == self.boot and self.raw is not None:
             self.crash(power=False)
             self.removed = True
@@ -262,9 +262,7 @@ class Process:
     # The loop
 
     def turn(self) -> None:
-        """Run one iteration of the driver. While a save is in progress, only an `eager` driver passes input to the
-        core; the rest waits until the save ends.
-        """
+        """Run one iteration of the driver. During a save, input is held back unless the driver is `eager`."""
         raw = self.raw
         if raw is None or self.paused:
             return
@@ -290,9 +288,7 @@ class Process:
         self._look_for_ourselves(raw)
 
     def _look_for_ourselves(self, raw: RawNode) -> None:
-        """Detect this node's removal: it has been a member, but is in neither the newest nor the applied
-        configuration.
-        """
+        """Detect this node's removal: it was a member, but both the newest and the applied configuration omit it."""
         configurations = raw.raft.configurations
         newest = configurations[-1][0]
         applied_index = self.machine.applied_index
@@ -444,7 +440,7 @@ class Process:
         raw, checker, disk = self.raw, self.env.checker, self.disk.durable
         hard_state = disk.hard_state
         for message in messages:
-            # Skip the check for a vote request whose campaign is over, since the responses to it do not count.
+            # If the campaign is over, responses to its vote requests are ignored, so those requests need no check.
             campaigns = raw is not None and raw.role in {Role.CANDIDATE, Role.PRE_CANDIDATE}
             if not isinstance(message, RequestVote) or campaigns:
                 checker.promised(message, hard_state, disk)

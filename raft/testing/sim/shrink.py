@@ -48,8 +48,8 @@ class Shrinker:
         return len(self.plan.faults) + len(self.plan.requests) - len(self.plan.off)
 
     def _try(self, candidate: Plan) -> bool:
-        """Return whether the smaller plan still fails. Try it with a few different random seeds (salts), since leaving
-        something out also changes the fate of later messages.
+        """Return whether the smaller plan still fails. Removing an event changes what happens to later messages, so try
+        several random seeds (salts).
         """
         salt = self.plan.options.salt
         for other in (salt, salt + 1, salt + 2, salt + 3):

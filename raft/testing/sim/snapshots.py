@@ -21,9 +21,7 @@ from raft.types import Index, NodeId, Role, SnapshotMeta, Term
 
 @final
 class Sending:
-    """The snapshot transfers that one process sends between two restarts. They run one at a time, and share one copy of
-    the state.
-    """
+    """The outgoing snapshot transfers of one run of a process. They run one at a time and share a copy of the state."""
 
     def __init__(self, process: Process, processes: dict[NodeId, Process]) -> None:
         self.boot = process.boot

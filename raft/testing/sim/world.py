@@ -25,7 +25,7 @@ from raft.testing.sim.workload import PERIOD, Request
 from raft.types import NO_NODE, Configuration, Index, NodeId, Role, Term
 
 TIMEOUTS_TO_LEADER: Final = 20  # after the faults end, a leader must be elected within this many election timeouts
-TIMEOUTS_TO_AGREE: Final = 20  # the members must then respond and reach equal states within this many timeouts
+TIMEOUTS_TO_AGREE: Final = 20  # election timeouts allowed after that for the members to respond and converge
 _OWN_REGISTERS: Final = 2**31
 
 
@@ -123,7 +123,7 @@ class World(Environment):
     def compact(self, process: Process, share: float, crash: bool, window: int | None) -> None:
         """Flush the state machine, and compact the fraction `share` of the entries that may be removed.
 
-        `window` is the least number of entries to keep. None keeps all that any member still needs.
+        `window` is the minimum number of entries to keep. None keeps all that any member still needs.
         """
         raw = process.raw
         if raw is None or process.paused or process.saving is not None:

@@ -23,7 +23,7 @@ def _waiting_rows(queue: str) -> bytes:
 
 @final
 class Queue:
-    """A queue's row, the first of its waiting items, and its available workers."""
+    """The state of a queue: its stored row, a cache of its first waiting items, and its available workers."""
 
     __slots__ = (
         *("bound", "free", "listed", "listeners", "low", "name", "row", "running", "window"),
@@ -38,7 +38,7 @@ class Queue:
         self.submitted = self.completed = self.failed = 0  # for this member's metrics; not replicated
         self.low = _waiting_rows(name)
         self.window: list[tuple[bytes, bytes]] = []  # caches the first waiting items as (row, item), in order
-        # The row key from which waiting items are not cached in `window`, or None if all are cached.
+        # The row key at which the uncached waiting items begin, or None if `window` holds them all.
         self.bound: bytes | None = self.low if row.waiting else None
         # A min-heap of (last fencing token, worker id), so the worker that has been idle longest is on top. It holds
         # every worker with spare capacity, and possibly others. Stale entries are corrected when they reach the top.
@@ -84,7 +84,7 @@ class Queue:
         self.bound = found[-1][0] + b"\0" if len(found) == WINDOW else None
 
     def is_open(self, now: int) -> bool:
-        """Whether the queue is not paused, and its concurrency and rate limits allow another attempt to start."""
+        """Whether another attempt may start: the queue is not paused, and is within its concurrency and rate limits."""
         row = self.row
         if row.paused or row.clearing or (row.concurrency and self.running >= row.concurrency):
             return False
