@@ -56,7 +56,7 @@ Global___RequestBatch: _TypeAlias = RequestBatch  # noqa: Y015
 
 @_typing.final
 class EncodedBatch(_message.Message):
-    """A RequestBatch with its requests left encoded, for an entry in which protobuf cannot decode every request."""
+    """A RequestBatch whose requests are left encoded. Used when protobuf fails to decode one of an entry's requests."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -323,8 +323,8 @@ Global___Request: _TypeAlias = Request  # noqa: Y015
 
 @_typing.final
 class MemberChange(_message.Message):
-    """A change of the member table. It is the context of a Raft configuration entry. UPDATE changes no configuration, so it
-    is logged as an ordinary request, and has this form only on its way to the leader.
+    """A change to the member table, stored as the context of a Raft configuration entry. UPDATE is the exception: it does
+    not change the configuration, so it is sent to the leader in this form but logged as an ordinary request.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -425,7 +425,7 @@ Global___MemberPublish: _TypeAlias = MemberPublish  # noqa: Y015
 
 @_typing.final
 class TimelineChange(_message.Message):
-    """Names the folder to which the cluster's log is shipped. It has no effect unless the current name is `replaces`."""
+    """Sets the name of the folder to which the log is shipped, but only if the current name equals `replaces`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -486,8 +486,8 @@ class LeaseRevoke(_message.Message):
     IDS_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     term: _builtins.int
-    """The Raft term in which the leader found the leases expired. The command is ignored if it is committed in an entry
-    of another term. 0: a client requested the revocation, which fails if the lease does not exist.
+    """The Raft term in which the leader saw the leases expire. The command is ignored if it commits in another term. 0
+    means that a client requested the revocation, which then fails if the lease does not exist.
     """
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -774,7 +774,7 @@ Global___Origin: _TypeAlias = Origin  # noqa: Y015
 
 @_typing.final
 class HistoryCommand(_message.Message):
-    """Changes the retention of the history. The log decides what is kept, and each member deletes the rest by itself."""
+    """Changes history retention. What to keep is decided through the log, and each member deletes the rest locally."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -853,7 +853,7 @@ class HistoryState(_message.Message):
 
     @_builtins.property
     def pruned(self) -> Global___HistoryHorizon:
-        """How far each range of keys is pruned: like `horizon`, but further where topics' limits have dropped messages.
+        """How far each key range is pruned. This is `horizon`, advanced past any messages that topic limits have dropped.
         Unset: equal to `horizon`.
         """
 

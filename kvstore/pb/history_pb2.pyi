@@ -3,9 +3,9 @@
 isort:skip_file
 The history: past changes and past states of keys, including those before the compaction revision.
 
-Times are Unix times in nanoseconds, and 0 in a request means that no time is given. A time selects the newest
-revision that was committed at or before it. As the start of an interval, it selects the first revision at or after
-it.
+Times are Unix times in nanoseconds, and 0 in a request means that no time is given. A time normally selects the
+newest revision that was committed at or before it. A time that starts an interval selects the first revision at or
+after it.
 
 A stream that has nothing to send for a second sends a response without results, as a heartbeat.
 
@@ -505,7 +505,7 @@ class Difference(_message.Message):
     BEFORE_TTL_MS_FIELD_NUMBER: _builtins.int
     AFTER_TTL_MS_FIELD_NUMBER: _builtins.int
     before_ttl_ms: _builtins.int
-    """The TTL that had last been set in the first state. 0: none. Unset: unknown."""
+    """The most recently set TTL in the first state. 0: none. Unset: unknown."""
     after_ttl_ms: _builtins.int
     """The same for the second state."""
     @_builtins.property
@@ -627,7 +627,7 @@ class HistoryBudget(_message.Message):
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     PREFIXES_FIELD_NUMBER: _builtins.int
     bytes: _builtins.int
-    """Limit on the size of the changes that compaction has hidden from etcd's API. Unset: no limit."""
+    """Maximum size of the compacted history, which etcd's API can no longer read. Unset: no limit."""
     age_seconds: _builtins.int
     """Limit on the age of the history. Unset: no limit."""
     @_builtins.property
@@ -745,8 +745,8 @@ class HistoryBudgetResponse(_message.Message):
     whole_revision: _builtins.int
     """The oldest revision that is retained for all keys. 0: the member predates retention by prefix."""
     unread_bytes: _builtins.int
-    """The most bytes of history that are kept for subscriptions that have not read them, in addition to what the
-    retention policy keeps. Default: the storage quota.
+    """Maximum bytes of extra history to keep, beyond the retention policy, for subscriptions that have not read it yet.
+    Default: the storage quota.
     """
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
@@ -845,7 +845,7 @@ class EraseRequest(_message.Message):
     range_end: _builtins.bytes
     """The end of the range, exclusive. At most 4,096 bytes. Empty: only `key`."""
     revision: _builtins.int
-    """Erase the values that had been overwritten or deleted by this revision. 0: the current revision."""
+    """Erase the values that were overwritten or deleted at or before this revision. 0: the current revision."""
     dry_run: _builtins.bool
     """Change nothing, and only report what would be erased."""
     def __init__(
@@ -939,7 +939,7 @@ class Erasure(_message.Message):
     range_end: _builtins.bytes
     """As in the request."""
     revision: _builtins.int
-    """Values that had been overwritten or deleted by this revision are erased."""
+    """Values overwritten or deleted at or before this revision are erased."""
     user: _builtins.str
     """The user who made the request. Empty: authentication was disabled."""
     time: _builtins.int

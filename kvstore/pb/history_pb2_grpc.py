@@ -7,8 +7,8 @@ from kvstore.pb import history_pb2 as kvstore_dot_v1_dot_history__pb2
 
 
 class HistoryStub:
-    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
-    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """To read the history of a key, the caller must currently have read permission on it. A stream fails if the caller
+    loses that permission. An empty `key` fails with INVALID_ARGUMENT.
     """
 
     def __init__(self, channel):
@@ -60,8 +60,8 @@ class HistoryStub:
 
 
 class HistoryServicer:
-    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
-    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """To read the history of a key, the caller must currently have read permission on it. A stream fails if the caller
+    loses that permission. An empty `key` fails with INVALID_ARGUMENT.
     """
 
     def Read(self, request, context):
@@ -190,8 +190,8 @@ def add_HistoryServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class History:
-    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
-    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """To read the history of a key, the caller must currently have read permission on it. A stream fails if the caller
+    loses that permission. An empty `key` fails with INVALID_ARGUMENT.
     """
 
     @staticmethod

@@ -3,9 +3,9 @@
 isort:skip_file
 The history: past changes and past states of keys, including those before the compaction revision.
 
-Times are Unix times in nanoseconds, and 0 in a request means that no time is given. A time selects the newest
-revision that was committed at or before it. As the start of an interval, it selects the first revision at or after
-it.
+Times are Unix times in nanoseconds, and 0 in a request means that no time is given. A time normally selects the
+newest revision that was committed at or before it. A time that starts an interval selects the first revision at or
+after it.
 
 A stream that has nothing to send for a second sends a response without results, as a heartbeat.
 
@@ -36,8 +36,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class HistoryStub:
-    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
-    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """To read the history of a key, the caller must currently have read permission on it. A stream fails if the caller
+    loses that permission. An empty `key` fails with INVALID_ARGUMENT.
     """
 
     @_typing.overload
@@ -89,8 +89,8 @@ class HistoryStub:
 
 @_typing.type_check_only
 class HistoryAsyncStub(HistoryStub):
-    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
-    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """To read the history of a key, the caller must currently have read permission on it. A stream fails if the caller
+    loses that permission. An empty `key` fails with INVALID_ARGUMENT.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -138,8 +138,8 @@ class HistoryAsyncStub(HistoryStub):
     """
 
 class HistoryServicer(metaclass=_abc_1.ABCMeta):
-    """Reading the history of keys needs the permission to read them now. A stream fails if the caller loses that
-    permission. An empty `key` fails with INVALID_ARGUMENT.
+    """To read the history of a key, the caller must currently have read permission on it. A stream fails if the caller
+    loses that permission. An empty `key` fails with INVALID_ARGUMENT.
     """
 
     @_abc_1.abstractmethod

@@ -89,7 +89,7 @@ class KeysServicer:
         raise NotImplementedError('Method not implemented!')
 
     def FindTtl(self, request, context):
-        """Returns the first key of a range that has a TTL. It lets programs that copy keys notice that they would lose TTLs.
+        """Returns the first key with a TTL in a range. Programs that copy keys can use it to detect that TTLs would be lost.
         Permission: read on the range.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

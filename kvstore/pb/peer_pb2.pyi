@@ -180,7 +180,7 @@ Global___TimeRequest: _TypeAlias = TimeRequest  # noqa: Y015
 
 @_typing.final
 class TimeResponse(_message.Message):
-    """The *agreed time* is the time on which the clocks of a majority of the voters agree."""
+    """The response of Peers.Time. The *agreed time* is the time on which a majority of the voters' clocks agree."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -521,11 +521,11 @@ class MemberView(_message.Message):
     is_stopping: _builtins.bool
     """This member is shutting down, and should not become the leader."""
     chosen_term: _builtins.int
-    """The last term that began with a MoveLeader call to this member. 0: none since its start."""
+    """The term begun by the last MoveLeader that this member served. 0: none since startup."""
     member: _builtins.int
     """This member's id. Older members send 0."""
     lacks_majority: _builtins.bool
-    """This member is connected to no majority of the voters, and so cannot win an election."""
+    """This member cannot reach a majority of the voters, so it cannot win an election."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberRow]: ...
     @_builtins.property
@@ -592,7 +592,7 @@ class Founder(_message.Message):
     token: _builtins.str
     """This member's --initial-cluster-token."""
     promise: _builtins.str
-    """The only --initial-cluster that this member will bootstrap. The promise is stored on its disk."""
+    """The only --initial-cluster that this member has agreed to bootstrap. Stored on its disk."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The addresses of all bootstrapping members, as this member was given them."""
@@ -816,7 +816,7 @@ Global___Standing: _TypeAlias = Standing  # noqa: Y015
 
 @_typing.final
 class ShippingStatus(_message.Message):
-    """How recent a state can be restored from the shipped log. A member finds this out by listing the log's files."""
+    """How up to date the shipped log is. A member determines this by listing the shipped files."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1102,7 +1102,7 @@ class MemberHash(_message.Message):
     compact_revision: _builtins.int
     hash_revision: _builtins.int
     erasures: _builtins.int
-    """Number of applied erasures. An erasure changes past revisions, so hashes are comparable only if this is equal."""
+    """Number of applied erasures. Erasures change past revisions, so only compare hashes that have the same number."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(
@@ -1231,7 +1231,7 @@ class CheckRequest(_message.Message):
     key: _builtins.bytes
     """The key at which to start. Empty: the first key."""
     revision: _builtins.int
-    """The revision to compare at. The current revision applies if this is 0 or has been compacted."""
+    """The revision to compare at. If it is 0 or compacted, the current revision is used."""
     def __init__(
         self,
         *,
@@ -1339,8 +1339,8 @@ class OpenStateRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     header: _builtins.bytes
-    """The header of another member's checkpoint. If it is set, the receiver creates no checkpoint, and reports which of
-    those files it also has.
+    """The header of another member's checkpoint. If set, the receiver does not create a checkpoint. Instead it reports
+    which of the header's files it also has.
     """
     member: _builtins.int
     """The caller's id, for metrics. Older members send 0."""
@@ -1408,7 +1408,7 @@ class ReadStateRequest(_message.Message):
     """The file's position in the header."""
     offset: _builtins.int
     name: _builtins.str
-    """An alternative to `number`: the name of a file in another member's checkpoint that the receiver also has."""
+    """An alternative to `number`: the name of a file that the receiver shares with another member's checkpoint."""
     size: _builtins.int
     """The size of that file, in bytes."""
     done: _builtins.bool

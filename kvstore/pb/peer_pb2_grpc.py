@@ -838,8 +838,8 @@ class PeersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CorrectTime(self, request, context):
-        """Sets the cluster time back to the time on which a majority of the voters' clocks agrees, if it is more than 1 s
-        ahead of that time.
+        """Sets the cluster time back if it is more than 1 s ahead of the *agreed time*, which is the time on which a majority
+        of the voters' clocks agree. The cluster time then equals the agreed time.
         Permission: the root role.
         Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
         """
@@ -857,8 +857,8 @@ class PeersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Features(self, request, context):
-        """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
-        changes nothing unless `needed_level` is above the cluster's level.
+        """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
+        unless `needed_level` is above the cluster's level.
         Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
         Errors: as for RaiseFeatureLevel, if the level has to be raised.
         """

@@ -303,8 +303,8 @@ class PeersStub:
     Permission: any user.
     """
     CorrectTime: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]
-    """Sets the cluster time back to the time on which a majority of the voters' clocks agrees, if it is more than 1 s
-    ahead of that time.
+    """Sets the cluster time back if it is more than 1 s ahead of the *agreed time*, which is the time on which a majority
+    of the voters' clocks agree. The cluster time then equals the agreed time.
     Permission: the root role.
     Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
     """
@@ -314,8 +314,8 @@ class PeersStub:
     Errors: FAILED_PRECONDITION if a member runs an older release. UNAVAILABLE if a member is unreachable.
     """
     Features: _grpc.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]
-    """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
-    changes nothing unless `needed_level` is above the cluster's level.
+    """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
+    unless `needed_level` is above the cluster's level.
     Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
     Errors: as for RaiseFeatureLevel, if the level has to be raised.
     """
@@ -361,8 +361,8 @@ class PeersAsyncStub(PeersStub):
     Permission: any user.
     """
     CorrectTime: _aio.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]  # type: ignore[assignment]
-    """Sets the cluster time back to the time on which a majority of the voters' clocks agrees, if it is more than 1 s
-    ahead of that time.
+    """Sets the cluster time back if it is more than 1 s ahead of the *agreed time*, which is the time on which a majority
+    of the voters' clocks agree. The cluster time then equals the agreed time.
     Permission: the root role.
     Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
     """
@@ -372,8 +372,8 @@ class PeersAsyncStub(PeersStub):
     Errors: FAILED_PRECONDITION if a member runs an older release. UNAVAILABLE if a member is unreachable.
     """
     Features: _aio.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
-    """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
-    changes nothing unless `needed_level` is above the cluster's level.
+    """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
+    unless `needed_level` is above the cluster's level.
     Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
     Errors: as for RaiseFeatureLevel, if the level has to be raised.
     """
@@ -458,8 +458,8 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.CorrectTimeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.CorrectTimeResponse, _abc.Awaitable[_peer_pb2.CorrectTimeResponse]]:
-        """Sets the cluster time back to the time on which a majority of the voters' clocks agrees, if it is more than 1 s
-        ahead of that time.
+        """Sets the cluster time back if it is more than 1 s ahead of the *agreed time*, which is the time on which a majority
+        of the voters' clocks agree. The cluster time then equals the agreed time.
         Permission: the root role.
         Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
         """
@@ -481,8 +481,8 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.FeaturesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.FeaturesResponse, _abc.Awaitable[_peer_pb2.FeaturesResponse]]:
-        """Returns the feature level and the limits that a client needs before it sends a write that it may have to repeat. It
-        changes nothing unless `needed_level` is above the cluster's level.
+        """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
+        unless `needed_level` is above the cluster's level.
         Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
         Errors: as for RaiseFeatureLevel, if the level has to be raised.
         """

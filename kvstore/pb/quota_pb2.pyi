@@ -51,7 +51,7 @@ class PrefixQuota(_message.Message):
     used_keys: _builtins.int
     """Number of live keys."""
     uncounted: _builtins.bytes
-    """The first key that `used_bytes` and `used_keys` do not include yet. Set only while existing keys are being counted."""
+    """Set only while existing keys are being counted: the first key not yet included in `used_bytes` and `used_keys`."""
     backlog_bytes: _builtins.int
     """Under "kvstore/topics/", the size of the unread messages and their ids. Under "kvstore/tasks/", the size of the
     unfinished and dead-lettered tasks. While it exceeds `max_bytes`, new messages and tasks are rejected.
@@ -154,7 +154,7 @@ class UserQuota(_message.Message):
     """Limit on the number of open watches."""
     watches: _builtins.int
     """The responding member sets the following fields, and ignores them in a request.
-    Open watches on this member. For "*", those of the client that has the most.
+    Open watches on this member. For "*", the highest count of any one client.
     """
     rate_limited: _builtins.int
     """Requests that this member has rejected since it started."""

@@ -39,8 +39,8 @@ class QuotasServicer:
 
     def List(self, request, context):
         """Returns the quotas with their usage.
-        Permission: any user. Without the root role, the response has only the user quota that applies to the caller, and
-        the prefixes and topics that the caller may read or write entirely.
+        Permission: any user. Callers without the root role see only the user quota that applies to them, and the prefixes
+        and topics that they may read or write in full.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -39,8 +39,8 @@ class QuotasStub:
     def __new__(cls, channel: _aio.Channel) -> QuotasAsyncStub: ...
     List: _grpc.UnaryUnaryMultiCallable[_quota_pb2.ListQuotasRequest, _quota_pb2.ListQuotasResponse]
     """Returns the quotas with their usage.
-    Permission: any user. Without the root role, the response has only the user quota that applies to the caller, and
-    the prefixes and topics that the caller may read or write entirely.
+    Permission: any user. Callers without the root role see only the user quota that applies to them, and the prefixes
+    and topics that they may read or write in full.
     """
     Set: _grpc.UnaryUnaryMultiCallable[_quota_pb2.SetQuotaRequest, _quota_pb2.SetQuotaResponse]
     """Creates a quota, or changes the limits that are set in the request. Unset limits keep their values.
@@ -60,8 +60,8 @@ class QuotasAsyncStub(QuotasStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     List: _aio.UnaryUnaryMultiCallable[_quota_pb2.ListQuotasRequest, _quota_pb2.ListQuotasResponse]  # type: ignore[assignment]
     """Returns the quotas with their usage.
-    Permission: any user. Without the root role, the response has only the user quota that applies to the caller, and
-    the prefixes and topics that the caller may read or write entirely.
+    Permission: any user. Callers without the root role see only the user quota that applies to them, and the prefixes
+    and topics that they may read or write in full.
     """
     Set: _aio.UnaryUnaryMultiCallable[_quota_pb2.SetQuotaRequest, _quota_pb2.SetQuotaResponse]  # type: ignore[assignment]
     """Creates a quota, or changes the limits that are set in the request. Unset limits keep their values.
@@ -84,8 +84,8 @@ class QuotasServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_quota_pb2.ListQuotasResponse, _abc.Awaitable[_quota_pb2.ListQuotasResponse]]:
         """Returns the quotas with their usage.
-        Permission: any user. Without the root role, the response has only the user quota that applies to the caller, and
-        the prefixes and topics that the caller may read or write entirely.
+        Permission: any user. Callers without the root role see only the user quota that applies to them, and the prefixes
+        and topics that they may read or write in full.
         """
 
     @_abc_1.abstractmethod

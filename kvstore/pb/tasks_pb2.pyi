@@ -11,8 +11,8 @@ Conventions for all services of kvstore.v1:
 - Permissions apply only while authentication is enabled.
 
 Errors that the RPCs have in common, and that their comments do not repeat:
-- INVALID_ARGUMENT: a field breaks a rule in its comment, or the request is too large. As in etcd, also if the call
-  has no token, or if users or roles have changed since the caller authenticated.
+- INVALID_ARGUMENT: a field breaks a rule in its comment, or the request is too large. As in etcd, it is also
+  returned if the call has no token, or if users or roles have changed since the caller authenticated.
 - UNAUTHENTICATED: the token is invalid or has expired.
 - PERMISSION_DENIED: the caller lacks the permission that the RPC names.
 - RESOURCE_EXHAUSTED: the caller is rate limited, the member is overloaded, or a write would exceed a quota.
@@ -87,7 +87,7 @@ Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 @_typing.final
 class Task(_message.Message):
     """The definition of a task, which never changes after it is submitted. An id, a queue name and a unique key are each 1
-    to 128 bytes of printable text. A *group* is a set of tasks and a *final task* that starts when they have completed.
+    to 128 bytes of printable text. A *group* is a set of tasks plus a *final task*, which starts once they all complete.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -115,8 +115,8 @@ class Task(_message.Message):
     ON_FAILURE_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """Submitting an existing id creates nothing, unless it replaces a cancelled task. Default: a random id. The prefix
-    "kvstore/id/" is reserved for the cluster.
+    """If the id already exists, nothing is created, unless the new task replaces a cancelled one. Default: a random id.
+    The prefix "kvstore/id/" is reserved for the cluster.
     """
     queue: _builtins.str
     """Default: "default". It cannot be the queue of a subscription."""
@@ -131,7 +131,7 @@ class Task(_message.Message):
     start_time_ms: _builtins.int
     """Unix time at which the task is due. With `delay_ms`, the later time applies."""
     unique_key: _builtins.str
-    """The task is not created while an unfinished task of its queue has the same key. Not allowed in a group."""
+    """The task is not created if an unfinished task in its queue has the same unique key. Not allowed in a group."""
     retries: _builtins.int
     """Number of attempts after the first one. Default: 3."""
     backoff_ms: _builtins.int
@@ -141,14 +141,14 @@ class Task(_message.Message):
     run_timeout_ms: _builtins.int
     """An attempt fails if it runs for longer than this. 0: no limit."""
     heartbeat_timeout_ms: _builtins.int
-    """An attempt fails if it sends no TaskBeat for this long. 0: only the worker's lease must stay alive."""
+    """An attempt fails if it sends no TaskBeat for this long. 0: no heartbeats are required, only a live worker lease."""
     start_timeout_ms: _builtins.int
     """The task is dead-lettered if no worker takes it within this time after it is due. 0: no limit."""
     keep_ms: _builtins.int
     """How long the status of the finished task is kept. 0: one day, or one week for a dead letter."""
     waits_for: _builtins.int
-    """Makes this the final task of a group. It starts when this many tasks that name it in `then` have completed. At most
-    100,000.
+    """Makes this the final task of a group, and gives the number of tasks to wait for (at most 100,000). Each of those
+    tasks names this one in `then`.
     """
     then: _builtins.str
     """Id of the final task of this task's group. That task must be in the same request, or already be waiting."""
@@ -164,8 +164,8 @@ class Task(_message.Message):
     """
     @_builtins.property
     def on_failure(self) -> Global___Task:
-        """The failure handler: a task that is submitted in the commit that dead-letters this task. It has at most 8 KiB, is
-        nested at most 3 deep, and has no id, unique key, start time or group. Needs feature level 4.
+        """The failure handler: a task that is submitted atomically when this task is dead-lettered. Maximum size: 8 KiB.
+        Maximum nesting: 3. It cannot have an id, unique key, start time or group. Needs feature level 4.
         """
 
     @_builtins.property
@@ -258,8 +258,8 @@ class TaskSubmitRequest(_message.Message):
     SKIP_DUPLICATES_FIELD_NUMBER: _builtins.int
     KEYS_TXN_FIELD_NUMBER: _builtins.int
     skip_duplicates: _builtins.bool
-    """Commits the transaction even if tasks are duplicates, as Complete does. The request is then safe to repeat only
-    with an idempotency key or a compare. Needs feature level 4.
+    """Commit the transaction even if some tasks are duplicates, as Complete does. To retry such a request safely, use an
+    idempotency key or a compare. Needs feature level 4.
     """
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
@@ -273,7 +273,7 @@ class TaskSubmitRequest(_message.Message):
 
     @_builtins.property
     def part(self) -> Global___GroupPart:
-        """Set if the tasks are one part of a group that is too large for one request. Excludes a transaction."""
+        """Set if the tasks are one part of a group that is too large for one request. Not allowed with a transaction."""
 
     @_builtins.property
     def keys_txn(self) -> _keys_pb2.KeysTxnRequest:
@@ -303,8 +303,8 @@ class GroupPart(_message.Message):
     """Identifies one part of a large group. Send the parts in order and at most 60 s apart. The first part begins with the
     group's final task. No task is visible until all parts are stored.
 
-    A cluster that predates this message creates the tasks of each part at once. It then returns their ids, and the tasks
-    of later parts must name the final task in `then`.
+    Clusters that do not support this message create each part's tasks immediately, and return their ids. With such a
+    cluster, the tasks of later parts must name the final task in `then`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -355,9 +355,9 @@ class TaskSubmitResponse(_message.Message):
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The task ids, in the order of the request; empty if the transaction kept the tasks from being created. An id
-        differs from the requested one if the unique key was taken (it is then the id of the task that has the key), or if
-        a task of another queue has the requested id.
+        """The task ids, in request order. Empty if the transaction prevented the tasks from being created. If a task's unique
+        key was taken, its entry is the id of the task that owns the key. An id also differs from the requested one if a
+        task in another queue already uses that id.
         """
 
     @_builtins.property
@@ -417,8 +417,8 @@ class TaskWorkRequest(_message.Message):
     the lease expires, the worker's tasks are assigned to other workers.
     """
     capacity: _builtins.int
-    """How many attempts the worker can hold at a time, at most 1,000. 0: it is assigned no more, and only finishes the
-    attempts that it holds.
+    """Maximum number of attempts that the worker holds at a time, up to 1,000. 0: the worker gets no new attempts, and
+    only finishes those that it holds.
     """
     is_beat: _builtins.bool
     """The message is not a registration: only `beats`, `starting` and `stalled` are read."""
@@ -429,13 +429,13 @@ class TaskWorkRequest(_message.Message):
     is_gone: _builtins.bool
     """Set by the member, with `is_closed`: the worker counts as lost, and its tasks are assigned to other workers."""
     reports_starts: _builtins.bool
-    """The worker promises to report an attempt in `starting` before running it, if the attempt has `is_suspect` set or
-    its task has a run timeout, a heartbeat timeout or no retries. Those timeouts then begin at the report. If the
-    worker is lost, its other attempts do not count against their tasks' retries.
+    """The worker promises to report certain attempts in `starting` before it runs them: suspects (`is_suspect`), and
+    tasks with a run timeout, a heartbeat timeout or no retries. Their timeouts then begin at the report. If the worker
+    is lost, its other attempts do not count against their tasks' retries.
     """
     prefetch: _builtins.int
-    """How many of the `capacity` attempts the worker only buffers, to run later. Nothing is prefetched while one of the
-    worker's queues has a rate or concurrency limit.
+    """How much of `capacity` is a buffer for attempts that the worker will run later. Nothing is prefetched while one of
+    the worker's queues has a rate or concurrency limit.
     """
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -447,7 +447,7 @@ class TaskWorkRequest(_message.Message):
 
     @_builtins.property
     def starting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """With `is_beat`: fencing tokens of attempts that are about to start. Each is returned in `started` or `cancelled`."""
+        """With `is_beat`: fencing tokens of attempts about to start. A response lists each in `started` or `cancelled`."""
 
     @_builtins.property
     def stalled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -573,10 +573,10 @@ class TaskAttempt(_message.Message):
     number: _builtins.int
     """The number of this attempt, from 1."""
     awaits_start: _builtins.bool
-    """Set if the cluster has accepted the worker's `reports_starts` and has not yet recorded that this attempt started."""
+    """Set if this attempt's start is not recorded yet, and the cluster has accepted the worker's `reports_starts`."""
     is_suspect: _builtins.bool
-    """Workers were lost while they held this task, so it may be what kills them. A worker runs only one such task at a
-    time.
+    """The task is suspected of crashing workers, because workers were lost while they held it. A worker runs only one
+    suspect at a time.
     """
     releases: _builtins.int
     """How often the task has been released with a delay."""
@@ -1046,8 +1046,8 @@ class TaskStatus(_message.Message):
     result: _builtins.bytes
     """The result of a task that is DONE."""
     time_ms: _builtins.int
-    """A Unix time. DELAYED: when the task is due. RUNNING: when the attempt times out. Finished: when the task finished.
-    0: there is no such time.
+    """A Unix time that depends on the state: the due time if DELAYED, the attempt's timeout if RUNNING, and the finish
+    time if finished. 0: none.
     """
     @_builtins.property
     def task(self) -> Global___Task:
@@ -1129,7 +1129,7 @@ class TaskListResponse(_message.Message):
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskStatus]:
-        """A page ends at about 1 MiB or 20,000 examined tasks, so it can be short or empty although `more` is set."""
+        """A page ends at about 1 MiB, or after 20,000 tasks are scanned. It can be short or empty even if `more` is set."""
 
     def __init__(
         self,
@@ -1606,7 +1606,7 @@ class Subscription(_message.Message):
     kind: _history_pb2.Change.Kind.ValueType
     """Only puts or only deletes, for a consumer group. Default: both."""
     retries: _builtins.int
-    """As in Task, for each message. Default: 3 for a consumer group; an ordered subscription never dead-letters."""
+    """As in Task, per message. Default: 3 for a consumer group, and no dead-lettering for an ordered subscription."""
     backoff_ms: _builtins.int
     """As in Task."""
     backoff_max_ms: _builtins.int
@@ -1632,8 +1632,8 @@ class Subscription(_message.Message):
     @_builtins.property
     def place(self) -> _history_pb2.Place:
         """The cluster sets the following fields, and ignores them in a request.
-        The offset. A consumer group has enqueued the changes up to and including this one, except those of `deferred`
-        keys.
+        The offset. A consumer group has enqueued all changes up to and including this one, except for the ordering keys in
+        `deferred`.
         """
 
     @_builtins.property
@@ -1642,7 +1642,7 @@ class Subscription(_message.Message):
 
     @_builtins.property
     def deferred(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeferredKey]:
-        """Keys of a consumer group that have a backlog, and whose messages are therefore dispatched separately."""
+        """For a consumer group: the ordering keys that have a backlog. Their messages are dispatched separately."""
 
     @_builtins.property
     def checked(self) -> Global___CheckedSpan:
@@ -1650,7 +1650,7 @@ class Subscription(_message.Message):
 
     @_builtins.property
     def gap(self) -> Global___Gap:
-        """The revisions last pruned before they were read. Unset: none since the last seek."""
+        """The latest revisions to be pruned while still unread. Unset: none since the last seek."""
 
     def __init__(
         self,
@@ -1703,7 +1703,7 @@ Global___Subscription: _TypeAlias = Subscription  # noqa: Y015
 
 @_typing.final
 class DeferredKey(_message.Message):
-    """A key of a consumer group that has an offset of its own, so that its backlog does not hold up the other keys."""
+    """An ordering key for which a consumer group keeps a separate offset, so that its backlog does not delay other keys."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1731,7 +1731,7 @@ Global___DeferredKey: _TypeAlias = DeferredKey  # noqa: Y015
 
 @_typing.final
 class CheckedSpan(_message.Message):
-    """A range of revisions in which a subscription has no unread change, except those already reported in its `gap`."""
+    """A range of revisions that contains no unread changes for a subscription, apart from those reported in its `gap`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1799,7 +1799,7 @@ class TaskSkipPrunedRequest(_message.Message):
     """The name of the ordered subscription."""
     @_builtins.property
     def after(self) -> _history_pb2.Place:
-        """Offset of the last change that the subscriber has received. The stored offset applies if it is later."""
+        """Offset of the last change that the subscriber has received. If the stored offset is later, that is used instead."""
 
     def __init__(
         self,
@@ -1903,8 +1903,8 @@ Global___TaskSubscriptionsResponse: _TypeAlias = TaskSubscriptionsResponse  # no
 
 @_typing.final
 class TaskSetSubscriptionRequest(_message.Message):
-    """`from_revision`, `from_time` and `only_new` are alternative ways to give a start. Without a start, a new subscription
-    begins at the oldest retained change, and an existing subscription keeps its offset.
+    """Set at most one of `from_revision`, `from_time` and `only_new` to choose where to start. With none of them, a new
+    subscription begins at the oldest retained change, and an existing subscription keeps its offset.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1929,7 +1929,7 @@ class TaskSetSubscriptionRequest(_message.Message):
     """A random number that makes a seek idempotent: a repeated request with the same number is ignored. 0: none."""
     @_builtins.property
     def subscription(self) -> Global___Subscription:
-        """An existing subscription keeps the keys and options that are unset here."""
+        """For an existing subscription, unset keys and options keep their values."""
 
     def __init__(
         self,
@@ -2180,7 +2180,7 @@ Global___TaskCommand: _TypeAlias = TaskCommand  # noqa: Y015
 
 @_typing.final
 class TasksDue(_message.Message):
-    """Timers and timeouts that are due by the leader's clock. Apply checks each one again, against the time of the entry."""
+    """Timers and timeouts that are due by the leader's clock. Members recheck each against the entry's time when applying."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2226,11 +2226,11 @@ class TasksDue(_message.Message):
 
     @_builtins.property
     def next(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """By schedule name, the time of the run after the one that is due. Apply does not evaluate cron expressions."""
+        """For each due schedule, by name: the time of its following run. Apply does not evaluate cron expressions itself."""
 
     @_builtins.property
     def early(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Timers that delete finished tasks, to fire early because the storage quota is nearly reached."""
+        """Deletion timers of finished tasks. They fire early because the storage quota is nearly reached."""
 
     def __init__(
         self,
@@ -2327,7 +2327,7 @@ Global___DeferredKeys: _TypeAlias = DeferredKeys  # noqa: Y015
 
 @_typing.final
 class TasksChecked(_message.Message):
-    """The result of retention's search for unread changes in the history that it is about to prune."""
+    """Before history is pruned, the leader searches it for unread changes. This command holds the results."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2349,7 +2349,7 @@ Global___TasksChecked: _TypeAlias = TasksChecked  # noqa: Y015
 
 @_typing.final
 class SubscriptionCheck(_message.Message):
-    """The result of that search for one subscription."""
+    """The result of the search for unread changes (TasksChecked) for one subscription."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2423,7 +2423,7 @@ Global___Fed: _TypeAlias = Fed  # noqa: Y015
 
 @_typing.final
 class TasksMark(_message.Message):
-    """Makes every member hash its tasks as they are after this entry, so that the hashes can be compared."""
+    """Makes every member hash its task state at this log entry, so that the hashes can be compared."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2531,7 +2531,7 @@ Global___Delivery: _TypeAlias = Delivery  # noqa: Y015
 
 @_typing.final
 class TaskDelivery(_message.Message):
-    """The fields of a Delivery that play no part in assigning the task to a worker."""
+    """The fields of a Delivery that are not needed for assigning the task to a worker."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2698,7 +2698,7 @@ class LedgerQueue(_message.Message):
     behind: _builtins.int
     """Number of tasks that wait for an earlier task with the same ordering key."""
     clearing: _builtins.str
-    """While the messages from before a seek are being cancelled: the task id at which to continue."""
+    """While old messages are being cancelled after a seek: the task id to continue from."""
     @_builtins.property
     def source(self) -> Global___Subscription:
         """The subscription to which the queue belongs, if any."""
@@ -2736,7 +2736,7 @@ class LedgerTotals(_message.Message):
     BYTES_FIELD_NUMBER: _builtins.int
     SCHEDULES_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """The last number drawn for a position in a queue, a fencing token or a timer."""
+    """The last value of the counter for queue positions, fencing tokens and timers."""
     bytes: _builtins.int
     """Size of all tasks, for the storage quota."""
     schedules: _builtins.int

@@ -137,8 +137,8 @@ class TasksServicer:
         effect.
         Permission: write on the queue key of each task, of its failure handler and of its group's final task, and whatever
         the transaction needs. If the failure handler is in another queue, also read on the task's queue key.
-        Errors: those of KV.Txn. FAILED_PRECONDITION if `then` names no task that waits for its group, if a task of a new
-        group has the id of an existing task, or if the parts of a group arrive out of order or too late.
+        Errors: those of KV.Txn. FAILED_PRECONDITION if `then` does not name a waiting final task, if a task of a new group
+        has the id of an existing task, or if the parts of a group arrive out of order or too late.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -146,8 +146,8 @@ class TasksServicer:
 
     def Work(self, request_iterator, context):
         """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
-        registration, and begins to resend the attempts that the worker already holds. The stream closes without an error
-        when the worker's lease expires or the worker opens another stream.
+        registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
+        without an error when the worker's lease expires or the worker opens another stream.
         Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
         belongs to the user who registered it.
         Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
@@ -185,8 +185,8 @@ class TasksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Cancels a task. A task that is not running is cancelled at once. The worker of a running task is notified, and may
-        still complete the task. A finished task is unchanged, but the dead letter of a subscription is deleted.
+        """Cancels a task. A task that is not running is cancelled at once. If it is running, its worker is notified, and may
+        still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
         Permission: write on the queue key.
         Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
         dead-lettered nor cancelled.
@@ -196,7 +196,7 @@ class TasksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Retry(self, request, context):
-        """Returns a dead-lettered or cancelled task to its queue, with all its retries. An unfinished task is unchanged.
+        """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
         Permission: write on the queue key.
         Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
         is still removing the messages from before a seek.

@@ -11,8 +11,8 @@ Conventions for all services of kvstore.v1:
 - Permissions apply only while authentication is enabled.
 
 Errors that the RPCs have in common, and that their comments do not repeat:
-- INVALID_ARGUMENT: a field breaks a rule in its comment, or the request is too large. As in etcd, also if the call
-  has no token, or if users or roles have changed since the caller authenticated.
+- INVALID_ARGUMENT: a field breaks a rule in its comment, or the request is too large. As in etcd, it is also
+  returned if the call has no token, or if users or roles have changed since the caller authenticated.
 - UNAUTHENTICATED: the token is invalid or has expired.
 - PERMISSION_DENIED: the caller lacks the permission that the RPC names.
 - RESOURCE_EXHAUSTED: the caller is rate limited, the member is overloaded, or a write would exceed a quota.
@@ -62,13 +62,13 @@ class TasksStub:
     effect.
     Permission: write on the queue key of each task, of its failure handler and of its group's final task, and whatever
     the transaction needs. If the failure handler is in another queue, also read on the task's queue key.
-    Errors: those of KV.Txn. FAILED_PRECONDITION if `then` names no task that waits for its group, if a task of a new
-    group has the id of an existing task, or if the parts of a group arrive out of order or too late.
+    Errors: those of KV.Txn. FAILED_PRECONDITION if `then` does not name a waiting final task, if a task of a new group
+    has the id of an existing task, or if the parts of a group arrive out of order or too late.
     """
     Work: _grpc.StreamStreamMultiCallable[_tasks_pb2.TaskWorkRequest, _tasks_pb2.TaskWorkResponse]
     """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
-    registration, and begins to resend the attempts that the worker already holds. The stream closes without an error
-    when the worker's lease expires or the worker opens another stream.
+    registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
+    without an error when the worker's lease expires or the worker opens another stream.
     Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
     belongs to the user who registered it.
     Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
@@ -90,14 +90,14 @@ class TasksStub:
     Errors: FAILED_PRECONDITION if `token` is not the fencing token of the task's current attempt.
     """
     Cancel: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskCancelRequest, _tasks_pb2.TaskCancelResponse]
-    """Cancels a task. A task that is not running is cancelled at once. The worker of a running task is notified, and may
-    still complete the task. A finished task is unchanged, but the dead letter of a subscription is deleted.
+    """Cancels a task. A task that is not running is cancelled at once. If it is running, its worker is notified, and may
+    still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
     Permission: write on the queue key.
     Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
     dead-lettered nor cancelled.
     """
     Retry: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskRetryRequest, _tasks_pb2.TaskRetryResponse]
-    """Returns a dead-lettered or cancelled task to its queue, with all its retries. An unfinished task is unchanged.
+    """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
     Permission: write on the queue key.
     Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
     is still removing the messages from before a seek.
@@ -188,13 +188,13 @@ class TasksAsyncStub(TasksStub):
     effect.
     Permission: write on the queue key of each task, of its failure handler and of its group's final task, and whatever
     the transaction needs. If the failure handler is in another queue, also read on the task's queue key.
-    Errors: those of KV.Txn. FAILED_PRECONDITION if `then` names no task that waits for its group, if a task of a new
-    group has the id of an existing task, or if the parts of a group arrive out of order or too late.
+    Errors: those of KV.Txn. FAILED_PRECONDITION if `then` does not name a waiting final task, if a task of a new group
+    has the id of an existing task, or if the parts of a group arrive out of order or too late.
     """
     Work: _aio.StreamStreamMultiCallable[_tasks_pb2.TaskWorkRequest, _tasks_pb2.TaskWorkResponse]  # type: ignore[assignment]
     """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
-    registration, and begins to resend the attempts that the worker already holds. The stream closes without an error
-    when the worker's lease expires or the worker opens another stream.
+    registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
+    without an error when the worker's lease expires or the worker opens another stream.
     Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
     belongs to the user who registered it.
     Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
@@ -216,14 +216,14 @@ class TasksAsyncStub(TasksStub):
     Errors: FAILED_PRECONDITION if `token` is not the fencing token of the task's current attempt.
     """
     Cancel: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskCancelRequest, _tasks_pb2.TaskCancelResponse]  # type: ignore[assignment]
-    """Cancels a task. A task that is not running is cancelled at once. The worker of a running task is notified, and may
-    still complete the task. A finished task is unchanged, but the dead letter of a subscription is deleted.
+    """Cancels a task. A task that is not running is cancelled at once. If it is running, its worker is notified, and may
+    still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
     Permission: write on the queue key.
     Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
     dead-lettered nor cancelled.
     """
     Retry: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskRetryRequest, _tasks_pb2.TaskRetryResponse]  # type: ignore[assignment]
-    """Returns a dead-lettered or cancelled task to its queue, with all its retries. An unfinished task is unchanged.
+    """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
     Permission: write on the queue key.
     Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
     is still removing the messages from before a seek.
@@ -317,8 +317,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         effect.
         Permission: write on the queue key of each task, of its failure handler and of its group's final task, and whatever
         the transaction needs. If the failure handler is in another queue, also read on the task's queue key.
-        Errors: those of KV.Txn. FAILED_PRECONDITION if `then` names no task that waits for its group, if a task of a new
-        group has the id of an existing task, or if the parts of a group arrive out of order or too late.
+        Errors: those of KV.Txn. FAILED_PRECONDITION if `then` does not name a waiting final task, if a task of a new group
+        has the id of an existing task, or if the parts of a group arrive out of order or too late.
         """
 
     @_abc_1.abstractmethod
@@ -328,8 +328,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_tasks_pb2.TaskWorkResponse], _abc.AsyncIterator[_tasks_pb2.TaskWorkResponse]]:
         """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
-        registration, and begins to resend the attempts that the worker already holds. The stream closes without an error
-        when the worker's lease expires or the worker opens another stream.
+        registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
+        without an error when the worker's lease expires or the worker opens another stream.
         Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
         belongs to the user who registered it.
         Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
@@ -375,8 +375,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         request: _tasks_pb2.TaskCancelRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskCancelResponse, _abc.Awaitable[_tasks_pb2.TaskCancelResponse]]:
-        """Cancels a task. A task that is not running is cancelled at once. The worker of a running task is notified, and may
-        still complete the task. A finished task is unchanged, but the dead letter of a subscription is deleted.
+        """Cancels a task. A task that is not running is cancelled at once. If it is running, its worker is notified, and may
+        still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
         Permission: write on the queue key.
         Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
         dead-lettered nor cancelled.
@@ -388,7 +388,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         request: _tasks_pb2.TaskRetryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskRetryResponse, _abc.Awaitable[_tasks_pb2.TaskRetryResponse]]:
-        """Returns a dead-lettered or cancelled task to its queue, with all its retries. An unfinished task is unchanged.
+        """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
         Permission: write on the queue key.
         Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
         is still removing the messages from before a seek.

@@ -350,7 +350,7 @@ class RequestVote(_message.Message):
     LAST_TERM_FIELD_NUMBER: _builtins.int
     pre_vote: _builtins.bool
     transfer: _builtins.bool
-    """The leader requested this election, so voters do not reject it for still having a leader."""
+    """The leader requested this election, so voters may vote even though they have a leader."""
     last_index: _builtins.int
     last_term: _builtins.int
     def __init__(
@@ -471,14 +471,14 @@ class Heartbeat(_message.Message):
     QUIET_FIELD_NUMBER: _builtins.int
     STORED_INDEX_FIELD_NUMBER: _builtins.int
     commit: _builtins.int
-    """At most the last index that the receiver is known to have."""
+    """Capped at the last index that the receiver is known to have."""
     read_round: _builtins.int
     replicated_index: _builtins.int
     quiet: _builtins.bool
     """The receiver sends no response."""
     stored_index: _builtins.int
-    """The leader has its log on disk up to here, or 0. If the two members are a quorum, the receiver may commit the
-    entries of this term that both have stored.
+    """The index up to which the leader has saved its log, or 0. If the leader and the receiver form a quorum, the
+    receiver may commit the entries of this term that both have stored.
     """
     def __init__(
         self,
