@@ -84,7 +84,7 @@ class QuotaCalls:
     _calls: Calls
 
     async def quotas(self, *, timeout: float | None = None) -> Quotas:
-        """Return the quotas with their usage. Requires kvstore.
+        """Return the quotas with their usage. Not in etcd.
 
         A non-root user sees only their own quota, and the quotas of prefixes that they may read or write in full.
         """

@@ -197,7 +197,7 @@ class Request(_message.Message):
     request_id: _builtins.str
     """Chosen by the client, and kept in the history."""
     idempotency_tag: _builtins.bytes
-    """The idempotency tag, which identifies the idempotency key and the request. From feature level 3 on."""
+    """The client's idempotency key and a digest of the request, by which a retry is recognised. From feature level 3 on."""
     @_builtins.property
     def put(self) -> _rpc_pb2.PutRequest: ...
     @_builtins.property

@@ -1037,7 +1037,7 @@ class ErasureProgress(_message.Message):
     finished: _builtins.int
     """The member has completed all erasures up to this number, in all its files."""
     activity: _builtins.str
-    """What the member is doing for later erasures, as text."""
+    """What the member is doing for the erasures after `finished`, as text."""
     problem: _builtins.str
     """Why the member cannot continue: it is unreachable, or lacks disk space. Empty: no problem."""
     no_room: _builtins.str

@@ -675,7 +675,7 @@ class TaskCompleteResponse(_message.Message):
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnResponse:
-        """The result of the request's `txn`. Unset if `repeated`."""
+        """The result of the request's `txn`. Unset if the field `repeated` is true."""
 
     @_builtins.property
     def duplicates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -683,7 +683,7 @@ class TaskCompleteResponse(_message.Message):
 
     @_builtins.property
     def keys_txn(self) -> _keys_pb2.KeysTxnResponse:
-        """The result of the request's `keys_txn`. Unset if `repeated`."""
+        """The result of the request's `keys_txn`. Unset if the field `repeated` is true."""
 
     def __init__(
         self,

@@ -64,7 +64,8 @@ class Progress:
         self.round_sent = 0  # the newest read round that the member was sent
         self.echoed_round = 0  # the newest read round that the member has echoed
         self.lease_clock = -INDEX_MAX  # for lease reads: our clock when the round `echoed_round` began
-        self.forwarded_until = -1  # send announcements to the member until this `clock` (follower_commit.py)
+        # The member has forwarded a proposal, so it is told our stored index until this tick (follower_commit.py).
+        self.forwarded_until = -1
         self.inflight_bytes = 0
         self._inflight: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each unacknowledged append
 

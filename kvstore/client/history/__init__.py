@@ -192,7 +192,7 @@ class HistoryCalls:
         to_time: Time | None = None,
         after: Change | tuple[int, int] | None = None,
     ) -> AsyncIterator[Change]:
-        """Iterate over past changes, oldest first, including compacted ones that are retained. Requires kvstore.
+        """Iterate over past changes, oldest first, including compacted ones that are retained. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
         from_revision, to_revision, from_time, to_time: return only changes within these inclusive bounds.
@@ -273,7 +273,7 @@ class HistoryCalls:
         serializable: bool = False,
         timeout: float | None = None,
     ) -> PastKeys:
-        """Read keys as of a past revision or time, even before the compact revision. Requires kvstore.
+        """Read keys as of a past revision or time, even before the compact revision. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
         revision, time: the point to read at. Give one of them, or neither for the current state.
@@ -315,7 +315,7 @@ class HistoryCalls:
         serializable: bool = False,
         timeout: float | None = None,
     ) -> Differences:
-        """Return the keys that were changed, created or deleted between two points in time. Requires kvstore.
+        """Return the keys that were changed, created or deleted between two points in time. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to compare, as for `get`. An empty key selects all keys.
         from_revision, from_time: the first point. Give one of them.
@@ -345,7 +345,7 @@ class HistoryCalls:
         return Differences(head.from_revision, head.to_revision, head.from_time, head.to_time, items)
 
     async def history_retention(self, *, timeout: float | None = None) -> HistoryRetention:
-        """Return the history's retention policy, size and oldest revision. Requires kvstore."""
+        """Return the history's retention policy, size and oldest revision. Not in etcd."""
         return await self._retention(pb.HistoryBudgetRequest(), timeout)
 
     async def set_history_retention(
@@ -390,7 +390,7 @@ class HistoryCalls:
     async def history_digest(
         self, endpoint: str, from_revision: int, to_revision: int, *, timeout: float | None = None
     ) -> bytes:
-        """Return a member's SHA-256 digest of the changes from `from_revision` to `to_revision`. Requires kvstore.
+        """Return a member's SHA-256 digest of the changes from `from_revision` to `to_revision`. Not in etcd.
 
         endpoint: the address of the member. Different digests on two members indicate corruption.
         """
@@ -427,7 +427,7 @@ class HistoryCalls:
         only: ChangeKind | None = None,
         timeout: float | None = None,
     ) -> AsyncGenerator[Change | CaughtUp, None]:
-        """Iterate over past changes, then `CaughtUp`, then new changes as they happen. Requires kvstore.
+        """Iterate over past changes, then `CaughtUp`, then new changes as they happen. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
         from_revision, from_time: where to start. The default is the first change.

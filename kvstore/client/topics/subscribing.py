@@ -41,7 +41,7 @@ class SubscriptionCalls:
         on_gap: OnGap | None = None,
         **options: Unpack[RetryOptions],
     ) -> Subscription:
-        """Read changes in revision order, resuming at an offset that the cluster stores. Requires kvstore.
+        """Read changes in revision order, resuming at an offset that the cluster stores. Not in etcd.
 
         One subscriber per name is active at a time, and `async with` waits to become that one. Iterate over the
         subscription, and call `done`, `ack` or `failed` for each change. To share messages among consumers, use
@@ -90,7 +90,7 @@ class SubscriptionCalls:
         on_gap: OnGap | None = None,
         **options: Unpack[SubscriptionOptions],
     ) -> Consumer:
-        """Join a consumer group, in which each message is assigned to one consumer at a time. Requires kvstore.
+        """Join a consumer group, in which each message is assigned to one consumer at a time. Not in etcd.
 
         `async with` creates the group's subscription if it does not exist. Iterate over the consumer, and call `done`,
         `ack` or `failed` for each message. Delivery is at-least-once. Messages with the same key are delivered one at a

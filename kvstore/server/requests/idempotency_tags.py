@@ -50,7 +50,7 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
 
 
 def _canonical(method: bytes, raw: bytes) -> bytes:
-    """Return the method and a valid request, encoded as our Python client would send them.
+    """Encode the method and the request as our Python client would. `raw` must be a valid request.
 
     A repeat from another client, which may encode the request differently, then has the same digest.
     """

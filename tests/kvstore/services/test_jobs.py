@@ -1,4 +1,4 @@
-"""Tests a member as the worker for built-in jobs, and failures around the job itself."""
+"""Tests how a member runs built-in jobs, including failures outside the job's own code."""
 
 import asyncio
 import json

@@ -67,7 +67,7 @@ def test_response_to_an_earlier_heartbeat_does_not_confirm_a_read() -> None:
 
 
 def test_response_to_a_later_round_confirms_earlier_reads_too() -> None:
-    """Thesis 6.4: the later heartbeat was sent after the earlier reads arrived as well."""
+    """Thesis 6.4: a heartbeat confirms every read that arrived before it was sent."""
     bench = ready_leader()
     first = bench.raw.read_index()
     bench.work()
