@@ -198,12 +198,18 @@ def import_all(tool: str) -> None:
 
         os.environ.update(GRPC_ENVIRONMENT | os.environ)
     if tool == "kvstore":
+        import bcrypt  # noqa: F401
         import uvloop  # noqa: F401
 
+        import kvstore.auth.jwt
+        import kvstore.cli.serve
+        import kvstore.gateway.app
         import kvstore.gateway.ports
         import kvstore.member.app
         import kvstore.rpc.client.channel
+        import kvstore.rpc.server.http1
         import kvstore.rpc.server.native
+        import kvstore.server.admin
         import kvstore.server.lag
         import kvstore.services
 
@@ -211,6 +217,7 @@ def import_all(tool: str) -> None:
 
         return
     importlib.import_module("typer._adapters")
+    importlib.import_module("typer._click.decorators")
     import pydantic
 
     pydantic.TypeAdapter(int)  # done before forking: the first TypeAdapter scans all packages for plugins
@@ -220,6 +227,8 @@ def import_all(tool: str) -> None:
         import kvstore.server.data.restore
 
         return
+    import tenacity  # noqa: F401
+
     import kvstore.client.client
     import kvstore.rpc.client.channel
 

@@ -7,7 +7,7 @@ imported everything. nursery.py does the same for tests that start processes dir
 import atexit
 import functools
 import gc
-import json
+import marshal
 import os
 import select
 import signal
@@ -21,18 +21,19 @@ from pathlib import Path
 
 from tests.support.nursery import import_all
 
+# It uses only built-in modules, because importing json, signal and socket would take most of its time.
 PROGRAM = """#!{python} -IS
-import json, os, signal, socket, sys
-order = [sys.argv[1:], os.getcwd(), dict(os.environ)]
-with socket.socket(socket.AF_UNIX) as connection:
-    connection.connect({address!r})
-    socket.send_fds(connection, [b"x"], [0, 1, 2])
-    connection.sendall(json.dumps(order).encode() + b"\\n")
-    answers = connection.makefile()
-    pid = int(answers.readline())
-    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
-        signal.signal(number, lambda number, _: os.kill(pid, number))
-    code = int(answers.readline())
+import _signal as signal, _socket as socket, marshal, os, sys
+connection = socket.socket(socket.AF_UNIX)
+connection.connect({address!r})
+files = b"".join(number.to_bytes(4, sys.byteorder) for number in (0, 1, 2))
+connection.sendmsg([b"x"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, files)])
+connection.sendall(marshal.dumps([sys.argv[1:], os.getcwd(), dict(os.environ)]))
+answers = open(connection.fileno(), "rb", closefd=False)
+pid = int(answers.readline())
+for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+    signal.signal(number, lambda number, _: os.kill(pid, number))
+code = int(answers.readline())
 if code < 0:
     signal.signal(-code, signal.SIG_DFL)
     os.kill(os.getpid(), -code)
@@ -88,7 +89,7 @@ def _serve(address: str, tool: str) -> None:
             connection.close()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     _, files, _, _ = socket.recv_fds(connection, 1, 3)
-    arguments, folder, environment = json.loads(connection.makefile().readline())
+    arguments, folder, environment = marshal.load(connection.makefile("rb"))
     child = os.fork()
     if child:
         connection.sendall(b"%d\n" % child)
