@@ -35,12 +35,12 @@ COMPUTING = (
     "tests/properties/test_apply.py",
     "tests/sim/",
     "tests/spec/",
-    "tests/properties/test_isolation.py",
     *(f"tests/test_{name}.py" for name in ("ci_rules", "scheduling", "tidy")),
     "tests/bench/test_report.py",
     "tests/kvstore/test_failpoints_listed.py",
     *(f"tests/raft/test_{name}.py" for name in ("codec", "core_random", "segmented_corruption", "segmented_crash")),
-    *(f"tests/kvstore/{name}/" for name in ("backup", "auth", "state")),
+    "tests/kvstore/auth/",
+    "tests/kvstore/state/",
 )
 NICENESS = 10  # a tenth of the share of a normal process
 BACKGROUND_TIMEOUT_SECONDS = 2400
