@@ -41,7 +41,10 @@ DIFFERENT_RPCS = {
 
 CHECKPOINT = "Lease checkpoints also survive a restart."
 UNIX_PEERS = "unixs:// is not supported. A member with a unix:// URL can only be added to a cluster that has one."
-OTHER_DATA = "A member with data refuses to start if the listed members belong to another cluster. etcd does not."
+OTHER_DATA = (
+    "A member refuses to start if it was bootstrapped with another token or peer URL, and the listed members belong to "
+    "another cluster. etcd does not."
+)
 
 DIFFERENT_SETTINGS = {
     "LeaseCheckpoint": CHECKPOINT,
@@ -76,7 +79,7 @@ UNSERVED_SETTINGS = {
     # Settings with which a member refuses to start.
     "config": "Use --config-file. etcd ignores this flag.",
     "discovery|discovery-(endpoints|proxy|token)": "Use --initial-cluster, --join or DNS SRV records.",
-    "proxy": "This is etcd's v2 proxy. `etcd grpc-proxy` works in front of kvstore.",
+    "proxy": "This is etcd's v2 proxy, so only `off` is accepted. `etcd grpc-proxy` works in front of kvstore.",
     r"test\..*": "These belong to etcd's own tests.",
     "wal-dir": "The log and the state are in one directory.",
     # Settings that are accepted and ignored.
@@ -159,6 +162,9 @@ DIFFERENT_METRICS = {
     ),
     "etcd_server_feature_enabled": "Lists only the feature gates that have an effect in kvstore.",
     "etcd_server_heartbeat_send_failures_total": "Counted once for all peers.",
+    "etcd_server_learner_promote_successes": (
+        "Counts the successful MemberPromote calls to this member, and no automatic promotions."
+    ),
     "etcd_server_proposals_pending": "Counts requests, not entries. One entry holds many requests.",
     "etcd_server_read_indexes_failed_total": "Counts reads whose wait failed. etcd counts these as slow read indexes.",
     "etcd_server_request_duration_seconds": "Requests that share a log entry are measured together.",
