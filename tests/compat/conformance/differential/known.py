@@ -224,21 +224,21 @@ KNOWN: Final = {
         ),
     ),
     "auth first": Known(
-        "A request that is both unauthorized and invalid",
-        "Says why it is invalid",
+        "A well-formed request that is unauthorized, and also fails for another reason",
+        "Returns the other error",
         "Denies it, so that unauthorized callers learn nothing about the state",
         fits=lambda seen: by_auth(seen.ours) and "\n" not in seen.etcd and not by_auth(seen.etcd),
     ),
     "auth of reads": Known(
         "Status, Alarm, TimeToLive and Leases with authentication enabled",
         "Allows anonymous callers",
-        "Requires a user, and READ permission for a lease's keys, like etcd 3.7",
+        "Requires a user, and READ permission for a lease's keys, like etcd 3.7; only root may change an alarm",
         fits=lambda seen: seen.call in ASKS_NOBODY and by_auth(seen.ours),
     ),
     "auth of calls": Known(
         "KeepAlive, MemberList, MoveLeader, Downgrade and an empty txn with authentication enabled",
         "Allows anonymous callers",
-        "Requires a user, like etcd 3.6 and 3.7; every RPC is denied by default",
+        "Requires a user, like etcd 3.6 and 3.7, and root for MoveLeader and Downgrade; every RPC is denied by default",
         fits=lambda seen: (
             seen.call in ASKS_NOBODY_OLD and by_auth(seen.ours) and (seen.call != "Txn" or not seen.message.ByteSize())
         ),

@@ -32,9 +32,11 @@ responses. The reference is etcd 3.5.1 by default, or 3.4.23 with `--reference 3
 
 **Random cases.** Each seed generates valid, borderline and invalid requests from several clients. They cover watches,
 leases, compactions, nested transactions, users and permissions, locks, elections, membership, alarms and downgrades.
-Every response, error code and error text is compared field by field, and every watch by its sequence of events. IDs,
-terms and times are normalized first. The reference server has one member, and gets a Range in place of a RangeStream.
+Responses, error codes and error texts are compared field by field, and watches by their sequences of events. IDs, terms
+and times are normalized first. Hashes, the contents of a snapshot, and the version, sizes and indexes in Status are not
+compared. The reference server has one member, and gets a Range in place of a RangeStream.
 `--members 3` sends the requests to a follower of three kvstore members, and `--theme` restricts them to one kind.
+With three members, membership changes and MoveLeader are left out, and the lists of members are not compared.
 
 **Failure scenarios.** Members crash, hang, shut down or fall behind, to provoke the errors that the random cases do not
 reach. Most scenarios have three members on each side.

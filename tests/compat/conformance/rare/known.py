@@ -48,7 +48,7 @@ RARE: Final = {
     "lost to a leader": Known(
         "A write forwarded to a leader that becomes unreachable and is replaced",
         "Returns `request timed out, possibly due to previous leader failure` after the full timeout",
-        "Returns `leader changed` immediately; both errors mean that the outcome is unknown",
+        "Returns `leader changed` once it applies an entry of the new leader; both errors mean an unknown outcome",
         fits=_said("previous leader failure", "leader changed"),
     ),
     "late leader": Known(
@@ -81,7 +81,7 @@ RARE: Final = {
     "overload code": Known(
         "The status of `too many requests`",
         "Unknown",
-        "ResourceExhausted, as in etcd's error table, from 10,000 waiting calls on",
+        "ResourceExhausted, as in etcd's error table, from 10,000 waiting writes on",
         fits=_said("UNKNOWN: etcdserver: too many requests", "RESOURCE_EXHAUSTED: etcdserver: too many requests"),
     ),
     "lease behind": Known(
@@ -111,7 +111,7 @@ RARE: Final = {
     "undecided alarm": Known(
         "A CORRUPT alarm before the cluster version is decided",
         "Raises it",
-        "Returns `not capable`, because older members would not know the alarm",
+        "Waits, and returns `not capable` at the request timeout, because older members would not know the alarm",
         fits=lambda seen: seen.call == "Alarm" and seen.etcd.startswith("AlarmResponse") and seen.ours == CAPABLE,
     ),
 }
