@@ -4,9 +4,11 @@ KvServer implements it and passes itself to each component, together with the ot
 no component imports KvServer, and imports point in one direction.
 """
 
+import asyncio
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
+from kvstore.errors import KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import ResponseHeader
 from kvstore.server.requests.proposal import Proposal
@@ -16,6 +18,8 @@ from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import Tasks
 from raft.node import Node
+
+CONFIRM_SECONDS: Final = 3.0  # how long `try_linearizable` waits for a quorum
 
 
 class Replica(Protocol):
@@ -62,3 +66,13 @@ class Replica(Protocol):
 
     def fail(self, error: BaseException) -> None:
         """Make the process exit. Only the first error is reported."""
+
+
+async def try_linearizable(replica: Replica) -> bool:
+    """Wait briefly for the read barrier, in a call that must also work without a quorum. Return whether it passed."""
+    try:
+        async with asyncio.timeout(CONFIRM_SECONDS):
+            await replica.linearizable()
+    except (KvError, TimeoutError):
+        return False
+    return True

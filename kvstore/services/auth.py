@@ -17,6 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.rpc_pb2_grpc import AuthServicer
 from kvstore.rpc.server.generated import ContextCaller
+from kvstore.server.replica import try_linearizable
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify
@@ -65,6 +66,10 @@ class AuthService(AuthServicer):
         result = await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision, tag=tag)
         if result.body and not await self._server.auth.passwords.fits(password, b64decode(result.body)):
             raise KEY_REUSED.fresh()
+        if not self._server.leads:
+            # A follower may commit before the leader does. Calls that need no quorum are authorized by each member's
+            # own state, so wait for a round trip, in which the leader learns of the commit and passes it on.
+            await try_linearizable(self._server)
         return self._server.header_message(result.revision)
 
     async def _read(self) -> pb.ResponseHeader:

@@ -12,6 +12,7 @@ from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import MaintenanceServicer
 from kvstore.server.maintenance.alarms import text_of
+from kvstore.server.replica import try_linearizable
 from kvstore.server.server import KvServer
 from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check_root, while_allowed
@@ -47,6 +48,8 @@ class MaintenanceService(MaintenanceServicer):
         )
 
     async def HashKV(self, request: pb.HashKVRequest, context: Any) -> pb.HashKVResponse:
+        if request.revision > self._server.store.current_revision:  # another member may have acknowledged it
+            await try_linearizable(self._server)
         with await comparable_view(self._server.store) as view:
             with HASHES_BY_REVISION.time():
                 value, compact_revision, revision = await hash_kv(view, request.revision)
@@ -95,6 +98,7 @@ class MaintenanceService(MaintenanceServicer):
                 yield response
 
     async def _snapshot(self) -> AsyncGenerator[pb.SnapshotResponse, None]:
+        await try_linearizable(self._server)
         async with self._server.snapshot_files.file() as file:
             async for blob, remaining in blobs(file):
                 yield pb.SnapshotResponse(

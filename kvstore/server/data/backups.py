@@ -9,7 +9,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
@@ -23,7 +23,7 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import StoreError
 from kvstore.server.data.snapshots import Snapshots
-from kvstore.server.replica import Replica
+from kvstore.server.replica import Replica, try_linearizable
 from kvstore.version import VERSION
 
 log = structlog.get_logger(__name__)
@@ -32,7 +32,6 @@ BACKUPS_MAX: Final = 2  # limits concurrent backups; each takes up to a core
 # A backup or a download (services/downloads.py) is abandoned when nothing has been read for this long.
 STALL_SECONDS: Final = 600.0
 CHECK_SECONDS: Final = 0.25
-CONFIRM_SECONDS: Final = 3.0  # how long a backup waits for a quorum to confirm that this member is up to date
 
 BUSY: Final = KvError(
     Code.RESOURCE_EXHAUSTED, f"kvstore: this member is already taking {BACKUPS_MAX} backups; try again later"
@@ -149,11 +148,7 @@ class Backups:
     async def _take(self, labels: dict[str, Any]) -> _Checkpoint:
         replica = self._replica
         disk.check_room(replica.config.data_dir, 0)
-        is_current = False
-        with suppress(KvError, TimeoutError):  # a member without a quorum can still be backed up
-            async with asyncio.timeout(CONFIRM_SECONDS):
-                await replica.linearizable()
-            is_current = True
+        is_current = await try_linearizable(replica)
         try:
             folder = await self._snapshots.checkpoint()
         except StoreError as error:

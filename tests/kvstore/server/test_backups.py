@@ -157,7 +157,7 @@ async def test_checkpoint_of_a_stalled_backup_is_released(
 async def test_backup_without_a_quorum_succeeds_with_a_warning(
     tmp_path: Path, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backups, "CONFIRM_SECONDS", 0.05)
+    monkeypatch.setattr("kvstore.server.replica.CONFIRM_SECONDS", 0.05)
     async with Live(tmp_path, 2) as live:
         await live.members["m2"].stop()
         code, _, err = await kvctl("backup", "create", str(tmp_path / "a.db"), "--endpoints", live.members["m1"].url)

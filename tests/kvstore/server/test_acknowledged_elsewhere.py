@@ -1,0 +1,46 @@
+"""Tests calls that need no quorum, right after another member has acknowledged a write."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.rpc_pb2_grpc import AuthStub
+from raft.messages import ReadIndex
+from tests.kvstore.server.live import Live, drop_entries
+from tests.support.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.server.replica.CONFIRM_SECONDS", 60.0)
+
+
+async def test_snapshot_and_hash_wait_until_a_lagging_member_has_the_write(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        leader, behind = await live.leader(), await live.follower()
+        deliver = drop_entries(leader, behind.server.member_id)
+        revision = (await leader.kv.Put(pb.PutRequest(key=b"acknowledged-key"))).header.revision
+
+        async def snapshot() -> bytes:
+            return b"".join([part.blob async for part in behind.maintenance.Snapshot(pb.SnapshotRequest())])
+
+        calls = asyncio.gather(snapshot(), behind.maintenance.HashKV(pb.HashKVRequest(revision=revision)))
+        await until(lambda: calls.done() or behind.server.reads._callers >= 2, "both calls wait")
+        deliver()
+        file, hashed = await calls
+        assert b"acknowledged-key" in file
+        assert hashed.hash_revision == revision
+
+
+async def test_follower_acknowledges_an_auth_change_only_after_asking_the_leader(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        follower = await live.follower()
+        transport, send = follower.server.transport, follower.server.transport.send
+        transport.send = lambda messages: send([one for one in messages if not isinstance(one, ReadIndex)])
+        call = asyncio.ensure_future(AuthStub(follower._channel).RoleAdd(pb.AuthRoleAddRequest(name="r")))
+        await until(lambda: "r" in follower.server.auth.table.roles and follower.server.reads._callers, "it waits")
+        assert not call.done()
+        transport.send = send
+        await call
