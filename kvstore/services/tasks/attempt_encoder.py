@@ -6,10 +6,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field, is_erased
 from kvstore.mvcc.history.changes import change_of
 from kvstore.mvcc.history.records import Records
-from kvstore.mvcc.history.ttl_records import record_of
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.command_pb2 import EntryRecord
-from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks.consumer_groups import is_subscription, message_offset
@@ -27,10 +24,6 @@ class AttemptEncoder:
         self._store = store
         self._tasks = tasks
         self._records: Records | None = None
-        # The previous message's history record, author and their encoding. The next message usually has the same.
-        self._record: EntryRecord | None = None
-        self._author = (0, "", "")
-        self._provenance = b""
 
     def encode(self, delivery: Delivery) -> bytes:
         """Encode one item of TaskWorkResponse.attempts by hand, which is three times faster than protobuf."""
@@ -51,20 +44,9 @@ class AttemptEncoder:
         offset = message_offset(id_)
         if offset is None:
             return b""
-        revision, sub = offset
-        row = schema.event_row(revision, sub)
+        row = schema.event_row(*offset)
         event = self._store.get(row)
         if event is None or is_erased(event):
             return b""
         self._records = self._records or Records(self._store)
-        if record_of(self._store, revision, event) is not None:  # the key has a TTL
-            return change_of(self._records, (row, event)).SerializeToString()
-        record, origin = self._records.of(revision)
-        author = (origin.member, origin.user, origin.request_id)
-        if record is not self._record or author != self._author:
-            member, user, request_id = self._author = author
-            self._record = record
-            self._provenance = Change(
-                time=record.time, index=record.index, term=record.term, member=member, user=user, request_id=request_id
-            ).SerializeToString()
-        return field(b"\x0a", event) + self._provenance + (b"\x40" + varint(sub) if sub else b"")  # `event` and `sub`
+        return change_of(self._records, (row, event)).SerializeToString()
